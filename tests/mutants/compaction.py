@@ -38,9 +38,9 @@ MUTANTS = (
     Mutant(
         why="a copy replaces the log without a check",
         file="cluster/shard/snapshot/manager.py",
-        old="        if self._check_copy is None:",
-        new="        if True:",
-        test=RULES + "test_copy_counts_only_after_its_own_check",
+        old="check=None if check_copy is None else partial(self._check_download, check_copy),",
+        new="check=None,",
+        test=RULES + "test_leaders_snapshot_replaces_the_log_only_after_the_followers_check",
     ),
     Mutant(
         why="a hung fork blocks all later snapshots",

@@ -23,13 +23,20 @@ from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
-from azimuth.cluster.types import Index, Offset
+from azimuth.cluster.types import Index
 from azimuth.cluster.wal.encryption import FileKeys
 
 ENGINE_NICE = 10  # a tenth of the CPU share of a serving engine when they compete
 ENGINE_CLIENTS = 64
 ENGINE_BACKLOG = "1mb"  # a snapshot engine has no replicas
 PROGRESS_S = 0.1
+FREE_INODES_MIN = 32  # for the log's next segments, a snapshot and the node's small files
+
+
+def usable_bytes(disk: os.statvfs_result) -> int:
+    """Return the free space of a file system, or 0 if it is about to run out of inodes. A file system that
+    allocates inodes on demand reports a total of 0."""
+    return 0 if disk.f_files and disk.f_favail < FREE_INODES_MIN else disk.f_bavail * disk.f_frsize
 
 
 class ProcessSnapshots:
@@ -81,8 +88,7 @@ class ProcessSnapshots:
         return time.time_ns() // 1_000_000
 
     def free_bytes(self) -> int:
-        disk = os.statvfs(self._data)
-        return disk.f_bavail * disk.f_frsize
+        return usable_bytes(os.statvfs(self._data))
 
     def make_snapshot_engine(self, events: EngineEvents) -> ValkeyEngine:
         self.engine = ValkeyEngine(
@@ -103,9 +109,10 @@ class ProcessSnapshots:
         return self.engine
 
     def check_copy(self, snapshot: Snapshot) -> RdbCheck:
-        """Create the check for a snapshot that was received from another member."""
+        """Create the check for a snapshot that was received from another member. The file of a restore does
+        not state the offset of its manifest, so the offsets are not compared."""
         modules = [module.file for module in self._modules if module.identity in dict(snapshot.modules)]
-        return RdbCheck(self._binary, modules, Offset(snapshot.offset))
+        return RdbCheck(self._binary, modules, None)
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
         self._wal.mark_snapshot(mark, on_durable)

@@ -66,10 +66,15 @@ class RdbCheck:
     All methods block, and must be called from one thread that outlives the check."""
 
     def __init__(
-        self, binary: Path, modules: Sequence[ModuleFile], offset: Offset, *, executable: Path | None = None
+        self,
+        binary: Path,
+        modules: Sequence[ModuleFile],
+        offset: Offset | None,
+        *,
+        executable: Path | None = None,
     ) -> None:
         """Create the check for the engine `binary` with `modules`. If `binary` is a wrapper script,
-        `executable` is the program that it starts."""
+        `executable` is the program that it starts. If `offset` is None, the file may state any offset."""
         self._binary = binary
         self._executable = executable or binary
         self._modules = modules
@@ -107,7 +112,7 @@ class RdbCheck:
             self._trial = _TrialLoad(self._binary, self._modules, keys, self._watchdog)
 
     def finish(self) -> bool:
-        if (offset := _offset_in(self._header)) != b"%d" % self._offset:
+        if self._offset is not None and (offset := _offset_in(self._header)) != b"%d" % self._offset:
             raise SnapshotInvalid(f"the file has the offset {offset.decode()!r} instead of {self._offset}")
         if not self._is_second_pass and not self._finish_checker():
             self.close()

@@ -1,35 +1,53 @@
-"""Checks that the node's engine could load a snapshot that was copied from another member. Pure.
+"""Checks that the node's engine could load a snapshot that was downloaded from another member. Pure.
 
-The sender may run an older release or another engine, so its own check does not count here. The file is
-already published, and a job that fails removes it.
+The sender may run an older release or another engine, so its own check does not count here. The file is not
+published yet, so a restart during the check cannot make the node start from it.
+
+If the check cannot be completed, a digest in the manifest takes its place, because a digest proves that an
+engine has loaded the file.
 """
 
-from azimuth.cluster.engine.forks import DumpCheck
+from collections.abc import Callable
+
+from azimuth.cluster.engine.forks import CheckIncomplete, DumpCheck
 from azimuth.cluster.shard.snapshot.job import JobServices, Phase, SnapshotJob
-from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
-from azimuth.cluster.shard.snapshot.store import Checksums
+from azimuth.cluster.shard.snapshot.manifest import Snapshot
+from azimuth.cluster.shard.snapshot.store import PART_SUFFIX, Checksums
 from azimuth.cluster.types import Index
 
 
 class CopyCheck(SnapshotJob):
-    """A task that runs `check` on the received `snapshot`, and reports that snapshot if it passes."""
+    """A task that runs `check` on the download of `snapshot`, and reports that snapshot if it passes. The
+    manager then calls `on_checked` with "", or with the reason of a failure."""
 
     method = "copy"
 
-    def __init__(self, services: JobServices, snapshot: Snapshot, check: DumpCheck) -> None:
+    def __init__(
+        self, services: JobServices, snapshot: Snapshot, check: DumpCheck, on_checked: Callable[[str], None]
+    ) -> None:
         super().__init__(services, Phase.CHECKSUM, Index(snapshot.index))
-        self.snapshot = self._published = snapshot
+        self.snapshot = snapshot
+        self.on_checked = on_checked
         self._check = check
 
     def _begin(self) -> None:
-        self._validate(self.snapshot.name + DATA_SUFFIX, self._check, self._on_valid)
+        self._validate(self.snapshot.name + PART_SUFFIX, self._check, self._on_valid)
 
     def _stop_engine(self) -> None:
         pass
 
     def _on_valid(self, file: Checksums) -> None:
-        if file.sha256 != self.snapshot.sha256:
+        if file.sha256 == self.snapshot.sha256:
+            self._pass()
+        else:
             self._fail("the copied file has changed on the disk")
-            return
+
+    def _on_incomplete(self, error: CheckIncomplete) -> None:
+        if self.snapshot.has_digest:
+            self._pass()
+        else:
+            super()._on_incomplete(error)
+
+    def _pass(self) -> None:
         self.phase = Phase.OVER
         self._services.on_done(self.snapshot, "")

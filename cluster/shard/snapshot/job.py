@@ -181,13 +181,16 @@ class SnapshotJob(ABC):
                 self._quarantine(name, index=self._index, reason=str(result))
                 self._fail(f"its file is damaged: {result}")
             elif isinstance(result, CheckIncomplete):
-                self._fail(f"its file could not be checked: {result}")
+                self._on_incomplete(result)
             elif isinstance(result, Exception):
                 self._fail(f"it could not be made durable: {result}")
             else:
                 on_valid(result)
 
         self._files.run(validation.step, on_step)
+
+    def _on_incomplete(self, error: CheckIncomplete) -> None:
+        self._fail(f"its file could not be checked: {error}")
 
     def _maybe_begin_writing(self, expected_bytes: int) -> bool:
         """Start watching the free disk space, or fail the job if `expected_bytes` do not fit. Returns whether

@@ -11,7 +11,8 @@
    no transfer.
 3. The log is compacted only after it durably records that a verified snapshot covers the removed entries.
    Until then a new snapshot does not replace an older one. A snapshot is verified if an engine is known to
-   load it. A copy of another member's file is checked here again (copy_check.py).
+   load it. Another member's file is checked here again (copy_check.py), also before it replaces the log. A
+   follower whose check fails keeps its log, and asks the leader for a newer snapshot.
 4. A leader offers its newest snapshot to every follower whose next entry was compacted (transfer.py). If
    damage has left it none to offer, it transfers leadership to another member.
 5. A snapshot that a follower is fetching is kept with the log after it, or no transfer over a slow link would
@@ -213,7 +214,6 @@ class ShardSnapshots:
         self._replica = replica
         self._forks = forks
         self._copies = copies
-        self._check_copy = check_copy
         self._spread = spread
         self._log = log
         self._last_us = host.now_us()
@@ -259,6 +259,7 @@ class ShardSnapshots:
             note_bytes=policy.note_bytes,
             rate_bytes_s=policy.rate_bytes_s,
             round_trip_ms=raft.config.round_trip_ms,
+            check=None if check_copy is None else partial(self._check_download, check_copy),
         )
         self._sender = SnapshotSender(self, files)
 
@@ -303,7 +304,8 @@ class ShardSnapshots:
                 self.receiver.drop()
         elif receiving is not None and receiving.index <= self._raft.commit_index:
             self.receiver.drop()  # the log has caught up
-        if self.job is not None or self.is_copying:  # both could publish files of the same name
+        # A job and a download could publish files of the same name.
+        if self.job is not None or self.is_copying or self.receiver.is_complete:
             return
         if self._wanted:
             self._begin_requested(now_us)
@@ -628,6 +630,9 @@ class ShardSnapshots:
         if isinstance(job, ForkJob) and job.was_interrupted:
             self._wanted, self._joining = self._joining + self._wanted, []
             return
+        if isinstance(job, CopyCheck):
+            self._on_download_checked(job, reason)
+            return
         now_us = self._host.now_us()
         # Without an earlier snapshot to estimate the size from, the job would be retried again and again.
         self._lacked_space = job.lacked_space or (job.outgrew_space and self.newest is not None)
@@ -641,8 +646,6 @@ class ShardSnapshots:
                 self._prune()
             if isinstance(job, ForkJob):
                 self._failed_forks += not (job.lacked_space or job.outgrew_space)
-            elif isinstance(job, CopyCheck):
-                self._no_copy_before_us = self._not_before_us
             elif isinstance(job, ReplayJob) and job.base is not None and job.failed_in is Phase.FILL:
                 self.reverify(job.base)
             self._notify_waiters(None, reason)
@@ -909,22 +912,35 @@ class ShardSnapshots:
         if snapshot.index > self._raft.commit_index:
             self._host.install_snapshot(snapshot)
         elif snapshot.index <= self._replica.stream.index:
-            self._accept_copy(snapshot)  # a copy, or the log caught up meanwhile
+            if snapshot == self._copy:  # otherwise the log has caught up meanwhile
+                self._count_success()
+            self._keep(snapshot)
         else:  # Wait: a kept snapshot allows compaction of entries that the stream has not read yet.
             self._host.call_later(APPLIED_POLL_US, partial(self.on_received, snapshot))
 
-    def _accept_copy(self, snapshot: Snapshot) -> None:
-        """Keep a received snapshot of entries that this node has, once it has passed its check."""
-        if self._check_copy is None:
-            if snapshot == self._copy:
-                self._count_success()
-            self._keep(snapshot)
-        elif self._stopped:
+    def _check_download(
+        self,
+        new_check: Callable[[Snapshot], DumpCheck],
+        snapshot: Snapshot,
+        on_checked: Callable[[str], None],
+    ) -> None:
+        """Check the complete download of `snapshot` as soon as no other job runs."""
+        if self._stopped:
             return
-        elif self.job is not None:
-            self._host.call_later(JOB_POLL_US, partial(self._accept_copy, snapshot))
-        elif self.kept_as(snapshot.name) is None:
-            self._start(CopyCheck(self._services, snapshot, self._check_copy(snapshot)))
+        if self.job is not None:
+            self._host.call_later(JOB_POLL_US, partial(self._check_download, new_check, snapshot, on_checked))
+        elif self.newest is not None and self.newest.index >= snapshot.index:
+            on_checked("the node has taken a snapshot that is at least as new")
+        else:
+            self._start(CopyCheck(self._services, snapshot, new_check(snapshot), on_checked))
+
+    def _on_download_checked(self, job: CopyCheck, reason: str) -> None:
+        if reason:
+            self._count_failure(f"it was received from another member, and {reason}")
+            self._no_copy_before_us = self._not_before_us = self._host.now_us() + self._policy.retry_us
+            if job.snapshot.index > self._raft.commit_index:
+                self._copies.request_new(job.snapshot.index)
+        job.on_checked(reason)
 
 
 def _remove(snapshot: Snapshot, directory: Directory) -> None:

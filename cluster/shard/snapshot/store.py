@@ -397,17 +397,25 @@ def write_part(directory: Directory, snapshot: Snapshot, position: int, data: by
 
 
 def finish_part(directory: Directory, snapshot: Snapshot) -> None:
-    """Verify a completely downloaded snapshot file, give it its final name and write its manifest.
+    """Verify a completely downloaded snapshot file with `verify_part`, and publish it with `publish_part`."""
+    verify_part(directory, snapshot)
+    publish_part(directory, snapshot)
 
-    Raises SnapshotInvalid, and deletes the file, if it does not match the manifest. After an OSError the file
-    is turned back into a partial download if possible, so that the transfer can resume.
-    """
+
+def verify_part(directory: Directory, snapshot: Snapshot) -> None:
+    """Sync a completely downloaded snapshot file. Raises SnapshotInvalid, and deletes the file, if it does
+    not match the manifest."""
     part = snapshot.name + PART_SUFFIX
     if checksum_and_sync(directory, part) != (snapshot.size, snapshot.sha256, snapshot.crc32c):
         drop_part(directory, snapshot)
         raise SnapshotInvalid(f"what was received is not {snapshot.name}")
+
+
+def publish_part(directory: Directory, snapshot: Snapshot) -> None:
+    """Give a verified download its final name and write its manifest. After an OSError the file is turned
+    back into a partial download if possible, so that the transfer can resume."""
     try:
-        publish(directory, part, snapshot)
+        publish(directory, snapshot.name + PART_SUFFIX, snapshot)
     except OSError:
         with suppress(OSError):
             _unpublish(directory, snapshot)

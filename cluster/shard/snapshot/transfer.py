@@ -7,13 +7,13 @@
 1. **Pulled.** The follower requests chunks, a window at a time, and retries with exponential backoff. It also
    lengthens its timeout when a chunk that it requested again arrives twice, so that duplicates do not fill a
    slow link. The leader keeps no state, so it has nothing to clean up.
-2. **Never half-applied.** Chunks go to a separate file. Only when that is complete and has the manifest's
-   SHA-256 does the node publish and install it.
+2. **Never half-applied.** Chunks go to a separate file. Only when that is complete, has the manifest's
+   SHA-256 and has passed the node's check (copy_check.py) does the node publish and install it.
 3. **Resumable.** The durable position is recorded periodically. The transfer resumes there after a lost link,
    with another leader that has the same snapshot, or after a restart.
 4. **Bounded.** At most one window of chunks is in memory, and the rate is limited to `rate_bytes_s`.
 5. **No busy loop.** A follower that cannot write pauses before it retries. A file that did not match its
-   manifest is not fetched from the same leader again for a while.
+   manifest or failed the check is not fetched from the same leader again for a while.
 6. A newer offer does not interrupt a transfer from the same leader, or no transfer over a slow link would
    ever finish. The leader reports when it no longer has the old snapshot.
 
@@ -75,7 +75,11 @@ class SnapshotReceiver:
         note_bytes: int = NOTE_BYTES,
         rate_bytes_s: int = RATE_BYTES_S,
         round_trip_ms: int = 0,
+        check: Callable[[Snapshot, Callable[[str], None]], None] | None = None,
     ) -> None:
+        """Create the receiver. `check(snapshot, on_checked)` checks a complete download before it is
+        published, and calls `on_checked` with "" or with the reason why the file must not be used."""
+        self._check = check
         self._host = host
         self._files = files
         self._log = log
@@ -109,6 +113,11 @@ class SnapshotReceiver:
     @property
     def busy(self) -> bool:
         return self.snapshot is not None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the whole file has arrived, and is being checked or published."""
+        return self.busy and self._checking
 
     def on_offer(self, leader: NodeId, snapshot: Snapshot) -> None:
         """Handle the leader's offer to send a snapshot. This starts a download, continues the current
@@ -322,20 +331,54 @@ class SnapshotReceiver:
         assert snapshot is not None
         if self.position >= snapshot.size:
             self._checking = True
-            self._run(lambda directory: store.finish_part(directory, snapshot), self._on_checked)
+            if self._check is None:
+                self._run(lambda directory: store.finish_part(directory, snapshot), self._on_finished)
+            else:
+                self._run(lambda directory: store.verify_part(directory, snapshot), self._on_verified)
             return
         self._write()
         self._ask()
 
-    def _on_checked(self, result: object) -> None:
+    def _on_verified(self, result: object) -> None:
+        snapshot, transfer = self.snapshot, self._transfer
+        assert snapshot is not None and self._check is not None
+
+        def on_checked(reason: str) -> None:
+            if transfer != self._transfer:
+                return
+            if reason:
+                self._drop_part()
+                self._refuse(reason, REFUSE_MAX_US)
+            else:
+                self._run(lambda directory: store.publish_part(directory, snapshot), self._on_finished)
+
+        if isinstance(result, Exception):
+            self._on_finished(result)
+        else:
+            self._hold_at_sender(transfer)
+            self._check(snapshot, on_checked)
+
+    def _hold_at_sender(self, transfer: int) -> None:
+        """Request an empty range periodically until `transfer` ends. The sender keeps the log after the
+        snapshot only while it receives requests, and a check may take minutes."""
         snapshot, source = self.snapshot, self._source
-        assert snapshot is not None and source is not None
+        if transfer == self._transfer and snapshot is not None and source is not None:
+            self._host.send(source, SnapshotFetch(Index(snapshot.index), snapshot.sha256, snapshot.size, 1))
+            self._host.call_later(RETRY_US_MAX, lambda: self._hold_at_sender(transfer))
+
+    def _refuse(self, reason: str, duration_us: int) -> None:
+        """End the transfer, and ignore its sender's offers of the same file for `duration_us`."""
+        assert self.snapshot is not None and self._source is not None
+        self._refused = (self._source, self.snapshot.index, self.snapshot.sha256)
+        self._refused_until_us = self._host.now_us() + duration_us
+        self._give_up(reason)
+
+    def _on_finished(self, result: object) -> None:
+        snapshot = self.snapshot
+        assert snapshot is not None
         if isinstance(result, SnapshotInvalid):
-            self._refused = (source, snapshot.index, snapshot.sha256)
-            now_us = self._host.now_us()
-            took_us = now_us - self._began_us
-            self._refused_until_us = now_us + min(max(took_us, PAUSE_US), REFUSE_MAX_US)
-            self._give_up(str(result))
+            took_us = self._host.now_us() - self._began_us
+            self._refuse(str(result), min(max(took_us, PAUSE_US), REFUSE_MAX_US))
             return
         if isinstance(result, Exception):
             self._give_up(f"it cannot be published: {result}", pause_us=PAUSE_US)

@@ -41,7 +41,7 @@ class StallingEngine(ModelEngine):
 class Follower:
     """`Host` and `SnapshotShell` of one node, whose leader is the test."""
 
-    def __init__(self, forks=None, check_copy=None) -> None:
+    def __init__(self, forks=None, check_copy=None, has_engine=True) -> None:
         self.world, self.disk = new_disk()
         self._files = Files(self.world, self.disk)
         self.storage = MemoryStorage()
@@ -63,7 +63,7 @@ class Follower:
             ),
             settings=NodeSettings(raft=RaftConfig(cache_bytes_max=500)),
             storage=self.storage,
-            make_engine=self.make_snapshot_engine,
+            make_engine=self.make_snapshot_engine if has_engine else None,
             host=self,
             rng=random.Random(1),
             log=self.log,

@@ -7,10 +7,12 @@ import pytest
 from azimuth.cluster.engine.forks import CheckIncomplete
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.runtime.health import snapshot_problems
-from azimuth.cluster.shard.messages import SnapshotOffer
+from azimuth.cluster.shard.messages import SnapshotChunk, SnapshotFetch, SnapshotOffer
+from azimuth.cluster.shard.snapshot import store
 from azimuth.cluster.shard.snapshot.job import STALL_US
 from azimuth.cluster.shard.snapshot.manager import DiskSpace
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
+from azimuth.cluster.shard.stream import extend_crc
 from tests.shard.snapshot.follower import LEADER, RESERVE_BYTES, Follower
 from tests.shard.snapshot.harness import files_of
 
@@ -92,6 +94,46 @@ def test_check_that_needs_a_second_pass_gets_the_whole_file_again():
     assert check.fed == 2 * forks.follower.disk.open(newest.name + ".rdb").read(0, newest.size)
 
 
+def serve(sender, follower):
+    """Answer the follower's requests for chunks from the sender's newest snapshot."""
+
+    def send(to, message):
+        if isinstance(message, SnapshotFetch):
+            data = store.read_chunk(sender.disk, sender.snapshots.newest, message.position, message.size)
+            chunk = SnapshotChunk(message.index, message.sha256, message.position, data, extend_crc(0, data))
+            follower.call_soon(lambda: follower.node.on_peer_messages(LEADER, [chunk]))
+
+    follower.send = send
+
+
+@pytest.mark.parametrize("has_engine", [True, False], ids=["replica", "journal"])
+@pytest.mark.parametrize("has_digest", [False, True], ids=["forked", "loaded"])
+@pytest.mark.parametrize("error", [None, *FAILED_CHECKS], ids=["passed", "failed", "incomplete"])
+def test_leaders_snapshot_replaces_the_log_only_after_the_followers_check(error, has_digest, has_engine):
+    class UnpublishedCheck(Check):
+        def finish(self):
+            assert not any(name.endswith(".json") for name in follower.disk.list()), "a restart would use it"
+            return super().finish()
+
+    sender, requests = Follower(), []
+    follower = Follower(check_copy=lambda snapshot: UnpublishedCheck(error), has_engine=has_engine)
+    follower.snapshots._policy = replace(follower.snapshots._policy, retry_us=RETRY_US)
+    follower.node.snapshot_copies.request_new = requests.append
+    sender.snapshot()
+    offered = sender.snapshots.newest if has_digest else replace(sender.snapshots.newest, digest=NO_DIGEST)
+    follower.tell(10)
+    serve(sender, follower)
+    for _ in range(10):
+        follower.node.on_peer_messages(LEADER, [SnapshotOffer(1, offered.encode())])
+        follower.run_for(50_000)
+    if error is None or (has_digest and isinstance(error, CheckIncomplete)):
+        assert (follower.snapshots.kept, follower.storage.first_index) == ([offered], offered.index + 1)
+    else:
+        assert (follower.storage.first_index, follower.storage.last_index) == (1, 10)
+        assert [name for name in follower.disk.list() if not name.endswith(".bad")] == []
+        assert str(error) in snapshot_problems(follower.node)[0] and requests == [offered.index]
+
+
 @pytest.mark.parametrize("error", [None, *FAILED_CHECKS], ids=["passed", "failed", "incomplete"])
 def test_copy_counts_only_after_its_own_check(error):
     sender, forks = Follower(), Forks()
@@ -100,10 +142,9 @@ def test_copy_counts_only_after_its_own_check(error):
     forks.error, forks.new_check = "no memory", lambda offset: Check(error)
     follower.tell(sender.told)
     follower.until(lambda: follower.snapshots.failures == 1)
-    for name in files_of(copy):
-        file = sender.disk.open(name)
-        follower.disk.put(name, file.read(0, file.size()))
-    follower.snapshots.on_received(copy)
+    follower.snapshots._copy = copy
+    serve(sender, follower)
+    follower.snapshots.receiver.on_offer(LEADER, copy)
     wait(follower, 1_000_000)
     assert follower.snapshots.kept == ([] if error else [copy])
     assert [name for name in follower.disk.list() if not name.endswith(".bad")] == files_of(

@@ -539,6 +539,18 @@ def test_stale_offers_and_pieces_after_the_end_do_nothing() -> None:
     bench.whole()
 
 
+def test_download_is_published_only_after_its_check_and_the_leader_is_asked_to_keep_it_meanwhile() -> None:
+    bench, checks = Bench(), []
+    bench.receiver._check = lambda snapshot, on_checked: checks.append(on_checked)
+    bench.offer()
+    bench.until(lambda: bool(checks))
+    asked = len(bench.network.fetches())
+    bench.until(lambda: len(bench.network.fetches()) > asked + 20)
+    assert bench.host.received == [] and not set(files_of(SNAPSHOT)) & set(bench.disk.list())
+    checks[0]("")
+    bench.until_received()
+
+
 def test_two_followers_at_once() -> None:
     bench = Bench()
     second = NodeId("0001-004")
