@@ -282,6 +282,8 @@ class RoutingLane(ClientLane):
         """Fail `request` if it has waited too long for the primary of `shard`, and return True. Otherwise
         arrange a retry."""
         has_timed_out = self._has_timed_out(request, shard)
+        if shard not in self._links:
+            self._session.on_outage()
         if self._in_flight:  # each reply causes a retry
             return False
         if not has_timed_out:
@@ -355,6 +357,7 @@ class RoutingLane(ClientLane):
 
     def _on_refused(self, attempt: _Attempt, error: bytes) -> None:
         request, shard = attempt.request, attempt.link.shard
+        self._session.on_outage()
         self._refused[request] = shard
         self._refused_by_slot.setdefault(request.slot, []).append(request)
         if error == _NO_PRIMARY and not request.blocks:  # the node's own wait counts too

@@ -143,7 +143,7 @@ class LaneSelector:
         if self._pipeline.has_wait_deadline and self._host.now_us() < self._opened_us + CONNECT_US:
             self._pipeline.hold(command, Stall.UNAVAILABLE)  # a leader exists but is slow to accept
         else:
-            self._pipeline.wait_for_primary(command)
+            self._pipeline.wait_for_connection(command)
         return None
 
     def switch_to(self, lane: ClientLane, command: Command) -> bool:

@@ -17,6 +17,7 @@ from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.engine.work_budget import work_of
 from azimuth.cluster.front.protocol.resp import Command, CommandTooLarge, ProtocolError
+from azimuth.cluster.front.session.abandonment import Abandonment
 from azimuth.cluster.front.session.command_queue import CommandQueue
 from azimuth.cluster.front.session.effect_limits import limit_effects
 from azimuth.cluster.front.session.host import HostAnswer, SessionHost
@@ -77,6 +78,7 @@ class Pipeline:
         self.stall: Stall | None = None
         self.pending_request: object = None  # identifies the asynchronous operation that `request` started
         self.binding: Binding | None = None  # set on a forwarder's connection that numbers its commands
+        self.abandonment = Abandonment(host, commands, output)
         self._client = client
         self._host = host
         self._output = output
@@ -95,6 +97,8 @@ class Pipeline:
     def feed(self, data: bytes) -> None:
         """Add input from the client, and dispatch its commands unless the pipeline is stalled."""
         self._has_input_timed_out &= bool(self.commands.buffered)
+        if not (self.replies or self.stall):
+            self.abandonment.on_progress()
         self.commands.feed(data)
         if self.stall is None:
             self.run()
@@ -111,6 +115,9 @@ class Pipeline:
         if self._is_dismissed and not self._client.closed:
             self._output.cork(True)
         while self._is_running:
+            if self.abandonment.is_abandoned:
+                self.close_when_drained()
+                break
             try:
                 command = self.commands.take_deferred() or self._parse_next()
             except CommandTooLarge as error:
@@ -152,6 +159,8 @@ class Pipeline:
             self.close_when_drained()
             return None
         if command is not None:
+            if not self.replies:
+                self.abandonment.on_progress()
             self.handler.on_parsed(command)
         elif self.commands.has_more_to_parse:
             self._host.turns.spend(WINDOW_WORK)
@@ -257,6 +266,8 @@ class Pipeline:
     def on_replies(self, data: bytes, count: int) -> None:
         """Send the replies to the `count` oldest commands in flight, and resume if they were the last."""
         self._has_input_timed_out = False
+        if count:
+            self.abandonment.on_progress()
         self.replies.complete(data, count)
         if self.stall is not None and not self.replies:
             self.on_drained()
@@ -274,6 +285,11 @@ class Pipeline:
     def wait_for_primary(self, command: Command) -> None:
         """Hold `command` until the shard has a primary. Raises ClusterDown or Loading if the wait has timed
         out; the command has then not been executed."""
+        self.abandonment.on_outage()
+        self.wait_for_connection(command)
+
+    def wait_for_connection(self, command: Command) -> None:
+        """Hold `command` like `wait_for_primary`, although a primary is known."""
         host, so_far_us = self._host, self._wait_until_us
         self._wait_until_us = host.wait_deadline_us(so_far_us)
         if not (self._has_input_timed_out or so_far_us == self._wait_until_us <= host.now_us()):

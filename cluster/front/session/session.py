@@ -287,14 +287,14 @@ class Session:
     def end_of_input(self) -> bool:
         """Handle the client's half-close of its socket, as in `… | nc host port`. Returns True if the socket
         must stay open for outstanding replies; the session then closes it later. A client in a blocking
-        command is treated as disconnected."""
-        stall = self.pipeline.stall
-        if self.replies.blocked_in or (stall is Stall.UNAVAILABLE and not self.lanes.awaits_leader):
+        command is treated as disconnected, and so is a client that has had to wait (abandonment.py)."""
+        stall, self.input.has_ended = self.pipeline.stall, True
+        lacks_primary = stall is Stall.UNAVAILABLE and not self.lanes.awaits_leader
+        if self.replies.blocked_in or lacks_primary or self.is_abandoned:
             self.lanes.close_dedicated()  # now, before another client's command can serve the blocked one
             return False
         if stall is Stall.CLOSING:
             return bool(self.replies)
-        self.input.has_ended = True
         self.pipeline.run()
         return True
 
@@ -302,6 +302,8 @@ class Session:
     def set_backpressure(self, backpressured: bool) -> None:
         """Record that the client has stopped or resumed reading its replies. While it is not reading, none of
         its commands are executed, because their replies would have to be buffered."""
+        if not backpressured:
+            self.pipeline.abandonment.on_progress()  # first, so that the time of backpressure is no wait
         self.output.set_backpressure(backpressured)
         if not backpressured:
             self.pipeline.run()
@@ -411,6 +413,13 @@ class Session:
     @property
     def has_ended(self) -> bool:
         return self.closed or self.input.has_ended
+
+    @property
+    def is_abandoned(self) -> bool:
+        return self.pipeline.abandonment.is_abandoned
+
+    def on_outage(self) -> None:
+        self.pipeline.abandonment.on_outage()
 
     @property
     def only_blocks(self) -> bool:

@@ -53,6 +53,21 @@ class Loss(NamedTuple):
     on_done: Callable[[bool], None]  # is told whether all requests were answered
 
 
+class LaneClient(Blocking, Protocol):
+    """The client whose requests a lane carries. It also receives the push messages."""
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the client has gone after a wait (front/session/abandonment.py)."""
+        ...
+
+    def on_outage(self) -> None:
+        """Record that the client's requests have to wait, because their connection is lost."""
+        ...
+
+    def kill(self) -> None: ...
+
+
 class Cancellable(Protocol):
     def cancel(self) -> None: ...
 
@@ -73,7 +88,6 @@ class ForwardingLane(PushingLane):
     """A client's lane to the primary that `front` leads to.
 
     * `on_lost` is called when the connection is lost and nothing more can be settled.
-    * `pushes_to` receives the push messages.
     * With `returns_blocking`, a blocking command that must run again is answered with `front.returned_reply`,
       so that the session dispatches it again.
     * `resends` is how often the requests have been sent again before they came to this lane.
@@ -86,7 +100,7 @@ class ForwardingLane(PushingLane):
         *,
         protocol: int,
         on_lost: Callable[[], None],
-        pushes_to: Blocking,
+        client: LaneClient,
         call_soon: Callable[[Callable[[], None]], None],
         turns: Turns | None = None,
         returns_blocking: bool = False,
@@ -99,6 +113,7 @@ class ForwardingLane(PushingLane):
         self.bound: Bound | None = None  # set by the greeting, unless the primary does not record replies
         self.returns_blocking = returns_blocking
         self.resends = resends
+        self.client = client
         self._settler = settler
         self._report_loss = on_lost
         self._numbers = count(1, 2)  # the native path uses the even ones
@@ -119,7 +134,7 @@ class ForwardingLane(PushingLane):
             turns=turns,
         )
         self._shared = self._lane if isinstance(self._lane, SharedConnection) else None
-        self.push_to(pushes_to)
+        self.push_to(client)
         if protocol == 3:
             self.set_protocol(protocol)
 
@@ -148,6 +163,9 @@ class ForwardingLane(PushingLane):
 
     def _write(self, out: list[bytes]) -> None:
         """Send the queued requests, as far as they need not wait."""
+        if self._unsent and self.client.is_abandoned:
+            self.client.kill()
+            return
         encoded = []
         while self._unsent and not self._is_lost and not self._must_wait(self._unsent[0]):
             request = self._unsent.popleft()
@@ -240,6 +258,7 @@ class ForwardingLane(PushingLane):
 
     def _on_connection_lost(self) -> None:
         shared = self._shared
+        self.client.on_outage()
         # Requests that were never sent are not in doubt, even if the primary records no replies.
         has_sent_none = self.front.reached and shared is None and not self._in_flight
         if self.closed or not (self.bound is not None or has_sent_none) or self._roles_pending:

@@ -121,6 +121,11 @@ class Resumption:
     def has_ended(self) -> bool:
         return self.loss.lane.has_client_ended
 
+    is_abandoned = has_ended  # all its requests have had to wait
+
+    def on_outage(self) -> None:
+        self.loss.lane.client.on_outage()
+
     def retry(self) -> None:
         """Continue, because the primary has accepted the connection."""
         if self.lane is None:

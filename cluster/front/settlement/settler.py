@@ -126,7 +126,7 @@ class Settler:
             self,
             protocol=lost.protocol,
             on_lost=resumption.on_lane_lost,
-            pushes_to=resumption,
+            client=resumption,
             call_soon=self._host.call_soon,
             key=key,
             resends=lost.resends + 1,

@@ -83,13 +83,13 @@ void blocking_on_reply(Front *front, Lane *lane, Reply *reply, int64_t now_us) {
 }
 
 void blocking_on_hangup(Front *front, Client *client) {
-    if (!client->blocking.waits)
+    if (!client->blocking.waits && !forward_has_waited(client))
         return;
     if (client->dedicated != NULL)
         lane_close(front, client->dedicated, NULL);
     else
         forward_on_hangup(front, client);
-    buffer_clear(&client->input); /* later commands must not run without the blocking one */
+    buffer_clear(&client->input); /* later commands must not run without those that were given up */
     if (client->holder == HERE)
         client_hand_off(front, client, REASON_CLOSED);
 }

@@ -7,10 +7,13 @@
    (cluster/front/settlement/forwarding_lane.py). */
 
 #include "forward.h"
+#include "system.h"
 
 static const char MULTI[] = "*1\r\n$5\r\nMULTI\r\n", EXEC[] = "*1\r\n$4\r\nEXEC\r\n";
 static const char NEXT[] = "*2\r\n$12\r\nAZIMUTH.NEXT\r\n";
 static const char RETURNED[] = " returned\r\n";
+
+enum { WAIT_US_MAX = 250000 }; /* as in cluster/front/session/abandonment.py, which explains the rule */
 
 /* -- commands -------------------------------------------------------------------------------------------- */
 
@@ -18,6 +21,12 @@ bool may_forward(const Front *front, const Client *client) {
     const Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
     return client->forwards && upstream != NULL && !upstream->has_ended && upstream->leader == front->upstreams.leader &&
            client->received_us < front->upstreams.forwards_until_us;
+}
+
+bool forward_has_waited(const Client *client) {
+    const Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
+    return client->inflight > 0 && upstream != NULL && client->lane == &upstream->lane &&
+           (client->progress_us == 0 || now_us() - client->progress_us >= WAIT_US_MAX);
 }
 
 /* Return whether the newest command in flight has no number. */
@@ -58,7 +67,8 @@ static void submit(Front *front, Reply reply, Slice commands) {
     buffer_append(&lane->replies.queue, &reply, sizeof reply);
     lane->replies.sent = ++lane->replies.queued;
     upstream->last_write = writes ? lane->replies.queued : upstream->last_write;
-    client->inflight++;
+    if (client->inflight++ == 0)
+        client->progress_us = now_us();
     client->lane = lane;
 }
 
@@ -218,6 +228,10 @@ static size_t incomplete_special_size(const Front *front, Slice text) {
 
 void forward_on_replies(Front *front, Upstream *upstream) {
     Lane *lane = &upstream->lane;
+    Client *client = upstream->client;
+    if (client->ended && forward_has_waited(client))
+        buffer_clear(&client->input);
+    client->progress_us = upstream->has_ended ? 0 : now_us();
     while (lane->replies.left < lane->replies.queued) {
         Reply *reply = reply_at(lane, lane->replies.left);
         Slice text = {buffer_start(&lane->received) + reply->size, buffer_size(&lane->received) - reply->size};
@@ -293,6 +307,7 @@ void forward_suspend(Upstream *upstream) {
     INVARIANT(lane->replies.left < lane->replies.queued, "only commands in flight are settled");
     upstream->has_ended = true;
     upstream->reports_end = false;
+    upstream->client->progress_us = 0;
     buffer_clear(&lane->out);
     buffer_clear(&lane->received);
     lane->scan = (ReplyScan){0};
@@ -303,10 +318,13 @@ void forward_suspend(Upstream *upstream) {
 void forward_on_lost(Front *front, Upstream *upstream, const LostReplies *lost) {
     Client *client = upstream->client;
     client->watch.is_lost = is_watching(client); /* the next leader does not know the watched keys */
-    if (upstream->lane.replies.left < upstream->lane.replies.queued && forward_may_repeat(upstream))
+    bool has_commands = upstream->lane.replies.left < upstream->lane.replies.queued;
+    if (has_commands && forward_may_repeat(upstream))
         repeat_commands(front, upstream);
     else
         lane_lose_replies(front, &upstream->lane, NULL, lost);
+    if (has_commands && client->ended)
+        buffer_clear(&client->input);
 }
 
 void forward_on_hangup(Front *front, Client *client) {

@@ -99,6 +99,7 @@ typedef struct {
     bool has_settings;  /* CLIENT TRACKING or NO-TOUCH is on, so all commands need the lane that Python has passed */
     bool is_bound;      /* a forwarder's connection, which may number its commands (cluster/front/settlement/) */
     CommandId id_of_command; /* the key of such a connection, and the number of the command that is being dispatched */
+    int64_t progress_us;     /* since when forwarded commands are in flight without a reply; 0 after a lost connection */
     bool has_lost_write;     /* the reply to a possible write was lost */
     Upstream *upstreams[2]; /* by `UpstreamKind`; NULL if there is none */
     /* Lanes have no order between them, so all commands in flight are on one. */

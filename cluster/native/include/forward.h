@@ -30,7 +30,10 @@ bool forward_may_repeat(const Upstream *upstream); /* whether `forward_on_lost` 
 void forward_suspend(Upstream *upstream);
 /* Put the commands in flight back into the client's input if all of them are safe to repeat, or else fail them. */
 void forward_on_lost(Front *front, Upstream *upstream, const LostReplies *lost);
-/* End the upstream of a blocked client that has disconnected, so that the leader pops no element for it. */
+/* Return whether the client's forwarded commands have waited so long that the end of its input abandons them. */
+bool forward_has_waited(const Client *client);
+/* End the upstream of a client that has disconnected while it was blocked or waiting, so that the leader pops no element
+   for it. */
 void forward_on_hangup(Front *front, Client *client);
 
 /* -- pubsub.c -- */

@@ -191,7 +191,7 @@ class Forwarder:
             self._settler(shard),
             protocol=session.protocol,
             on_lost=on_lost,
-            pushes_to=session,
+            client=session,
             call_soon=self._host.call_soon,
             turns=self._turns,
             returns_blocking=True,

@@ -1,0 +1,45 @@
+"""The rule that a forwarder never sends a command that has had to wait, once its client has gone.
+
+A client that times out closes its connection and may write newer values on another, which its old commands
+would overwrite. But a forwarder sees only the end of the input, and that also follows the commands of a
+client that still expects its replies, as in `echo PING | nc host port`. So the commands count as abandoned if
+the input has ended and the client has had to wait: for a primary, after a lost connection, or for
+`WAIT_US_MAX` without any reply. cluster/native/c/forward.c keeps the same rule.
+"""
+
+from typing import Final
+
+from azimuth.cluster.front.session.command_queue import CommandQueue
+from azimuth.cluster.front.session.host import SessionHost
+from azimuth.cluster.front.session.output import Output
+
+WAIT_US_MAX: Final = 250_000  # longer than a handshake or a commit takes in a healthy cluster
+
+
+class Abandonment:
+    """The record of whether one client has had to wait."""
+
+    def __init__(self, host: SessionHost, commands: CommandQueue, output: Output) -> None:
+        self._host = host
+        self._commands = commands
+        self._output = output
+        self._has_waited = False
+        self._progress_us: int | None = None  # None while the client's commands are not forwarded
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the client's commands that are not sent yet must never be sent."""
+        if not self._commands.has_ended:
+            return False
+        if self._has_waited or self._progress_us is None or self._output.is_backpressured:
+            return self._has_waited  # a client that does not read its replies causes its own wait
+        return self._host.now_us() - self._progress_us >= WAIT_US_MAX
+
+    def on_progress(self) -> None:
+        """End the client's current wait, unless its commands are already abandoned."""
+        self._has_waited = self.is_abandoned
+        self._progress_us = self._host.now_us() if self._host.is_forwarding else None
+
+    def on_outage(self) -> None:
+        """Record that a forwarded command lacks a primary or has lost its connection."""
+        self._has_waited |= self._host.is_forwarding or self._progress_us is not None
