@@ -32,6 +32,7 @@ class Feature(StrEnum):
     APPLIED = "applied"  # applied_indexes.py
     NODE_TOKEN = "node-token"  # front/engine/node_tokens.py
     SNAPSHOT_COPIES = "snapshot-copies"  # snapshot_copies.py
+    CHECKED_SNAPSHOTS = "checked-snapshots"  # shard/snapshot/copy_check.py
     HEALTH = "health"  # health/monitor.py
     DISK = "disk"  # disk_guard.py
     COMPLETIONS = "completions"  # shard/ledger.py

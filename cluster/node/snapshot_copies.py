@@ -33,6 +33,11 @@ class SnapshotCopies:
         features = self._context.features
         return leader is not None and bool(features.known_to_lack([leader], Feature.SNAPSHOT_COPIES))
 
+    @property
+    def leader_checks_files(self) -> bool:
+        leader = self._context.raft.leader
+        return leader is not None and self._context.features.has(leader, Feature.CHECKED_SNAPSHOTS)
+
     def sources(self) -> list[NodeId]:
         context, raft = self._context, self._context.raft
         if raft.is_leader:

@@ -18,9 +18,10 @@ from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
 from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.system.process_setup import JsonLog
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
-from azimuth.cluster.runtime.valkey.modules import InstalledModule
+from azimuth.cluster.runtime.valkey.modules import InstalledModule, versions_of
 from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
+from azimuth.cluster.shard.modules import describe_missing
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.types import Index
@@ -112,7 +113,8 @@ class ProcessSnapshots:
         """Create the check for a snapshot that was received from another member. The file of a restore does
         not state the offset of its manifest, so the offsets are not compared."""
         modules = [module.file for module in self._modules if module.identity in dict(snapshot.modules)]
-        return RdbCheck(self._binary, modules, None)
+        lacking = describe_missing(dict(snapshot.modules), versions_of(self._modules))
+        return RdbCheck(self._binary, modules, None, lacking=lacking)
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
         self._wal.mark_snapshot(mark, on_durable)

@@ -58,6 +58,9 @@ _FAILED: Final = re.compile(rb"^--- RDB ERROR DETECTED ---\n\[offset (\d+)\] ([ 
 _REFUSED: Final = re.compile(
     rb"(?:Internal error in RDB .*? -> |(?=Failed loading library|The RDB file contains))([ -~]{0,120})"
 )
+_NEWER_FORMAT: Final = re.compile(
+    rb"Can't handle RDB format version|Wrong signature|(?:Future|Foreign) RDB version"
+)
 _NO_MEMORY: Final = re.compile(rb"failed allocating|Out [Oo]f [Mm]emory|OOM in |memory allocation of")
 
 
@@ -72,9 +75,15 @@ class RdbCheck:
         offset: Offset | None,
         *,
         executable: Path | None = None,
+        lacking: str = "",
     ) -> None:
         """Create the check for the engine `binary` with `modules`. If `binary` is a wrapper script,
-        `executable` is the program that it starts. If `offset` is None, the file may state any offset."""
+        `executable` is the program that it starts.
+
+        `offset` is None for the file of another member, which may state any offset and may have a newer
+        format. `lacking` describes the modules that the file needs beyond `modules`.
+        """
+        self._lacking = lacking
         self._binary = binary
         self._executable = executable or binary
         self._modules = modules
@@ -91,6 +100,8 @@ class RdbCheck:
         return self._watchdog.progress
 
     def feed(self, data: bytes) -> None:
+        if self._lacking:
+            raise CheckIncomplete(f"this node lacks {self._lacking}")
         if data and not self._size:
             self._start(data[:HEADER_BYTES])
         self._header += data[: HEADER_BYTES - len(self._header)]
@@ -132,6 +143,8 @@ class RdbCheck:
             return True
         if _STARTED not in output or _NO_MEMORY.search(output) or code == -signal.SIGKILL:
             return False
+        if self._offset is None and _NEWER_FORMAT.search(output):
+            raise CheckIncomplete("the engine is too old for its format")
         if failed := _FAILED.search(output):
             raise SnapshotInvalid(f"the file is damaged at byte {int(failed[1])}: {failed[2].decode()}")
         raise SnapshotInvalid(f"the file is damaged: the engine's checker ended with exit code {code}")

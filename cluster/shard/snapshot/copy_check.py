@@ -3,8 +3,8 @@
 The sender may run an older release or another engine, so its own check does not count here. The file is not
 published yet, so a restart during the check cannot make the node start from it.
 
-If the check cannot be completed, a digest in the manifest takes its place, because a digest proves that an
-engine has loaded the file.
+A node may be unable to complete the check, for lack of memory, of a module or of a new enough engine. It must
+still be able to follow the log, so other proof that the file loads is accepted then, and only then.
 """
 
 from collections.abc import Callable
@@ -23,12 +23,19 @@ class CopyCheck(SnapshotJob):
     method = "copy"
 
     def __init__(
-        self, services: JobServices, snapshot: Snapshot, check: DumpCheck, on_checked: Callable[[str], None]
+        self,
+        services: JobServices,
+        snapshot: Snapshot,
+        check: DumpCheck,
+        on_checked: Callable[[str], None],
+        *,
+        has_other_proof: bool,
     ) -> None:
         super().__init__(services, Phase.CHECKSUM, Index(snapshot.index))
         self.snapshot = snapshot
         self.on_checked = on_checked
         self._check = check
+        self._has_other_proof = has_other_proof
 
     def _begin(self) -> None:
         self._validate(self.snapshot.name + PART_SUFFIX, self._check, self._on_valid)
@@ -43,7 +50,8 @@ class CopyCheck(SnapshotJob):
             self._fail("the copied file has changed on the disk")
 
     def _on_incomplete(self, error: CheckIncomplete) -> None:
-        if self.snapshot.has_digest:
+        if self._has_other_proof:
+            self._log.warning("snapshot_check_incomplete", index=self._index, reason=str(error))
             self._pass()
         else:
             super()._on_incomplete(error)

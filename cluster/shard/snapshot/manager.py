@@ -158,6 +158,11 @@ class CopySources(Protocol):
         """Whether the leader is known to run a release that cannot send its snapshots on request."""
         ...
 
+    @property
+    def leader_checks_files(self) -> bool:
+        """Whether the leader is known to run a release that never skips the check of a snapshot."""
+        ...
+
     def sources(self) -> Sequence[NodeId]:
         """Return the members whose offer of a copy may be accepted now."""
         ...
@@ -932,7 +937,11 @@ class ShardSnapshots:
         elif self.newest is not None and self.newest.index >= snapshot.index:
             on_checked("the node has taken a snapshot that is at least as new")
         else:
-            self._start(CopyCheck(self._services, snapshot, new_check(snapshot), on_checked))
+            # A digest shows that an engine has loaded the file.
+            is_from_leader = self.receiver.source == self._raft.leader
+            has_proof = snapshot.has_digest or (is_from_leader and self._copies.leader_checks_files)
+            check = new_check(snapshot)
+            self._start(CopyCheck(self._services, snapshot, check, on_checked, has_other_proof=has_proof))
 
     def _on_download_checked(self, job: CopyCheck, reason: str) -> None:
         if reason:

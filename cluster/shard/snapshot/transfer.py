@@ -115,6 +115,10 @@ class SnapshotReceiver:
         return self.snapshot is not None
 
     @property
+    def source(self) -> NodeId | None:
+        return self._source
+
+    @property
     def is_complete(self) -> bool:
         """Whether the whole file has arrived, and is being checked or published."""
         return self.busy and self._checking

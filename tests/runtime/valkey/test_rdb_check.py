@@ -71,6 +71,22 @@ def test_file_of_another_offset_is_refused():
         check(rdb(RECORD), offset=8)
 
 
+def test_file_of_another_member_may_state_no_offset():
+    data = b"REDIS0011\xfe\x00" + RECORD + b"\xff"
+    assert check(data + crc64(data).to_bytes(8, "little"), offset=None) == 1
+
+
+@pytest.mark.parametrize("header", [b"REDIS0099", b"VALKEY999"])
+def test_file_of_a_newer_engine_cannot_be_checked(header):
+    with pytest.raises(CheckIncomplete, match="too old"):
+        check(header + rdb(RECORD)[9:], offset=None)
+
+
+def test_file_that_needs_a_missing_module_cannot_be_checked():
+    with pytest.raises(CheckIncomplete, match="lacks json"):
+        RdbCheck(find_engine(None), (), None, lacking="json").feed(rdb(RECORD))
+
+
 def test_file_without_functions_and_modules_needs_no_trial_engine(tmp_path):
     assert check(rdb(RECORD), binary=tmp_path / "missing", executable=find_engine(None)) == 1
 
