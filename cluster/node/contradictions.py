@@ -121,7 +121,8 @@ class Contradictions(Part):
             raise error
         if now_us >= self._until_us:
             context.log.error("peer_broke_protocol", peer=sender, reason=str(error))
-            remedy = "stop that node" if self._discontinuity is None else "stop that node if this lasts"
+            # After a discontinuity the sender is the leader, whose snapshot this node may need.
+            remedy = "stop that node" if self._discontinuity is None else "keep all members running"
             self._problem = f"it refuses the Raft messages of {sender} ({error}): {remedy}"
             self._until_us = now_us + REPORTED_US
 
