@@ -16,9 +16,11 @@ acknowledgement as a protocol error.
 import asyncio
 import itertools
 import os
+import secrets
 import shutil
 import socket
 import struct
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -107,7 +109,7 @@ class AdminPort:
         self._callers[name] = names, ":".join(map(str, (outside.get_extra_info("peername") or ())[:2]))
         try:
             connection.setblocking(False)
-            connection.bind(str(own))
+            _bind(connection, own)
             await loop.sock_connect(connection, str(self._sockets / LISTENING))
             inside, _ = await loop.create_unix_connection(lambda: _Pipe(outside, ended), sock=connection)
             if not outside.is_closing():
@@ -125,6 +127,17 @@ class AdminPort:
             self._callers.pop(name, None)
             with suppress(OSError):
                 own.unlink()
+
+
+def _bind(connection: socket.socket, path: Path) -> None:
+    """Bind `connection` to `path`, or on Linux to an abstract address with the same last component if the
+    disk cannot take another file. The node must still be able to report that disk."""
+    try:
+        connection.bind(str(path))
+    except OSError:
+        if sys.platform != "linux":
+            raise
+        connection.bind(f"\0azimuth-{secrets.token_hex(8)}/{path.name}")
 
 
 class _Pipe(asyncio.Protocol):

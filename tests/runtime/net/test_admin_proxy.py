@@ -1,6 +1,7 @@
 """Test admin calls through the peer port, with grpcio as client and server."""
 
 import asyncio
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +20,12 @@ ME, OTHER = NodeId("0001-001"), NodeId("0001-002")
 PIECE, PIECES = bytes(1 << 20), 20
 
 
-@pytest.mark.parametrize("encrypted", [False, True])
+@pytest.mark.parametrize(("encrypted", "can_create_files"), [(False, True), (True, True), (True, False)])
 def test_proxied_caller_gets_full_replies_and_is_identified_by_its_certificate(
-    tmp_path: Path, encrypted: bool
+    tmp_path: Path, encrypted: bool, can_create_files: bool
 ) -> None:
+    if not can_create_files and sys.platform != "linux":
+        pytest.skip("only Linux has abstract socket addresses")
     azs = [Az("az-a"), Az("az-b"), Az("az-c")]
     topology = make_topology(cluster_id="c", azs=azs, base_port=21000)
     if encrypted:
@@ -53,6 +56,8 @@ def test_proxied_caller_gets_full_replies_and_is_identified_by_its_certificate(
 
     async def test() -> None:
         await transport.start(administration)
+        for number in range(0 if can_create_files else 20):
+            (administration._sockets / str(number)).mkdir()
         address = f"127.0.0.1:{transport.port}"
         caller = tls.Identity(tmp_path / "tls", "c", tls.ADMIN)
         if encrypted:
