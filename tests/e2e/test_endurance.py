@@ -20,7 +20,7 @@ import redis
 from azimuth.cluster.control.local.up import down
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
 from tests.e2e.small_logs import NODES, SmallLogs
-from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_in_cgroup
+from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_with_parent
 from tests.support.running_cluster import NO_RETRY
 from tests.support.waiting import wait_until
 
@@ -37,6 +37,7 @@ DISK_MB = 96
 LOG_BYTES = 12 * MB  # two segments of this size are reserved for the log
 BATCH_BYTES = MB // 2
 HANG_S = 6.0
+LOG_LINES = 30  # in the report of a node's exit
 PAUSE_S = 3.0  # between rounds, so that the test leaves most of the machine to others
 # The value size of each round, and whether its values are random. Zeros fill the memory and cost almost no
 # disk. Random values fill the disk first. Larger values do not fit into the blocks that smaller ones leave.
@@ -53,12 +54,48 @@ return intact
 """
 
 
+class WatchedCluster(SmallLogs):
+    """A cluster in memory cgroups. Every wait for it fails at once if a node has exited by itself."""
+
+    def __init__(self, directory, cgroups):
+        options = {"election_timeout_ms": (1500, 3000)}
+        super().__init__(directory, options=options, log_bytes=LOG_BYTES, size_fraction=1)
+        self._cgroups = cgroups
+        self._parents = {}  # of the nodes that should be running
+
+    def start(self, node):
+        self._parents[node] = start_with_parent(self.launcher, node, self._cgroups[node])
+
+    def kill(self, node):
+        self.assert_no_node_has_exited()
+        self.kill_az(self.az_of(node))
+        self._parents.pop(node).wait()
+
+    def close(self):
+        super().close()
+        for parent in self._parents.values():
+            parent.wait()
+
+    def overview(self):
+        self.assert_no_node_has_exited()
+        return super().overview()
+
+    def assert_no_node_has_exited(self):
+        for node, parent in self._parents.items():
+            if (code := parent.poll()) is not None:
+                status = f"code {code}" if code < 128 else f"signal {256 - code}"
+                lines = (self.data(node) / "node.log").read_text().splitlines()[-LOG_LINES:]
+                kills = oom_kills(self._cgroups[node])
+                pytest.fail("\n".join([f"{node} has exited with {status} ({kills} OOM kills):", *lines]))
+
+
 class Workload:
     """One client, and its record of the acknowledged keys. Each value ends with the name of its key."""
 
     def __init__(self, cluster):
         self.keys = {}  # by round: the size of the values, and the keys
         self.written_bytes = 0
+        self._cluster = cluster
         self._numbers = itertools.count()
         self._random = random.Random(1)
         self._clients = [
@@ -74,6 +111,7 @@ class Workload:
         replies = []
 
         def is_answered():
+            self._cluster.assert_no_node_has_exited()
             try:
                 replies.append(self._clients[0].execute_command(*command))
             except redis.OutOfMemoryError:
@@ -171,14 +209,14 @@ def least_free_bytes(disks):
         thread.join()
 
 
-def inject(fault, cluster, cgroups, repairs):
+def inject(fault, cluster, repairs):
     """Start `fault`, and add its repair to the ExitStack `repairs`. The first node is never killed, so that a
     leak has the whole run to show."""
     launcher, primary = cluster.launcher, cluster.primary()
     if fault == "kill zone":
         victim = primary if primary != NODES[0] else NODES[1]
-        cluster.kill_az(cluster.az_of(victim))
-        repairs.callback(start_in_cgroup, launcher, victim, cgroups[victim])
+        cluster.kill(victim)
+        repairs.callback(cluster.start, victim)
     elif fault is not None:
         victim = primary if fault == "hang primary" else next(node for node in NODES if node != primary)
         launcher.pause([victim])
@@ -194,18 +232,15 @@ def assert_levels_off(samples, what, slack):
 
 
 def test_shard_with_little_memory_and_disk_survives_changing_values_and_faults(tmp_path):
-    options = {"election_timeout_ms": (1500, 3000)}
     with ExitStack() as stack:
         cgroups = stack.enter_context(memory_cgroups(NODES, MEMORY_BYTES))
         mounts = stack.enter_context(ExitStack())  # unmounted after the nodes have ended
-        cluster = stack.enter_context(
-            SmallLogs(tmp_path / "c", options=options, log_bytes=LOG_BYTES, size_fraction=1)
-        )
+        cluster = stack.enter_context(WatchedCluster(tmp_path / "c", cgroups))
         down(cluster.launcher)
         disks = [mounts.enter_context(small_disk(cluster.data(node))) for node in NODES]
         least_free = stack.enter_context(least_free_bytes(disks))
         for node in NODES:
-            start_in_cgroup(cluster.launcher, node, cgroups[node])
+            cluster.start(node)
         cluster.launcher.wait_serving()
         workload = Workload(cluster)
         stack.callback(workload.close)
@@ -215,7 +250,7 @@ def test_shard_with_little_memory_and_disk_survives_changing_values_and_faults(t
             (size, is_random), fault = VALUES[number % len(VALUES)], FAULTS[number % len(FAULTS)]
             before = workload.written_bytes
             with ExitStack() as repairs:
-                start_fault = lambda fault=fault: inject(fault, cluster, cgroups, repairs)  # noqa: E731
+                start_fault = lambda fault=fault: inject(fault, cluster, repairs)  # noqa: E731
                 workload.fill(number, size, is_random, start_fault)
                 workload.assert_nothing_is_lost()  # reads go on while writes are refused
             # Random values reach the end of the disk only if they begin with free memory.
@@ -223,9 +258,8 @@ def test_shard_with_little_memory_and_disk_survives_changing_values_and_faults(t
             cluster.wait_caught_up()
             time.sleep(PAUSE_S)
 
-            running = cluster.launcher.running()
-            assert sorted(running) == list(NODES), "a node has exited"
-            for node, process in running.items():
+            cluster.assert_no_node_has_exited()
+            for node, process in cluster.launcher.running().items():
                 memory[node].append(psutil.Process(process.pid).memory_info().rss // MB)
                 descriptors[node].append(psutil.Process(process.pid).num_fds())
                 reasons = [event["reason"] for event in cluster.events(node, "engine_died")]

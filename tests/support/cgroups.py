@@ -17,6 +17,11 @@ pathlib.Path(sys.argv[1], "cgroup.procs").write_text(str(os.getpid()))
 from azimuth.cluster.control.local.launcher import Launcher
 Launcher(pathlib.Path(sys.argv[2])).start([sys.argv[3]])
 """
+# The node stays the child of this process, which continues as a program that needs little memory.
+_WAIT = """
+wait = "import os; os.close(1); raise SystemExit(os.waitstatus_to_exitcode(os.wait()[1]) % 256)"
+os.execv(sys.executable, [sys.executable, "-S", "-c", wait])
+"""
 
 
 def parent_cgroup() -> Path | None:
@@ -52,6 +57,16 @@ def memory_cgroups(nodes: Iterable[NodeId], limit_bytes: int) -> Iterator[dict[N
 
 def start_in_cgroup(launcher: Launcher, node: NodeId, cgroup: Path) -> None:
     subprocess.run([sys.executable, "-c", _START, cgroup, launcher.directory, node], check=True)
+
+
+def start_with_parent(launcher: Launcher, node: NodeId, cgroup: Path) -> "subprocess.Popen[bytes]":
+    """Start `node` in `cgroup`, and return its parent process. That process exits with the node's exit code,
+    or with 256 minus the number of the signal that has ended the node."""
+    command = [sys.executable, "-c", _START + _WAIT, cgroup, launcher.directory, node]
+    parent = subprocess.Popen(command, stdout=subprocess.PIPE)
+    with parent.stdout:
+        parent.stdout.read()  # ends once the node has been started
+    return parent
 
 
 def oom_kills(cgroup: Path) -> int:
