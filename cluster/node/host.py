@@ -17,7 +17,7 @@ from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.messages import PeerMessage
-from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
+from azimuth.cluster.shard.snapshot.manager import MissingLogBytes, SnapshotPolicy
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.shard.snapshot.store import Opened, SnapshotFiles
 from azimuth.cluster.types import Index, NodeId
@@ -162,6 +162,7 @@ class SnapshotSetup:
     history_store: HistoryStore | None = None  # None if the shell has formed the shard itself
     forks: EngineForks | None = None  # None: every snapshot is built in a second engine
     check_copy: Callable[[Snapshot], DumpCheck] | None = None  # None: a sender's own check is trusted
+    missing_log_bytes: MissingLogBytes | None = None  # None: the log is assumed to need no new segment
 
 
 @dataclass(frozen=True, slots=True)

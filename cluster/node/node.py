@@ -214,7 +214,7 @@ class Node(NodeContext):
         self.contradictions = Contradictions(self, self.snapshot_copies.request_new)
         self.health = HealthMonitor(self, self._sender_for(Feature.HEALTH), disk_totals)
         gossip.add_handler(Feature.HEALTH, self.health.on_message)
-        self.disk_guard = DiskGuard(self, self._sender_for(Feature.DISK))
+        self.disk_guard = DiskGuard(self, self._sender_for(Feature.DISK), self.snapshot_copies.request_new)
         self.disk_guard.on_refusal_changed.add(self._on_disk_refusal_changed)
         gossip.add_handler(Feature.DISK, self.disk_guard.on_message)
 
@@ -386,6 +386,7 @@ class Node(NodeContext):
                 forks=self._snapshot_setup.forks,
                 copies=self.snapshot_copies,
                 check_copy=self._snapshot_setup.check_copy,
+                missing_log_bytes=self._snapshot_setup.missing_log_bytes,
                 spread=self._snapshot_spread(),
                 log=log,
             )
@@ -665,7 +666,7 @@ class Node(NodeContext):
             elif isinstance(message, (SnapshotOffer, SnapshotFetch, SnapshotChunk)):
                 if self.snapshots is not None:
                     self.snapshots.on_message(sender, message)
-            else:
+            elif self.disk_guard.maybe_admit(message, now_us):
                 self.contradictions.step(sender, message, now_us)
         self._touch_if_needed()
 

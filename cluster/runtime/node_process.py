@@ -317,6 +317,7 @@ class NodeProcess:
                 maxclients=sessions_max + ENGINE_CLIENTS_BESIDE,
                 crc32c_of=self._crc32c_of,
                 memory=memory,
+                disk_reserve_bytes=self.snapshots.reserve_bytes,
                 keys=self.file_keys,
             )
             return self.engine
@@ -371,6 +372,7 @@ class NodeProcess:
                 self._history_files,
                 forks=self.snapshots.forks,
                 check_copy=self.snapshots.check_copy,
+                missing_log_bytes=self.wal.missing_bytes,
             ),
             make_native_path=None if native.core is None else make_native_path,
             connect=self._fronts.connect if config.plain else None,

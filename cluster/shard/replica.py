@@ -105,6 +105,7 @@ class ShardReplica:
         self.stream = CommittedStream(None if start is None else start.point)
         self._snapshot = start
         self.filled_from: Snapshot | None = None  # the snapshot that the engine loads, until it serves
+        self.last_loaded: Snapshot | None = None  # the last snapshot that an engine has loaded completely
         self.leader_transfer = LeaderTransfer(raft, journals, host.is_loading, clock, log)
         self.gate = ReplyGate(clock, raft, keys_of, use_lease=use_lease)
         interval_us = raft.config.entry_interval_us
@@ -645,6 +646,8 @@ class ShardReplica:
             return
         if self._feeding:
             self.applied_offset = offset
+            if self.filled_from is not None and offset >= self.filled_from.offset:
+                self.last_loaded = self.filled_from
         self._maybe_finish_rebuild()
         self._maybe_promote()  # `_polling` is still set, so the next poll comes from the timer below
         self._polling = False

@@ -74,6 +74,7 @@ class QueuedLog(DurableLog, ABC):
         self._queue: deque[Item] = deque()  # only the writer uses it
         self._compaction: _Compact | None = None  # unfinished, and not in the queue
         self.segments_removed = 0
+        self._queued_bytes = 0  # of the entries that are appended and not yet acknowledged
         self._closed = False
         self._failed = False  # set by the writer, read by the loop
         self.reclaim: Callback | None = None  # ends the handoff; set while the C extension writes
@@ -105,7 +106,13 @@ class QueuedLog(DurableLog, ABC):
         if not (self._closed or self._failed):
             if self.before_append is not None:
                 self.before_append(hard_state, entries)
+            self._queued_bytes += self.writer.entry_bytes(entries)
             self._submit(Append(hard_state, entries, on_durable))
+
+    def missing_bytes(self, entries: Sequence[Entry], more_bytes: int) -> int:
+        """Return the free disk space that the log needs for the queued entries, followed by `entries` and
+        `more_bytes`. That is 0 if they fit into the existing segments. Any thread may call this."""
+        return self.writer.missing_bytes(self._queued_bytes, self.writer.entry_bytes(entries) + more_bytes)
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callback) -> None:
         """Record in the WAL that a verified snapshot is on disk, which may discard all log entries.
@@ -133,6 +140,7 @@ class QueuedLog(DurableLog, ABC):
             self.reclaim()
 
     def _acknowledge(self, written: Written, callbacks: Sequence[Callback]) -> None:
+        self._queued_bytes -= self.writer.entry_bytes(written.entries)
         self.on_written(written)
         for on_durable in callbacks:
             on_durable()

@@ -18,6 +18,7 @@ is missing, which raises `WalCorrupt`.
 """
 
 import errno
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -57,6 +58,9 @@ from azimuth.cluster.wal.recovery import EntryCheck, Recovered, Recovery
 
 _ZERO_STEP_BYTES = 256 << 10  # about half a millisecond of disk time
 _ZERO_AHEAD_BYTES = 1 << 20
+# The end of a segment that entries leave free if they can, so that a node with a full disk can still record
+# terms, votes and snapshots. The tiny segments of simulations have none.
+_TAIL_BYTES, _TAIL_FROM_SEGMENT_BYTES = 4 << 10, 1 << 20
 
 
 @dataclass(slots=True)
@@ -123,6 +127,7 @@ class WalWriter:
         self._directory = directory
         self._identity = identity
         self._segment_bytes = segment_bytes
+        self._tail_bytes = _TAIL_BYTES if segment_bytes >= _TAIL_FROM_SEGMENT_BYTES else 0
         self._segment = found.segment
         self._keys = keys
         self._file, self._codec = open_segment(directory, identity, found.segment, keys)
@@ -206,6 +211,21 @@ class WalWriter:
         durable."""
         return self._ends_with_sync_marker
 
+    def entry_bytes(self, entries: Sequence[Entry]) -> int:
+        """Return an upper bound on the size of the records for `entries`. Any thread may call this."""
+        return self._batch_bytes([(None, entries)])
+
+    def missing_bytes(self, queued_bytes: int, batch_bytes: int) -> int:
+        """Return an upper bound on the disk space that must still be allocated to write `queued_bytes` in
+        any number of batches, and then one batch of `batch_bytes`. Any thread may call this."""
+        total, segment_bytes = queued_bytes + batch_bytes + self._tail_bytes, self._segment_bytes
+        if self._position + total <= self._size:
+            return 0
+        segments = 1
+        if total > segment_bytes:  # batches never span segments, so up to half of the space stays unused
+            segments += 2 * math.ceil(queued_bytes / segment_bytes) + math.ceil(batch_bytes / segment_bytes)
+        return (segments - (self._spare is not None)) * segment_bytes
+
     def write(self, appends: Iterable[tuple[HardState | None, Sequence[Entry]]]) -> Written:
         """Write the hard states and entries in order, as one batch. They are durable on return."""
         appends = list(appends)
@@ -242,7 +262,7 @@ class WalWriter:
         key = b"" if cipher is None else cipher.key
         # Never zero what a large batch has just written
         zeroed = max(self._zeroed, up_to_page(self._position))
-        return Place(self._codec.seed, self._position, zeroed, self._size, key=key)
+        return Place(self._codec.seed, self._position, zeroed, self._size - self._tail_bytes, key=key)
 
     def adopt(self, records: bytes) -> Written:
         """Advance this writer past `records`, which the C extension has durably appended to the WAL. Returns

@@ -95,3 +95,31 @@ def test_shard_that_outgrows_its_disks_recovers_after_its_keys_are_deleted(tmp_p
             )
         assert {node: process.pid for node, process in cluster.launcher.running().items()} == pids
         wait_until(lambda: cluster.overview()["verdict"] == "ok", "the status is ok")
+
+
+@pytest.mark.parametrize("path", ["native", "python"])
+def test_follower_that_catches_up_on_a_nearly_full_disk_stays_up(tmp_path, monkeypatch, path):
+    if path == "python":
+        monkeypatch.setenv("AZIMUTH_NATIVE", "0")
+    follower, options = NODES[2], {"election_timeout_ms": (1500, 3000)}
+    with (
+        SmallDisk(tmp_path / "c" / "nodes" / follower, 32) as disk,
+        SmallLogs(tmp_path / "c", plain=True, options=options, log_bytes=4 << 20) as cluster,
+    ):
+        cluster.launcher.kill([follower])
+        client = cluster.node_client(cluster.primary(but=follower))
+        for number in range(60):  # more than a segment, and too little for the leader to compact its log
+            cluster.try_until_acked(client, "SET", f"key{number}", os.urandom(VALUE_BYTES))
+        other = cluster.data(follower) / "other"
+        other.write_bytes(bytes(disk.free_bytes - (1 << 20)))
+        cluster.launcher.start([follower])
+
+        def is_behind():
+            assert follower in cluster.launcher.running(), cluster.events(follower, "disk_failed")
+            return "no room for the log" in cluster.overview()["reason"]
+
+        wait_until(is_behind, "the status reports the follower")
+        assert client.delete(*(f"key{number}" for number in range(1, 60))) == 59
+        other.unlink()
+        cluster.assert_replicas_agree()
+        wait_until(lambda: cluster.overview()["verdict"] == "ok", "the status is ok")

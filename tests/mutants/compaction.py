@@ -50,10 +50,17 @@ MUTANTS = (
         test=RULES + "test_fork_fails_when_its_file_stops_growing",
     ),
     Mutant(
+        why="a follower accepts entries for which its disk has no room",
+        file="cluster/node/disk_guard.py",
+        old="        if snapshots.has_room_for([*unqueued, *message.entries]):",
+        new="        if True:",
+        test=RULES + "test_follower_without_room_drops_entries_until_there_is_room",
+    ),
+    Mutant(
         why="a snapshot that would free a full disk is refused for lack of space",
         file="cluster/shard/snapshot/manager.py",
-        old="(LAST_RESERVE_DIVISOR if self.needs_room else 1)",
-        new="1",
+        old="        if not self.needs_room:\n            return None\n",
+        new="        if True:\n            return None\n",
         test=RULES + "test_snapshot_on_a_full_disk_may_use_the_reserve",
     ),
     Mutant(

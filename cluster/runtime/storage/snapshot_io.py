@@ -91,6 +91,10 @@ class ProcessSnapshots:
     def free_bytes(self) -> int:
         return usable_bytes(os.statvfs(self._data))
 
+    def reserve_bytes(self) -> int:
+        """Return the disk space that an engine's dump must leave free. Any thread may call this."""
+        return self._present().job_reserve_bytes
+
     def make_snapshot_engine(self, events: EngineEvents) -> ValkeyEngine:
         self.engine = ValkeyEngine(
             binary=self._binary,
@@ -105,6 +109,7 @@ class ProcessSnapshots:
             snapshot_directory=self._data / SNAPSHOTS_NAME,
             nice=ENGINE_NICE,
             keys=self._keys,
+            disk_reserve_bytes=self.reserve_bytes,
         )
         self.engine.use_modules(dict(self._present().origin.modules))
         return self.engine

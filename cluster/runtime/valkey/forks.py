@@ -234,8 +234,9 @@ class _Dump:
     async def _receive(self, connection: socket.socket, received: bytes, monitor: PressureMonitor) -> None:
         """Write the child's data to the file in a worker thread, and monitor the free memory meanwhile. The
         thread has ended when this returns or raises."""
+        keys, reserve_bytes = self.engine.keys, self.engine.disk_reserve_bytes
         work = self._loop.run_in_executor(
-            None, receive_rdb, connection, received, self._partial, self.engine.keys
+            None, receive_rdb, connection, received, self._partial, keys, reserve_bytes
         )
         children: list[int] = []  # the engine answers PSYNC before it forks
         try:

@@ -11,6 +11,8 @@ engine.py lists the rules, and process.py manages the process itself.
 """
 
 import asyncio
+import errno
+import os
 import re
 import secrets
 import socket
@@ -865,6 +867,7 @@ class EngineInstance:
                 return
             if keys is None and isinstance(reply, hiredis.ReplyError):
                 last_line = self.process.last_words()
+                last_line = last_line.replace(os.strerror(errno.EFBIG), os.strerror(errno.ENOSPC))
                 on_dumped(
                     f"snapshot {snapshot.name}: SAVE was refused: {reply}; the engine said: {last_line}"
                 )
@@ -876,6 +879,8 @@ class EngineInstance:
                 self._long_commands += 1
                 if self.state is State.DETACHED:
                     self._set_stream_database()
+                if keys is None and self.engine.disk_reserve_bytes is not None:
+                    self.process.limit_files(self.engine.disk_reserve_bytes())
                 self._admin.call(on_keyspace, "INFO", "keyspace")
                 self._admin.call(on_ready, "SAVE" if keys is None else "PING")
 
@@ -902,8 +907,9 @@ class EngineInstance:
                 await self.loop.run_in_executor(None, take_dump, dump, snapshot, needs_new_version)
             else:
                 version = self._version if needs_new_version else ""
+                reserve_bytes = self.engine.disk_reserve_bytes
                 await self.loop.run_in_executor(
-                    None, receive_dump, self.process.socket, version, snapshot, keys
+                    None, receive_dump, self.process.socket, version, snapshot, keys, reserve_bytes
                 )
         except (OSError, EngineError) as error:
             trouble = f"snapshot {snapshot.name}: {error}"

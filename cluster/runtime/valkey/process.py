@@ -7,9 +7,11 @@ on Linux the engine is killed when the *thread* that started it ends.
 import asyncio
 import contextlib
 import os
+import resource
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -41,6 +43,7 @@ from azimuth.cluster.runtime.valkey.fork_children import kill_fork_children
 SOCKET_NAME = "engine.sock"
 LOG_NAME = "engine.log"
 LOG_BYTES_MAX = 4 * 1024 * 1024
+LAST_LINES_BYTES = 4096  # the log must be able to report a failed dump
 DUMP_NAME = "dump.rdb"
 OUT_OF_MEMORY = "ran out of memory"  # the first words of the reason for every such death
 OOM_SAMPLES = 10  # a large process needs seconds to end after the kernel has counted its kill
@@ -120,6 +123,19 @@ class EngineProcess:
         kill_fork_children(self.directory)
         if self.socket.parent != self.directory:
             remove_socket_directory(self.directory)
+
+    def limit_files(self, reserve_bytes: int) -> None:
+        """Limit the size of the process's files, so that a new file leaves `reserve_bytes` free on the disk.
+
+        A write past the limit fails with EFBIG, because the process inherits from guard.py that SIGXFSZ is
+        ignored. Only Linux can set a limit of another process.
+        """
+        if sys.platform == "linux" and self.pid is not None:
+            with contextlib.suppress(OSError, ValueError):  # the process has ended, or has a lower limit
+                room_bytes = max(0, shutil.disk_usage(self.directory).free - reserve_bytes)
+                _, hard = resource.prlimit(self.pid, resource.RLIMIT_FSIZE)
+                soft = max(room_bytes, self._log.stat().st_size + LAST_LINES_BYTES)
+                resource.prlimit(self.pid, resource.RLIMIT_FSIZE, (soft, hard))
 
     def used_s(self) -> float:
         """Return the CPU time that the process has used, in seconds."""

@@ -16,8 +16,7 @@ import shutil
 import socket
 import struct
 import sys
-import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Protocol
@@ -33,7 +32,6 @@ from azimuth.cluster.wal.encrypted_files import BLOCK_BYTES, EncryptedFile
 from azimuth.cluster.wal.encryption import FileKeys
 
 PIECE_BYTES = 1 << 20
-FILLING_PAUSE_S = 0.1  # twice the interval at which a snapshot job polls the free space
 WRITEBACK_BYTES = 16 << 20
 RECEIVE_TIMEOUT_US = 20_000
 POLL_MS = 100  # how often a blocked sender checks whether the connection is gone
@@ -138,11 +136,17 @@ def write_to_socket(file: DataFile, size: int, connection: int, feed: Feed, crc3
     return feed.is_open
 
 
-def receive_dump(socket_path: Path, version: str, path: Path, keys: FileKeys) -> None:
+def receive_dump(
+    socket_path: Path,
+    version: str,
+    path: Path,
+    keys: FileKeys,
+    reserve_bytes: Callable[[], int] | None = None,
+) -> None:
     """Receive a full sync from the engine at socket `socket_path` and write it to `path`, encrypted.
 
     This runs in a worker thread and replaces any existing file. Pass the engine's `version` to get its newest
-    RDB format. Raises OSError or EngineError, and then leaves no file.
+    RDB format. For `reserve_bytes` and the errors, see `receive_rdb`.
     """
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(str(socket_path))
@@ -154,14 +158,21 @@ def receive_dump(socket_path: Path, version: str, path: Path, keys: FileKeys) ->
                 connection.sendall(command("REPLCONF", "version", version))
                 replies.readline()  # an engine that refuses this has one format only
         connection.sendall(command("SYNC"))
-        receive_rdb(connection, b"", path, keys)
+        receive_rdb(connection, b"", path, keys, reserve_bytes)
 
 
-def receive_rdb(connection: socket.socket, received: bytes, path: Path, keys: FileKeys | None) -> None:
+def receive_rdb(
+    connection: socket.socket,
+    received: bytes,
+    path: Path,
+    keys: FileKeys | None,
+    reserve_bytes: Callable[[], int] | None = None,
+) -> None:
     """Write the RDB of a diskless full sync on `connection` to `path`, encrypted if `keys` is given.
 
     `received` holds the bytes of the transfer that were already read. This runs in a worker thread and
-    replaces any existing file. Raises OSError or EngineError, and then leaves no file.
+    replaces any existing file. Raises OSError or EngineError, and then leaves no file. A write that would
+    leave less than `reserve_bytes()` free is not made, and raises ENOSPC.
     """
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
@@ -171,12 +182,10 @@ def receive_rdb(connection: socket.socket, received: bytes, path: Path, keys: Fi
             if isinstance(file, EncryptedFile):
                 file.begin()
             position = written_back = 0
-            free_blocks = os.fstatvfs(descriptor).f_bavail
             for piece in _with_checksum(_rdb_pieces(connection, received)):
-                check_room(descriptor, len(piece))
+                check_room(descriptor, len(piece) + (0 if reserve_bytes is None else reserve_bytes()))
                 file.write(position, piece)
                 position += len(piece)
-                free_blocks = _pause_if_disk_is_filling(descriptor, free_blocks)
                 if sys.platform == "linux" and position - written_back >= WRITEBACK_BYTES:
                     # Starts writeback without waiting. One sync of a whole large file would stall the WAL.
                     os.posix_fadvise(descriptor, written_back, 0, os.POSIX_FADV_DONTNEED)
@@ -184,19 +193,6 @@ def receive_rdb(connection: socket.socket, received: bytes, path: Path, keys: Fi
     except BaseException:
         path.unlink(missing_ok=True)
         raise
-
-
-def _pause_if_disk_is_filling(descriptor: int, free_blocks_before: int) -> int:
-    """Pause if the disk has lost a quarter of its free blocks, and return the free blocks at the last pause.
-
-    The node polls the free space, and abandons a snapshot that takes the log's reserve. Without the pauses, a
-    fast disk could fill completely between two polls.
-    """
-    free_blocks = os.fstatvfs(descriptor).f_bavail
-    if 4 * free_blocks >= 3 * free_blocks_before:
-        return free_blocks_before
-    time.sleep(FILLING_PAUSE_S)
-    return free_blocks
 
 
 def _rdb_pieces(connection: socket.socket, data: bytes) -> Iterator[tuple[bytes, bool]]:

@@ -34,6 +34,7 @@ class EngineState:
     * `modules`: the modules that the process has, or is about to load.
     * `installed_modules`: those from which `use_modules` chooses.
     * `keys`: if set, snapshots are encrypted and the engine writes no data to any disk.
+    * `disk_reserve_bytes`: returns the disk space that a dump must leave free. Worker threads call it.
     """
 
     binary: Path
@@ -57,6 +58,7 @@ class EngineState:
     parameters: Mapping[str, str] = field(default_factory=dict)  # as CONFIG SET takes them
     place: str = ""  # the node's details that functions can read (front/protocol/lua.py)
     keys: FileKeys | None = None
+    disk_reserve_bytes: Callable[[], int] | None = None
     memory: NodeMemory | None = None  # the source of `maxmemory` "auto"; None: "auto" means no limit
     unconfirmed_parameters: set[str] = field(default_factory=set, init=False)  # changed, and not answered yet
     refused_parameters: dict[str, str] = field(default_factory=dict, init=False)  # with the engine's error

@@ -5,7 +5,8 @@
 3. A job that makes no progress for `STALL_US` fails, because a job that never ends would block all later
    ones. An engine reports no progress while it digests or saves, so its CPU time counts too, for at most
    `WORK_US_MAX`.
-4. While a job writes, a timer checks that the log has enough free space. If not, the job fails.
+4. A job fails if the log lacks free space. The writer of the file stops at the log's reserve, and a timer
+   ends the job if the log or another program has used the space meanwhile.
 
 Left out: resuming a job after a restart of the node. It starts over.
 """
@@ -25,7 +26,7 @@ from azimuth.cluster.types import Index, Log
 from azimuth.cluster.wal.format import Directory
 
 NO_SPACE = "No space left on device"  # in the reason of a failure, if a write has got ENOSPC
-FREE_SPACE_POLL_US = 50_000  # even a fast disk cannot use up the log's reserve in this interval
+FREE_SPACE_POLL_US = 50_000
 STALL_US = 30_000_000
 WORK_US_MAX = 1_800_000_000
 PROGRESS_POLL_US = 5_000_000

@@ -25,14 +25,16 @@
    exits. It restarts as a member that lost its disk (cluster/raft/recovery.py). In a shard that is too small
    for such a recovery it keeps running without an engine, because its vote and its log are needed.
 8. A snapshot must not use the disk space reserved for the log (`reserve_bytes`), because a full disk stops
-   the node. A job starts only if its snapshot is expected to fit (`_expected_bytes`). A snapshot that runs
-   into the reserve is deleted, whether it was created here or received.
+   the node. A job starts only if its snapshot is expected to fit (`_expected_bytes`). The writer of the file
+   stops at `job_reserve_bytes`, and a download is allocated before it begins. A snapshot that runs into the
+   reserve is deleted.
 9. While disk space is low, only one snapshot and the log after it are kept, provided that the node could
    recover from the other members. A snapshot that lacked space is retried as soon as there is enough, because
    the growing log would soon use it up. After that, older files are no longer held for readers.
 10. If that does not help, the disk is full and the shard refuses writes (node/disk_guard.py). A snapshot is
     then the only way to free space, so it is due after any change and may use the reserve. The same holds
-    if the leader's snapshot does not fit on a follower that cannot continue without it.
+    if the leader's snapshot does not fit on a follower that cannot continue without it. A job still leaves
+    the log half a segment for deletions, and a follower accepts only the entries that `has_room_for`.
 11. Requests of followers and of the archive respect the delay after a failure, and wait for a running copy.
     Otherwise they could keep the node from ever compacting its log.
 """
@@ -49,6 +51,7 @@ from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.membership import encode_membership
+from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.raft.recovery import VOTERS_MIN
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
@@ -84,8 +87,10 @@ OVERDUE_FACTOR = 4  # a log is overdue if it is this many times longer than want
 JOB_POLL_US = 100_000  # a received snapshot waits for the end of a running job
 FREEING_US = 2_000_000  # the time until deleted files show up as free space
 OFFER_VALID_US = 5_000_000  # a leader repeats its offer sooner while a follower needs the snapshot
-LAST_RESERVE_DIVISOR = 64  # this part of the reserve stays free even on a full disk
 ENTRY_BYTES = 64  # overhead of a log entry besides its effects
+
+# Returns the free disk space that the log needs for these entries and so many more bytes (`QueuedLog`).
+MissingLogBytes = Callable[[Sequence[Entry], int], int]
 
 
 class DiskSpace(StrEnum):
@@ -118,6 +123,11 @@ class SnapshotPolicy:
         """The free space below which a disk is full: the log's next segment, and a quarter of one for a
         snapshot after that. The log still has at least half a segment for deletions then."""
         return self.reserve_bytes * 5 // 8
+
+    @property
+    def last_reserve_bytes(self) -> int:
+        """The part of the reserve that stays free even on a full disk, for small files."""
+        return self.reserve_bytes // 64
 
 
 class SnapshotsHost(Protocol):
@@ -198,6 +208,7 @@ class ShardSnapshots:
         spread: float,
         log: Log,
         check_copy: Callable[[Snapshot], DumpCheck] | None = None,
+        missing_log_bytes: MissingLogBytes | None = None,
     ) -> None:
         """Create the manager with the snapshots in `found`, oldest first. `spread` in [0, 1) staggers this
         node's snapshots against those of other nodes. If `forks` is None, every snapshot is replayed.
@@ -219,6 +230,7 @@ class ShardSnapshots:
         self._replica = replica
         self._forks = forks
         self._copies = copies
+        self._missing_log_bytes = missing_log_bytes
         self._spread = spread
         self._log = log
         self._last_us = host.now_us()
@@ -227,6 +239,8 @@ class ShardSnapshots:
         self._next_takes = 1  # expected size of the next snapshot, as a multiple of the newest
         self._estimated_data_bytes: int | None = None  # `data_bytes` when that multiple was set
         self._freeing_until_us = 0  # files are being deleted
+        self._next_leftovers_us = 0
+        self._job_headroom_bytes: int | None = None  # the result of `_headroom_bytes` when the job started
         self._install_lacks_room_until_us = 0
         self._overdue_since_us: int | None = None
         self._no_copy_before_us = 0  # after a copy has failed its check
@@ -252,7 +266,7 @@ class ShardSnapshots:
             call_later=host.call_later,
             wall_ms=host.wall_ms,
             access=lambda: host.access_record,
-            has_free_space=self.has_free_space,
+            has_free_space=lambda size: host.free_bytes() - size >= self.job_reserve_bytes,
             log=log,
             on_done=self._on_made,
         )
@@ -413,7 +427,7 @@ class ShardSnapshots:
         # The multiple is only a guess, which must not keep a shard from accepting writes for long.
         is_last_resort = self.needs_room and now_us >= self._not_before_us + self._policy.retry_us
         takes = 1 if is_last_resort else self._next_takes
-        return not self._lacked_space or self.has_free_space(takes * self._expected_bytes())
+        return not self._lacked_space or self._has_space_for_job(takes * self._expected_bytes())
 
     def _has_space_for_next(self) -> bool:
         """Return whether the next snapshot is expected to fit beside the log's whole reserve."""
@@ -457,13 +471,24 @@ class ShardSnapshots:
     def _free_space(self) -> None:
         """Delete the files that a node with a full disk can do without.
 
-        After a restart no snapshot is verified yet. The one from which the engine was filled is, once the
-        engine serves.
+        After a restart no snapshot is verified yet. The one that the engine has loaded is, even if the
+        engine cannot catch up.
         """
-        loaded = self._replica.filled_from
-        if not self._has_marked and can_fork(self._replica) and loaded in self.kept:
+        loaded = self._replica.last_loaded
+        if not self._has_marked and loaded in self.kept:
             self._keep(loaded)
         self._prune()
+        if self._host.now_us() >= self._next_leftovers_us:
+            self._next_leftovers_us = self._host.now_us() + FREEING_US
+            self._remove_leftovers()
+
+    def _remove_leftovers(self) -> None:
+        """Delete the files that would otherwise stay until the next snapshot: the segments of a log that an
+        installed snapshot has replaced, and downloads that the log has overtaken."""
+        if self._raft.first_index > 1:
+            self._host.compact(Index(self._raft.first_index - 1))
+        if not self.receiver.busy:
+            self._files.run(partial(store.drop_parts, up_to=self._raft.commit_index), self._on_removed)
 
     def _is_due(self, now_us: int) -> bool:
         if self._replica.outdated:
@@ -552,6 +577,7 @@ class ShardSnapshots:
 
     def _start(self, job: SnapshotJob) -> None:
         self._lacked_space = self._lacked_space and not self._has_space_for_next()
+        self._job_headroom_bytes = self._headroom_bytes()
         self.job = job
         job.start()
 
@@ -613,8 +639,46 @@ class ShardSnapshots:
     def has_free_space(self, size: int = 0) -> bool:
         """Return whether `size` more bytes fit on the disk without using the space reserved for the Raft
         log. On a full disk, most of that reserve may be used."""
-        reserve_bytes = self._policy.reserve_bytes // (LAST_RESERVE_DIVISOR if self.needs_room else 1)
+        reserve_bytes = self._reserve_bytes(0 if self.needs_room else None)
         return self._host.free_bytes() - size >= reserve_bytes
+
+    def _has_space_for_job(self, size: int) -> bool:
+        """Return whether a job that starts now could write `size` bytes."""
+        return self._host.free_bytes() - size >= self._reserve_bytes(self._headroom_bytes())
+
+    @property
+    def job_reserve_bytes(self) -> int:
+        """The disk space that the running job must leave free. Any thread may read it."""
+        return self._reserve_bytes(self._job_headroom_bytes)
+
+    def _headroom_bytes(self) -> int | None:
+        """Return how much a job that starts now must let the log grow, or None if it must leave the whole
+        reserve. The result is 0 if the log cannot get another segment even without the job."""
+        if not self.needs_room:
+            return None
+        half_segment_bytes = self._policy.reserve_bytes // 4
+        return half_segment_bytes if self._host.free_bytes() >= self._reserve_bytes(half_segment_bytes) else 0
+
+    def _reserve_bytes(self, headroom_bytes: int | None) -> int:
+        """Return the free space that the log needs to grow by `headroom_bytes`, or the whole reserve if that
+        is None."""
+        if headroom_bytes is None:
+            return self._policy.reserve_bytes
+        missing = self._missing_log_bytes
+        missing_bytes = 0 if missing is None else missing((), headroom_bytes)
+        if headroom_bytes == 0 and missing_bytes > self._host.free_bytes():
+            missing_bytes = 0  # the log cannot grow until a snapshot has freed space
+        return self._policy.last_reserve_bytes + missing_bytes
+
+    def has_room_for(self, entries: Sequence[Entry]) -> bool:
+        """Return whether the log is certain to get the disk space for `entries`. Space that a running job or
+        download may take does not count."""
+        if self._missing_log_bytes is None or not (missing_bytes := self._missing_log_bytes(entries, 0)):
+            return True
+        free_bytes = self._host.free_bytes() - self.receiver.unallocated_bytes
+        if self.job is not None and self._job_headroom_bytes is not None:
+            free_bytes = min(free_bytes, self.job_reserve_bytes)
+        return missing_bytes + self._policy.last_reserve_bytes <= free_bytes
 
     @property
     def load_bytes_max(self) -> int:
@@ -707,7 +771,7 @@ class ShardSnapshots:
         can_recover = len(self._raft.membership.voters) >= VOTERS_MIN
         is_last_resort = self.needs_room and (
             self._host.free_bytes() < self._policy.full_bytes
-            or not self.has_free_space(self._expected_bytes())
+            or not self._has_space_for_job(self._expected_bytes())
         )
         keeps = 1 if is_last_resort or (can_recover and not self._has_space_for_next()) else store.KEPT
         surplus, due = settled[:-keeps], settled[-keeps:]

@@ -87,7 +87,7 @@ def load(directory: Directory, events: Log = _SILENT) -> list[Snapshot]:
             _report(events, stem, str(error))
     found.sort(key=lambda snapshot: snapshot.index)
     if found:
-        _drop_parts(directory, found[-1])
+        drop_parts(directory, found[-1].index)
     sweep(directory)
     return found
 
@@ -96,11 +96,11 @@ def _report(events: Log, name: str, reason: str) -> None:
     events.error("snapshot_quarantined", name=name, reason=reason)
 
 
-def _drop_parts(directory: Directory, newest: Snapshot) -> None:
-    """Delete the partial downloads of the snapshot `newest` and of all older snapshots."""
+def drop_parts(directory: Directory, up_to: int) -> None:
+    """Delete the partial downloads of all snapshots up to the log index `up_to`."""
     for name in directory.list():
         stem = name.removesuffix(PART_SUFFIX).removesuffix(NOTE_SUFFIX)
-        if stem != name and stem <= newest.name:
+        if stem != name and stem <= snapshot_name(up_to):
             directory.unlink(name)
 
 
@@ -267,7 +267,7 @@ def publish(directory: Directory, temporary: str, snapshot: Snapshot) -> None:
     directory.rename(temporary, snapshot.name + DATA_SUFFIX)
     directory.sync_dir()
     _write_atomically(directory, snapshot.name + MANIFEST_SUFFIX, snapshot.encode())
-    _drop_parts(directory, snapshot)
+    drop_parts(directory, snapshot.index)
 
 
 def verify(directory: Directory, snapshot: Snapshot) -> None:

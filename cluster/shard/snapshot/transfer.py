@@ -123,6 +123,11 @@ class SnapshotReceiver:
         """Whether the whole file has arrived, and is being checked or published."""
         return self.busy and self._checking
 
+    @property
+    def unallocated_bytes(self) -> int:
+        """The disk space that the transfer is about to take."""
+        return 0 if self.snapshot is None or self._opened else self.snapshot.size
+
     def on_offer(self, leader: NodeId, snapshot: Snapshot) -> None:
         """Handle the leader's offer to send a snapshot. This starts a download, continues the current
         download, or ignores the offer."""

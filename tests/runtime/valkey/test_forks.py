@@ -1,6 +1,7 @@
 """Test snapshots from a fork of a serving engine, and the streaming check of their files."""
 
 import asyncio
+import shutil
 import socket
 import sys
 from contextlib import closing
@@ -18,11 +19,13 @@ from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.forks import ValkeyForks
 from azimuth.cluster.runtime.valkey.process import EngineProcess
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file, receive_rdb
+from azimuth.cluster.shard.snapshot.job import NO_SPACE
 from tests.support.engine_driver import (
     DEADLINE_S,
     KINDS,
     Client,
     digest_of,
+    dumped,
     engines,
     feed_empty,
     new_primary,
@@ -394,5 +397,28 @@ def test_exhausted_memory_abandons_the_fork_of_a_primary(tmp_path, monkeypatch):
             assert "copy-on-write: cgroup /box had only 50 MB left" in await fork.error()
             await until_nothing_is_left(engine)
             assert await client.call("SET", "a", 1) == b"OK"
+
+    run(test())
+
+
+@pytest.mark.parametrize("method", ["fork", "save", "encrypted save"])
+def test_dump_stops_at_the_reserve_although_nobody_cancels_it(tmp_path, method):
+    if method == "save" and sys.platform != "linux":
+        pytest.skip("only Linux can limit the files of another process")
+
+    def all_but_one_megabyte():
+        return shutil.disk_usage(tmp_path).free - MB
+
+    async def test():
+        async with engines(KINDS[1], tmp_path) as make:
+            keys = file_keys() if method == "encrypted save" else None
+            engine, _, client = await new_primary(make, keys=keys)
+            await client.call("CONFIG", "SET", "rdbcompression", "no")
+            await client.call("DEBUG", "POPULATE", 100, "k", 200_000)
+            engine.disk_reserve_bytes = all_but_one_megabyte if method == "save" else lambda: 1 << 60
+            error = await (Fork(engine).error() if method == "fork" else dumped(engine, NAME))
+            assert NO_SPACE in error
+            await until_nothing_is_left(engine)
+            assert not list(engine.directory.glob("*.rdb"))
 
     run(test())

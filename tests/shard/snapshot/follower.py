@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 
 from azimuth.cluster.az.topology import Topology, plan_topology
 from azimuth.cluster.engine.protocol import EngineEvents
@@ -41,13 +42,17 @@ class StallingEngine(ModelEngine):
 class Follower:
     """`Host` and `SnapshotShell` of one node, whose leader is the test."""
 
-    def __init__(self, forks=None, check_copy=None, has_engine=True) -> None:
+    def __init__(self, forks=None, check_copy=None, has_engine=True, restarts=None) -> None:
+        """Create the node, with a copy of the log and the files of the follower `restarts` if given."""
         self.world, self.disk = new_disk()
         self._files = Files(self.world, self.disk)
-        self.storage = MemoryStorage()
+        self.storage = MemoryStorage() if restarts is None else deepcopy(restarts.storage)
+        for name in () if restarts is None else restarts.disk.list():
+            file = restarts.disk.open(name)
+            self.disk.create(name, file.size()).write(0, file.read(0, file.size()))
         self.log = Marks()
         self.engines: list[StallingEngine] = []  # the node's engine, then the snapshot engines
-        self.told = 0  # number of entries sent
+        self.told = self.storage.last_index  # number of entries sent
         self.holds_marks = False
         self._marks: list[Callable[[], None]] = []  # callbacks of marks that are not durable yet
         self.node = Node(

@@ -12,9 +12,10 @@ from azimuth.cluster.shard.messages import SnapshotChunk, SnapshotFetch, Snapsho
 from azimuth.cluster.shard.snapshot import store
 from azimuth.cluster.shard.snapshot.job import STALL_US
 from azimuth.cluster.shard.snapshot.manager import DiskSpace
-from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
+from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, snapshot_name
+from azimuth.cluster.shard.snapshot.store import PART_SUFFIX
 from azimuth.cluster.shard.stream import extend_crc
-from tests.shard.snapshot.follower import LEADER, RESERVE_BYTES, Follower
+from tests.shard.snapshot.follower import ENTRIES, LEADER, RESERVE_BYTES, Follower
 from tests.shard.snapshot.harness import files_of
 
 RETRY_US = 30_000_000
@@ -270,3 +271,99 @@ def test_snapshot_that_a_follower_cannot_continue_without_may_use_the_reserve():
         wait(follower, 600_000)
         assert guard.space is DiskSpace.FULL
     assert follower.snapshots.receiver.snapshot == offered
+
+
+SEGMENT_BYTES = RESERVE_BYTES // 2
+
+
+def with_log_room(room_bytes):
+    """Return a follower whose log needs a new segment for more than `room_bytes`, and its forks."""
+    forks = Forks()
+    follower = forks.follower
+    follower.node.disk_guard.enable(None)
+    follower.snapshot()
+    follower.snapshots._missing_log_bytes = lambda entries, more_bytes: (
+        SEGMENT_BYTES * (sum(len(entry.payload) + 1 for entry in entries) + more_bytes > room_bytes)
+    )
+    return follower, forks
+
+
+def start_job_on_a_full_disk(follower, forks, free_bytes):
+    forks.hangs = True
+    follower.snapshots._expected_bytes = lambda: 0
+    follower.tell(follower.told + 5)
+    leave_free(follower, free_bytes)
+    follower.until(lambda: follower.snapshots.job is not None)
+
+
+@pytest.mark.parametrize(
+    ("room_segments", "free_segments", "kept_segments"),
+    [(0.6, 1.2, 0), (0.4, 1.2, 1), (0.4, 0.9, 0)],  # in the last case, only a snapshot can make room
+)
+def test_job_on_a_full_disk_leaves_the_log_half_a_segment(room_segments, free_segments, kept_segments):
+    follower, forks = with_log_room(room_segments * SEGMENT_BYTES)
+    start_job_on_a_full_disk(follower, forks, int(free_segments * SEGMENT_BYTES))
+    assert follower.snapshots.job_reserve_bytes // SEGMENT_BYTES == kept_segments
+
+
+def test_follower_does_not_count_on_space_that_its_job_may_take():
+    follower, forks = with_log_room(0.6 * SEGMENT_BYTES)
+    start_job_on_a_full_disk(follower, forks, int(1.2 * SEGMENT_BYTES))
+    assert follower.snapshots.has_room_for(ENTRIES[:1])
+    assert not follower.snapshots.has_room_for(ENTRIES[:100])
+    follower.snapshots.job.abort()
+    follower.snapshots.job = None
+    assert follower.snapshots.has_room_for(ENTRIES[:100])
+
+
+def test_follower_without_room_drops_entries_until_there_is_room():
+    follower, _ = with_log_room(0)
+    raft, guard, last, requests = follower.node.raft, follower.node.disk_guard, follower.told, []
+    guard._request_snapshot = requests.append
+    leave_free(follower, SEGMENT_BYTES - 1)
+    for _ in range(30):
+        follower.tell(last + 1)
+        follower.told = last
+        wait(follower, 100_000)
+    assert (raft.last_index, raft.leader) == (last, LEADER)
+    assert set(requests) == {last} and "no room for the log" in guard.problems()[0]
+
+    leave_free(follower, 100 * RESERVE_BYTES)
+    follower.tell(last + 1)
+    wait(follower, 3_000_000)
+    assert raft.last_index == last + 1 and guard.problems() == []
+
+
+def test_full_disk_deletes_the_replaced_log_and_an_overtaken_download():
+    follower, compacted = Forks().follower, []
+    follower.node.disk_guard.enable(None)
+    follower.snapshot()
+    snapshot = follower.snapshots.newest
+    follower.node.install_snapshot(snapshot)
+    follower.storage.compact(snapshot.index)
+    follower.compact = compacted.append
+    wait(follower, 100_000)
+    follower.tell(follower.told + 1)
+    overtaken, needed = (snapshot_name(follower.told + ahead) + PART_SUFFIX for ahead in (0, 1))
+    for name in (overtaken, needed):
+        follower.disk.create(name, 100).close()
+    leave_free(follower, 0)
+    wait(follower, 500_000)
+    assert compacted == [snapshot.index]
+    assert follower.disk.list() == [*files_of(snapshot), needed]
+
+
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_node_that_starts_on_a_full_disk_deletes_its_older_snapshot_and_log(has_leader):
+    earlier = Follower()
+    earlier.snapshot()
+    newest = earlier.snapshot()
+    follower = Follower(restarts=earlier)
+    assert len(follower.snapshots.kept) == 2
+    if has_leader:
+        follower.until(follower.in_step)
+    leave_free(follower, 0)
+    follower.node.disk_guard.enable(None)
+    follower.run_for(200_000)
+    assert [one.index for one in follower.snapshots.kept] == [newest]
+    assert follower.storage.first_index == newest + 1

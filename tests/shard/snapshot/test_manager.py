@@ -36,7 +36,8 @@ def test_two_snapshots_are_kept_and_the_log_starts_after_the_older() -> None:
 
 
 def test_log_of_recorded_replies_is_compacted_although_the_data_do_not_change(monkeypatch) -> None:
-    record = Envelope(ledger.TAG, b"x" * LOG_BYTES).encode()
+    body = ledger.encode_record(ledger.CommandId(b"key", 1), b"x" * LOG_BYTES)
+    record = Envelope(ledger.TAG, body).encode()
     records = [Entry(Index(index), Term(1), EntryKind.RECORD, record) for index in range(6, 12)]
     offset = point_of(ENTRIES, 5).offset
     monkeypatch.setattr("tests.shard.snapshot.follower.ENTRIES", [*ENTRIES[:5], *records])
