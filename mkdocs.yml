@@ -75,6 +75,7 @@ nav:
       - reference/errors.md
       - reference/clients.md
       - reference/exactly-once.md
+      - reference/messages.md
       - reference/router.md
       - reference/plain.md
       - reference/modules.md
