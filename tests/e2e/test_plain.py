@@ -55,7 +55,7 @@ def test_every_port_serves_all_keys_and_survives_the_loss_of_the_leader(
     assert (messages.get_message(timeout=60) or {}).get("data") == b"x"
 
 
-def test_subscriber_gets_one_event_per_expired_key_across_a_failover(
+def test_subscriber_gets_one_event_per_expired_key_and_is_disconnected_in_a_failover(
     make_cluster: Callable[..., RunningCluster],
 ) -> None:
     cluster = make_cluster(plain=True)
@@ -76,5 +76,10 @@ def test_subscriber_gets_one_event_per_expired_key_across_a_failover(
 
     expires("before")
     cluster.launcher.kill([leader])
+    with pytest.raises(redis.ConnectionError):  # notifications are in no log, so some may have been missed
+        events.connection.read_response(push_request=True)
+    events = client.pubsub()
+    events.subscribe(channel)
+    assert (events.get_message(timeout=60) or {}).get("type") == "subscribe"
     expires("after")
     expires("last")
