@@ -129,6 +129,25 @@ def test_stream_of_messages_arrives_once_and_in_order(setup, fault):
     assert texts(subscriber) == acknowledged and len(acknowledged) > 200 and not subscriber.closed
 
 
+def test_subscribers_with_different_positions_share_a_replay(plain, monkeypatch):
+    world, publisher = plain.world, plain.client()
+    subscribers = [plain.subscriber("SUBSCRIBE news") for _ in range(3)]
+    with monkeypatch.context() as patch:
+        for number, subscriber in enumerate(subscribers):
+            plain.hold_renewal(patch, subscriber)
+            subscriber.session.subscriber.reconnect()
+            publisher.call("PUBLISH", "news", number)
+            world.run(20_000)
+    with monkeypatch.context() as patch:
+        pending = []
+        patch.setattr(replay.Replays, "_step", lambda replays: pending.append(replays))
+        world.run(200_000)
+    assert list(map(texts, subscribers)) == [[], [b"0"], [b"0", b"1"]]
+    pending.pop()._step()
+    world.run(100_000)
+    assert list(map(texts, subscribers)) == [[b"0", b"1", b"2"]] * 3
+
+
 def test_message_is_not_delivered_before_its_commit(plain):
     world = plain.world
     subscriber, publisher = plain.subscriber("SUBSCRIBE news"), world.client(world.primary())

@@ -1,0 +1,94 @@
+"""Mutants of the delivery of published messages behind a forwarder."""
+
+from dataclasses import replace
+
+from tests.mutants import Mutant
+
+LANE, REPLAY = "cluster/node/messages/committed_lane.py", "cluster/node/messages/replay.py"
+SERVICE, CONFIRMATIONS = "cluster/node/messages/service.py", "cluster/node/messages/confirmations.py"
+SUBSCRIPTIONS, SUBSCRIBER = "cluster/front/engine/pubsub.py", "cluster/front/session/subscriber.py"
+TESTS, RUNS = "tests/router/test_subscribers.py::", "tests/sim/test_subscribers.py::"
+PLAIN_RUN, SHARDED_RUN = (
+    RUNS + "test_subscribers_of_a_plain_cluster",
+    RUNS + "test_subscribers_of_a_router_with_two_shards",
+)
+
+NO_REPLAY = Mutant(
+    why="a resumed subscriber does not get the messages that it has missed",
+    file=LANE,
+    old='self._release(end, [b"".join(messages)] if messages else [])',
+    new="self._release(end, [])",
+    test=TESTS + "test_messages_published_while_the_subscriber_is_away_are_replayed[plain-crash]",
+)
+OLD_POSITION = Mutant(
+    why="a subscriber resumes from its first position",
+    file=SUBSCRIPTIONS,
+    old="self._position = batch.position",
+    new="self._position = batch.position if self._position == NO_POSITION else self._position",
+    test=TESTS + "test_messages_published_while_the_subscriber_is_away_are_replayed[follower-crash]",
+)
+UNCOMMITTED = Mutant(
+    why="a message is delivered before its commit",
+    file=SERVICE,
+    old="replica.gate.submit(offset, callback, size)",
+    new="callback()",
+    test=TESTS + "test_message_is_not_delivered_before_its_commit",
+)
+UNREPORTED = Mutant(
+    why="subscribers stay connected although a message of another shard was lost",
+    file=CONFIRMATIONS,
+    old=".deadline_us <= now_us:",
+    new=".deadline_us <= 0:",
+    test=TESTS + "test_subscriber_that_is_away_learns_of_a_lost_message_from_the_log",
+)
+
+MUTANTS = (
+    NO_REPLAY,
+    OLD_POSITION,
+    UNCOMMITTED,
+    UNREPORTED,
+    *(
+        replace(mutant, why=f"{mutant.why}, in the simulator", test=run)
+        for mutant, run in [
+            (NO_REPLAY, PLAIN_RUN),
+            (OLD_POSITION, PLAIN_RUN),
+            (UNCOMMITTED, PLAIN_RUN),
+            (UNREPORTED, SHARDED_RUN),
+        ]
+    ),
+    Mutant(
+        why="a replay repeats the message that ends at the subscriber's position",
+        file=REPLAY,
+        old="self.begin < message.end <= self.end",
+        new="self.begin <= message.end <= self.end",
+        test=TESTS + "test_subscribers_with_different_positions_share_a_replay",
+    ),
+    Mutant(
+        why="a new primary ignores the unconfirmed messages of its predecessor",
+        file=CONFIRMATIONS,
+        old="self._inherited = self.track(self._published_end)",
+        new="pass",
+        test=TESTS + "test_subscriber_is_closed_once_if_a_message_of_another_shard_is_lost[crashed primary]",
+    ),
+    Mutant(
+        why="a subscriber of keyspace notifications is resumed",
+        file=SERVICE,
+        old="if is_notifying and covers_notifications(",
+        new="if False and covers_notifications(",
+        test=TESTS + "test_subscriber_that_can_miss_keyspace_notifications_is_closed",
+    ),
+    Mutant(
+        why="a SUBSCRIBE in flight at a failover closes the connection",
+        file=SUBSCRIBER,
+        old="self._pipeline.hold(command, Stall.UNAVAILABLE)",
+        new="self._pipeline.close_when_drained()",
+        test=TESTS + "test_command_in_flight_is_sent_again[plain-crash]",
+    ),
+    Mutant(
+        why="a refused SUBSCRIBE leaves the connection open",
+        file="cluster/front/session/dispatcher.py",
+        old="if not isinstance(error, Moved):  # most clients",
+        new="if False:  # most clients",
+        test=TESTS + "test_node_that_cannot_take_a_subscription_closes_the_connection",
+    ),
+)

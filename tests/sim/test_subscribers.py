@@ -1,0 +1,41 @@
+"""Runs in which subscribers behind a forwarder stay through failovers. tests/mutants/messages.py has the bugs
+that each must find."""
+
+import pytest
+
+from azimuth.cluster import native
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.simulation import Simulation
+
+
+def run(seed: int, kinds: tuple[str, ...], victim: float = 0.6, **fields) -> list:
+    """Run publishers and subscribers through the faults `kinds`, and return the LISTEN operations."""
+    config = SimConfig(
+        seed,
+        native=bool(native.core),
+        duration_us=300_000 + 700_000 * len(kinds),
+        sync_max_us=10_000,
+        workloads=(
+            WorkloadConfig("counter", 2, 10.0, keys=1),
+            WorkloadConfig("broadcast", 3, 40.0, keys=1, depth=4),
+        ),
+        faults=tuple(
+            PlannedFault(300_000 + 700_000 * at, kind, victim, 400_000, 0.5) for at, kind in enumerate(kinds)
+        ),
+        **fields,
+    )
+    outcome = Simulation(config).run()
+    assert outcome.violations == []
+    return [op for op in outcome.history if op.subscribed_us is not None]
+
+
+@pytest.mark.parametrize("seed", [1])
+def test_subscribers_of_a_plain_cluster(seed):
+    listeners = run(seed, ("transfer", "isolate", "transfer"), shards=1, plain=True)
+    assert any(op.final and op.subscribed_us < 1_000_000 + listeners[0].began_us for op in listeners)
+
+
+@pytest.mark.parametrize("seed", [2])  # in an even seed, some messages are published on the other shard
+def test_subscribers_of_a_router_with_two_shards(seed):
+    listeners = run(seed, ("kill", "kill"), shards=2, router=True)
+    assert any(op.unsubscribed_us is None for op in listeners), "a relayed message was lost"
