@@ -1,5 +1,7 @@
 """`azimuth router`."""
 
+import re
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -9,7 +11,7 @@ from click.core import ParameterSource
 from azimuth.cli.options import GivenPath, dir_option, json_option
 from azimuth.cli.output import print_json
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.router.process import RouterTls, run_router
+from azimuth.cluster.control.router.process import Listening, RouterPorts, RouterTls, run_router
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.routes import Address
 from azimuth.cluster.router.host import (
@@ -41,6 +43,12 @@ def _parse_addresses(context: click.Context, param: click.Parameter, texts: tupl
     return addresses
 
 
+def _parse_mode(context: click.Context, param: click.Parameter, text: str) -> int:
+    if not re.fullmatch(r"0?[0-7]{3}", text):
+        raise click.BadParameter(f"{text!r} is not a file mode in octal, for example 660")
+    return int(text, 8)
+
+
 @click.command()
 @click.argument("nodes", metavar="[HOST:PORT]...", nargs=-1, callback=_parse_addresses)
 @click.option(
@@ -51,6 +59,38 @@ def _parse_addresses(context: click.Context, param: click.Parameter, texts: tupl
     help="The port to listen on; 0 picks a free one.",
 )
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")
+@click.option(
+    "--unix-socket",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="PATH",
+    help="Listen on this Unix socket, without TLS. TCP is then off, unless you also give an option for it.",
+)
+@click.option(
+    "--unix-socket-mode",
+    metavar="OCTAL",
+    default="660",
+    show_default=True,
+    callback=_parse_mode,
+    help="The permissions of that socket.",
+)
+@click.option(
+    "--metrics-port",
+    type=click.IntRange(0, 65_535),
+    help="Serve Prometheus metrics at /metrics and a readiness check at /ready on this port.",
+)
+@click.option(
+    "--metrics-host",
+    metavar="ADDRESS",
+    default="127.0.0.1",
+    show_default=True,
+    help="The address for --metrics-port. Whoever can reach it can read the metrics.",
+)
+@click.option(
+    "--cluster-id",
+    metavar="ID",
+    help="Serve only the cluster with this cluster_id in its cluster.toml.  [default: as in --dir, or else "
+    "the first cluster that answers]",
+)
 @click.option("--ca", type=PEM_FILE, help="Use TLS to the nodes, and trust this CA.  [default: as in --dir]")
 @click.option("--certificate", type=PEM_FILE, help="Require TLS from clients, with this certificate (PEM).")
 @click.option("--key", type=PEM_FILE, help="Its private key.")
@@ -95,6 +135,11 @@ def router(
     nodes: list[Address],
     port: int,
     host: str,
+    unix_socket: Path | None,
+    unix_socket_mode: int,
+    metrics_port: int | None,
+    metrics_host: str,
+    cluster_id: str | None,
     ca: Path | None,
     certificate: Path | None,
     key: Path | None,
@@ -110,10 +155,8 @@ def router(
 
     Run it beside your application, until Ctrl-C or SIGTERM. It stores nothing, and needs no key or password:
     each client logs in as it would at a node. Give it the cluster's directory, or the client addresses of
-    some nodes; it learns the others from them. It prints its address when a node has answered.
-
-    Each address must be a node's own. With that of a load balancer or a Kubernetes Service, the router can
-    apply writes twice.
+    some nodes or of a load balancer; it learns the others from them. It prints its address when a node has
+    answered, and exits with code 1 if another cluster has taken the place of its own.
 
     Only this machine reaches it. With another --host it needs --certificate and --key, and a cluster with
     users.
@@ -122,40 +165,94 @@ def router(
     Examples:
         azimuth router --port 6379 --dir ~/shop/.azimuth
         azimuth router 10.0.1.5:7001 10.0.2.5:7001 10.0.3.5:7001 --ca ca.crt --pipeline-order slot
+        azimuth router db.shop.svc:7001 --ca ca.crt --unix-socket /run/redis.sock --metrics-port 9122
     """
+    given = {
+        name for name in context.params if context.get_parameter_source(name) is not ParameterSource.DEFAULT
+    }
     if nodes and context.get_parameter_source("directory") is ParameterSource.COMMANDLINE:
         raise click.UsageError("give either --dir or the nodes' addresses")
+    if cluster_id is not None and not (nodes and cluster_id):
+        raise click.UsageError(
+            "--cluster-id needs an id and the nodes' addresses; a directory has its own id"
+        )
+    if "unix_socket_mode" in given and unix_socket is None:
+        raise click.UsageError("--unix-socket-mode needs --unix-socket")
+    if "metrics_host" in given and metrics_port is None:
+        raise click.UsageError("--metrics-host needs --metrics-port")
     if (certificate is None) != (key is None):
         raise click.UsageError("--certificate and --key need each other")
     if not is_loopback(host) and certificate is None:
         raise ConfigError(f"--host {host}: other machines could reach it; give --certificate and --key")
-    limits = Limits()
+    limits, why_outdated = Limits(), None
     if not nodes:
         config = _routable_config(directory)
-        nodes = [node.client_address for node in config.topology.nodes if not node.journal_only]
-        limits = config.limits
+        nodes, cluster_id, limits = _seeds(config), config.topology.cluster_id, config.limits
+        why_outdated = partial(_why_outdated, directory, config)
         if config.tls and ca is None:
             ca = config.tls_in(directory) / f"{AUTHORITY}.crt"
     settings = RouterSettings(
         seeds=tuple(nodes),
         address=(host, port),
+        cluster_id=cluster_id or "",
         primary_wait_us=primary_wait_ms * 1000,
         pipeline_order=PipelineOrder(pipeline_order),
         cross_slot=CrossSlotMode(cross_slot),
         sessions_max=sessions_max or limits.sessions_max,
         command_bytes_max=limits.command_bytes_max,
         client_memory_bytes_max=client_memory_bytes_max or limits.client_memory_bytes_max,
+        keeps_memory_limit=client_memory_bytes_max is not None,
         needs_users=not is_loopback(host),
         contains_client_errors=True,
     )
+    ports = RouterPorts(
+        has_tcp=unix_socket is None or bool(given & {"port", "host", "certificate"}),
+        unix_socket=unix_socket and unix_socket.absolute(),
+        unix_socket_mode=unix_socket_mode,
+        monitoring=None if metrics_port is None else (metrics_host, metrics_port),
+    )
+    show = partial(_show_addresses, ports.unix_socket, has_tls=certificate is not None, as_json=as_json)
+    run_router(settings, RouterTls(ca, certificate, key), ports, show, why_outdated)
 
-    def on_listening(address: Address) -> None:
-        if as_json:
-            print_json({"host": address[0], "port": address[1], "tls": certificate is not None})
-        else:
-            click.echo(f"{'rediss' if certificate else 'redis'}://{format_address(address)}")
 
-    run_router(settings, RouterTls(ca, certificate, key), on_listening)
+def _show_addresses(unix_socket: Path | None, listening: Listening, *, has_tls: bool, as_json: bool) -> None:
+    clients, monitoring = listening
+    if as_json:
+        host, port = clients or (None, None)
+        print_json(
+            {
+                "host": host,
+                "port": port,
+                "tls": has_tls,
+                "unix_socket": unix_socket and str(unix_socket),
+                "metrics_port": monitoring and monitoring[1],
+            }
+        )
+        return
+    if clients is not None:
+        click.echo(f"{'rediss' if has_tls else 'redis'}://{format_address(clients)}")
+    if unix_socket is not None:
+        click.echo(f"unix://{unix_socket}")
+    if monitoring is not None:
+        click.echo(f"http://{format_address(monitoring)}/metrics")
+
+
+def _seeds(config: ClusterConfig) -> list[Address]:
+    return [node.client_address for node in config.topology.nodes if not node.journal_only]
+
+
+def _why_outdated(directory: Path, at_start: ClusterConfig) -> str:
+    """Return why a router that has read `at_start` cannot find the cluster that is now in `directory`, or ""
+    if it can."""
+    try:
+        config = Launcher(directory).config
+    except (ConfigError, OSError):  # the cluster is being replaced
+        return ""
+    if config.topology.cluster_id != at_start.topology.cluster_id:
+        return f"{directory} now holds another cluster; start the router again to serve that one"
+    if set(_seeds(config)).isdisjoint(_seeds(at_start)):
+        return f"the nodes of the cluster in {directory} have new addresses; start the router again"
+    return ""
 
 
 def _routable_config(directory: Path) -> ClusterConfig:

@@ -16,6 +16,7 @@ does. It has no engine and no users, and stores nothing.
 | `monitor.py` | the connections of a client that runs MONITOR |
 | `logins.py` | the check of a login at a node |
 | `poller.py`, `routing_table.py` | the nodes' reports; the primaries and slots that follow from them |
+| `status.py` | the figures for the metrics and the readiness check |
 | `native_host.py` | the callbacks of the native path, which forwards commands to a plain cluster in C |
 | `without_engine.py` | the services of a node that a router lacks |
 | `host.py` | the interface to the shell, and the settings |

@@ -39,6 +39,7 @@ class FilterHost(Protocol):
 
     @property
     def has_all_primaries(self) -> bool: ...
+    def explain(self, error: ReplyError) -> ReplyError: ...
     def start_monitor(self, session: Session, on_done: OnReply) -> None: ...
 
 
@@ -72,7 +73,7 @@ class CommandFilter:
     def reject(self, error: ReplyError, command: Command | None = None) -> None:
         if isinstance(error, CrossSlot) and command is not None and self._router.table is not None:
             self._router.cross_slot.on_refused(self._session, self._router.table.name_of(command.args))
-        self._dispatcher.reject(error, command)
+        self._dispatcher.reject(self._router.explain(error), command)
 
     def _is_login_accepted(self, command: Command, arguments: list[bytes]) -> bool:
         """Return True if a node has just accepted the login. Otherwise hold or answer `command`."""

@@ -46,14 +46,17 @@ class CrossSlotMode(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RouterSettings:
-    seeds: tuple[Address, ...]  # client ports of nodes, from which the router learns the others
+    seeds: tuple[Address, ...]  # addresses that lead to nodes, from which the router learns the others
     address: Address = ("127.0.0.1", 6379)  # where the router listens
+    cluster_id: str = ""  # the only cluster to serve; empty for the first one that answers
     primary_wait_us: int = PRIMARY_WAIT_US  # how long a command waits for its shard to get a primary
     pipeline_order: PipelineOrder = PipelineOrder.TOTAL
     cross_slot: CrossSlotMode = CrossSlotMode.SPLIT
     sessions_max: int = 10_000
+    # These two apply until the nodes report their own limits, which those of release 0.4.0 do not.
     command_bytes_max: int = COMMAND_BYTES_MAX
     client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX
+    keeps_memory_limit: bool = False  # the operator has chosen it, so the nodes' limit does not replace it
     needs_users: bool = False  # reachable from other machines, so a cluster without users is not served
     contains_client_errors: bool = False  # see front/engine/client_errors.py
 

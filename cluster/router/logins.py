@@ -6,10 +6,13 @@ the nodes alone decide what a client may do.
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Loading
 from azimuth.cluster.front.commands.routes import Address
+from azimuth.cluster.front.engine.identity import NodeIdentity
 from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.command_queue import BEFORE_AUTH
@@ -19,31 +22,47 @@ from azimuth.cluster.router.host import RouterHost, open_control_lane
 Login = tuple[bytes, bytes]  # user and password
 LOGINS_KEPT_MAX: Final = 64
 ANSWER_US: Final = 500_000  # then another node is asked
+NODES_ASKED_MAX: Final = 3  # before a login is refused, unless a node that knows all users refuses it
 _WRONG: Final = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 
 
+def is_refusal(reply: bytes) -> bool:
+    """Return whether a reply to AUTH means that the node does not know the login."""
+    return reply.startswith((b"-WRONGPASS", b"-ERR AUTH"))  # the latter from a node that knows no users
+
+
 class AcceptedLogins:
-    """The logins that nodes have accepted most recently."""
+    """The logins that nodes have accepted most recently, and that are not known to be invalid."""
 
     def __init__(self) -> None:
-        self._may_poll: dict[Login, bool] = {}  # oldest first
+        self._logins: dict[Login, None] = {}  # oldest first
 
-    def __contains__(self, login: Login) -> bool:
-        return login in self._may_poll
+    def __contains__(self, login: object) -> bool:
+        return login in self._logins
+
+    def __len__(self) -> int:
+        return len(self._logins)
 
     def add(self, login: Login) -> None:
-        self._may_poll.pop(login, None)
-        self._may_poll[login] = True
-        if len(self._may_poll) > LOGINS_KEPT_MAX:
-            del self._may_poll[next(iter(self._may_poll))]
+        self._logins.pop(login, None)
+        self._logins[login] = None
+        if len(self._logins) > LOGINS_KEPT_MAX:
+            del self._logins[next(iter(self._logins))]
 
-    def newest(self) -> Login | None:
-        """Return the login with which to poll the nodes, or None if there is none."""
-        return next((login for login, may_poll in reversed(self._may_poll.items()) if may_poll), None)
+    def remove(self, login: Login) -> None:
+        del self._logins[login]
 
-    def stop_polling_with(self, login: Login) -> None:
-        if login in self._may_poll:
-            self._may_poll[login] = False
+    def newest(self, count: int) -> list[Login]:
+        """Return at most `count` logins, the newest first."""
+        return list(islice(reversed(self._logins), count))
+
+
+class Candidate(NamedTuple):
+    """A node that can check a login."""
+
+    address: Address
+    expected: NodeIdentity
+    knows_all_users: bool  # it is the primary of the shard that keeps the users
 
 
 class _Check(NamedTuple):
@@ -55,15 +74,21 @@ class _Check(NamedTuple):
 class LoginChecker:
     """One connection to a node, on which the AUTH commands of all clients are checked in order."""
 
-    def __init__(self, host: RouterHost, wait_us: int, candidates: Callable[[], Sequence[Address]]) -> None:
-        """Start without a connection. `candidates` returns the addresses of the nodes to ask, the best first.
-        A check fails with LOADING if none has answered within `wait_us`."""
+    def __init__(
+        self, host: RouterHost, wait_us: int, candidates: Callable[[], Sequence[Candidate]], rank: int = 0
+    ) -> None:
+        """Start without a connection. `candidates` returns the nodes to ask, the best first, and `rank` is
+        the position of the one to begin with. A check fails with LOADING if none has answered within
+        `wait_us`."""
         self._host = host
         self._wait_us = wait_us
         self._candidates = candidates
+        self._rank = rank
+        # Checks the logins that a node has refused although it may be behind
+        self._next = LoginChecker(host, wait_us, candidates, rank + 1) if rank + 1 < NODES_ASKED_MAX else None
         self._checks: deque[_Check] = deque()
         self._lane: ClientLane | None = None
-        self._address: Address | None = None
+        self._asked: Candidate | None = None
         self._failures = 0  # of the connections since the last answer
         self._progress_us = 0  # when the oldest check began to wait on the current connection
 
@@ -71,17 +96,21 @@ class LoginChecker:
         """Send AUTH with `arguments` to a node, and later pass its reply to `on_done`."""
         if max(map(len, arguments)) > BEFORE_AUTH.bulk_bytes_max:  # the node would close the connection
             self._host.call_soon(lambda: on_done(_WRONG))
-            return
+        else:
+            self._add(
+                _Check(encode_command([b"AUTH", *arguments]), self._host.now_us() + self._wait_us, on_done)
+            )
+
+    def _add(self, check: _Check) -> None:
         if not self._checks:
             self._progress_us = self._host.now_us()
-            if [self._address] != list(self._candidates()[:1]):
+            if self._asked != self._candidate(0):
                 self._close()
-        check = _Check(encode_command([b"AUTH", *arguments]), self._host.now_us() + self._wait_us, on_done)
         self._checks.append(check)
         if self._lane is None:
             self._connect()
         else:
-            self._lane.submit(ReplyTo(self._on_reply), check.raw)
+            self._lane.submit(ReplyTo(partial(self._on_reply, self._lane)), check.raw)
 
     def on_tick(self, now_us: int) -> None:
         if (
@@ -94,25 +123,36 @@ class LoginChecker:
             self._checks.popleft().on_done(Loading("No node answers, so the login cannot be checked").resp())
         if self._lane is None and self._checks:
             self._connect()
+        if self._next is not None:
+            self._next.on_tick(now_us)
+
+    def _candidate(self, skipped: int) -> Candidate | None:
+        candidates = self._candidates()
+        return candidates[(self._rank + skipped) % len(candidates)] if candidates else None
 
     def _connect(self) -> None:
-        if candidates := self._candidates():
-            self._address, self._progress_us = (
-                candidates[self._failures % len(candidates)],
-                self._host.now_us(),
-            )
-            self._lane = open_control_lane(self._host, self._address, self._on_lost)
-            for check in self._checks:
-                self._lane.submit(ReplyTo(self._on_reply), check.raw)
+        if (asked := self._candidate(self._failures)) is None:
+            return
+        self._asked, self._progress_us = asked, self._host.now_us()
+        lane = self._lane = open_control_lane(self._host, asked.address, self._on_lost)
+        lane.submit_and_discard(asked.expected.command)  # another node closes the connection
+        for check in self._checks:
+            lane.submit(ReplyTo(partial(self._on_reply, lane)), check.raw)
 
-    def _on_reply(self, reply: bytes) -> None:
-        if self._lane is None:  # an earlier reply of the same read has closed it
+    def _on_reply(self, lane: ClientLane, reply: bytes) -> None:
+        if lane is not self._lane or self._asked is None:  # an earlier reply of the same read has closed it
             return
         if is_transient(reply):
             self._on_lost()
+            return
+        self._failures, self._progress_us = 0, self._host.now_us()
+        check, may_be_behind = self._checks.popleft(), is_refusal(reply) and not self._asked.knows_all_users
+        if may_be_behind and not self._checks and not self._asked.expected.node:
+            self._close()  # the next connection to a load balancer may reach another node
+        if may_be_behind and self._next is not None:
+            self._next._add(check)
         else:
-            self._failures, self._progress_us = 0, self._host.now_us()
-            self._checks.popleft().on_done(reply)
+            check.on_done(reply)
 
     def _on_lost(self) -> None:
         self._failures = (self._failures + 1) % 3 if self._checks else 0
@@ -121,4 +161,4 @@ class LoginChecker:
     def _close(self) -> None:
         if self._lane is not None:
             self._lane.close()
-        self._lane = self._address = None
+        self._lane = self._asked = None

@@ -1,41 +1,70 @@
 """Polls every node for its report (front/commands/routes.py), and keeps the routing table current.
 
-A router has no login of its own. If the cluster has users, it polls with a login that a client has used, and
-so learns the layout only when its first client logs in. A router serves one cluster: nodes with another
-cluster id than the first are ignored.
+1. A node is polled at the addresses that the cluster announces for it, and must prove its identity there.
+2. While a node does not answer, the seeds are polled too. A seed may lead to another node on each connection.
+   It serves as a node's address only until that node answers at an announced address.
+3. A router serves one cluster: the one that its settings name, or else the first that answers. If only
+   another cluster answers at the seeds, the router has failed, and must be restarted.
+4. A router has no login of its own. If the cluster has users, it polls with a login that a client has used,
+   and so learns the layout only when its first client logs in. One node's refusal does not make that login
+   invalid, because the node may be behind.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import hiredis
 
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.commands.routes import COMMANDS, ROUTES, Address, NodeReport, decode_report
+from azimuth.cluster.front.engine.identity import (
+    CONFIRMED,
+    OTHER_CLUSTER,
+    OTHER_NODE,
+    NodeIdentity,
+    is_wrong_node,
+)
 from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import OK, encode_command
-from azimuth.cluster.router.host import RouterHost, format_address, open_control_lane
-from azimuth.cluster.router.logins import AcceptedLogins, Login
+from azimuth.cluster.router.host import RouterHost, RouterSettings, format_address, open_control_lane
+from azimuth.cluster.router.logins import AcceptedLogins, Candidate, Login, LoginChecker, is_refusal
 from azimuth.cluster.router.routing_table import RoutingTable
-from azimuth.cluster.types import Log
+from azimuth.cluster.types import Log, NodeId
 
 POLL_US: Final = 100_000
 URGENT_POLL_US: Final = 10_000  # while commands wait for a primary
 RECONNECT_US: Final = 100_000
+SEED_RECONNECT_US: Final = 1_000_000  # after a seed has led to a node that is polled already
 SILENCE_US: Final = 3_000_000  # a node that has not answered for this long is unreachable
+LOGIN_RETRY_US: Final = 1_000_000  # after a node has refused a login
+LOGINS_TRIED_MAX: Final = 4  # the newest ones; older ones follow when these prove invalid
+OTHER_CLUSTER_US: Final = 5_000_000  # how long only another cluster must answer before the router fails
+ANY_NODE: Final = NodeId("")
+_CONNECTION_FAILED: Final = "the connection failed"
 
 
-@dataclass(slots=True)
-class _Connection:
-    """The connection on which one address is polled."""
+class _Target(NamedTuple):
+    """An address, and the node that must answer there."""
 
+    address: Address
+    node: NodeId = ANY_NODE
+
+
+@dataclass(slots=True, eq=False)
+class _Poll:
+    """The state of polling one target, which outlasts its connections."""
+
+    target: _Target
     lane: ClientLane | None = None
     asked_us: int = -POLL_US  # when the last request was sent
     is_asking: bool = False
+    is_confirmed: bool = False  # the node on `lane` has confirmed that it belongs to the router's cluster
+    is_redundant: bool = False  # the last connection led to a node that is polled already
     needs_login: bool = False
+    refused_us: dict[Login, int] = field(default_factory=dict)  # when the node last refused each login
     problem: str = ""  # the last one that was logged
 
 
@@ -45,92 +74,185 @@ class Poller:
     def __init__(
         self,
         host: RouterHost,
-        seeds: tuple[Address, ...],
+        settings: RouterSettings,
         routes: RoutingTable,
         logins: AcceptedLogins,
         log: Log,
         on_report: Callable[[], None],
     ) -> None:
-        """Prepare to poll the `seeds`. `on_report` is called whenever the router's knowledge may have
+        """Prepare to poll the seeds. `on_report` is called whenever the router's knowledge may have
         changed."""
+        self.cluster_id = settings.cluster_id  # empty until it is known
         self.latest: NodeReport | None = None  # of any node
         self.table: CommandTable | None = None
         self.needs_login: bool | None = None  # None until a node has answered
+        self.failure = ""  # why the router must be restarted, if it must
+        self.login_checker = LoginChecker(host, settings.primary_wait_us, self._login_candidates)
         self._host = host
-        self._seeds = seeds
+        self._seeds = settings.seeds
         self._routes = routes
         self._logins = logins
         self._log = log
         self._on_report = on_report
-        self._connections: dict[Address, _Connection] = {}
+        self._polls: dict[_Target, _Poll] = {}
+        self._reporting: dict[NodeId, _Poll] = {}  # the source of each report in the routing table
+        self._connect_errors: dict[Address, str] = {}  # the causes of failures that are not yet handled
+        self._other_cluster_since_us: int | None = None
         self._command_count = 0  # as the node that sent the table has reported it
 
-    def login_addresses(self) -> list[Address]:
-        """Return the addresses at which a node answers. Primaries come first, because they know all users."""
-        reports = self._routes.reports
-        answering = [at for at, one in self._connections.items() if at in reports or one.needs_login]
-        primaries = {self._routes.address_of(primary.node) for primary in self._routes.primaries.values()}
-        return sorted(answering, key=lambda address: address not in primaries)
+    # -- the router's state ----------------------------------------------------------------------------------
+
+    @property
+    def awaits_login(self) -> bool:
+        """Whether a node cannot be polled until a client logs in."""
+        return not self._logins and any(poll.needs_login for poll in self._polls.values())
+
+    def explain_outage(self) -> str:
+        """Return why the router may not know a primary, or "" if the cause lies in the cluster."""
+        if self.awaits_login:
+            return "the router has no valid login with which to ask the nodes, so connect again and log in"
+        if self._reporting:
+            return ""
+        problems = [poll.problem for poll in self._polls.values() if poll.problem]
+        telling = [problem for problem in problems if problem != _CONNECTION_FAILED] or problems
+        return "the router reaches no node of its cluster" + (f" ({telling[0]})" if telling else "")
+
+    def on_connect_error(self, address: Address, cause: str) -> None:
+        """Record why a connection to `address` is about to fail."""
+        self._connect_errors[address] = cause
+
+    def _login_candidates(self) -> list[Candidate]:
+        """Return the nodes that answer. Those that are most likely to know all users come first."""
+        routes = self._routes
+        primaries = [routes.primaries[shard].node for shard in routes.shards if shard in routes.primaries]
+        others = sorted(routes.reports.values(), key=lambda one: (one.shard, -one.term, -one.commit_index))
+        keeper = routes.primaries.get(routes.owner(None)) if routes.shards else None
+        polls = [self._reporting[node] for node in dict.fromkeys([*primaries, *(one.node for one in others)])]
+        return [
+            Candidate(
+                poll.target.address,
+                self._expected(poll.target),
+                knows_all_users=keeper is not None and keeper.node == poll.target.node,
+            )
+            for poll in [*polls, *(poll for poll in self._polls.values() if poll.needs_login)]
+        ]
+
+    # -- asking ----------------------------------------------------------------------------------------------
 
     def poll(self, *, is_urgent: bool) -> None:
         """Send the polls that are due, and give up on nodes that are silent."""
-        now_us, addresses = self._host.now_us(), self._addresses()
-        for address in [address for address in self._connections if address not in addresses]:
-            self._disconnect(address)
-            del self._connections[address]
-        for address in addresses:
-            connection = self._connections.get(address) or self._connections.setdefault(
-                address, _Connection()
-            )
-            waited_us = now_us - connection.asked_us
-            if connection.is_asking:
+        now_us, targets = self._host.now_us(), self._targets()
+        for target in [target for target in self._polls if target not in targets]:
+            self._disconnect(self._polls.pop(target))
+        for target in targets:
+            poll = self._polls.get(target) or self._polls.setdefault(target, _Poll(target))
+            waited_us = now_us - poll.asked_us
+            if poll.is_asking:
                 if waited_us >= SILENCE_US:
-                    self._fail(address, "it does not answer")
-            elif connection.lane is None:
-                if waited_us >= RECONNECT_US:
-                    connection.lane = open_control_lane(self._host, address, partial(self._on_lost, address))
-                    self._ask_for_report(address)
-            elif connection.needs_login and (login := self._logins.newest()) is not None:
-                self._ask(address, [b"AUTH", *login], partial(self._on_login, address, login))
+                    self._fail(poll, "it does not answer")
+            elif poll.lane is None:
+                may_wait = poll.is_redundant and not self._routes.lacks_primary
+                if waited_us >= (SEED_RECONNECT_US if may_wait else RECONNECT_US):
+                    self._connect(poll)
+            elif poll.needs_login and (login := self._login_to_try(poll, now_us)) is not None:
+                self._ask(poll, [b"AUTH", *login], partial(self._on_login, poll, login))
             elif waited_us >= (URGENT_POLL_US if is_urgent else POLL_US):
-                self._ask_for_report(address)
+                self._ask_for_report(poll)
 
-    def _addresses(self) -> dict[Address, None]:
-        """Return the nodes' addresses, and the seeds unless all nodes answer at their own address."""
-        announced, reports = self._routes.announced.values(), self._routes.reports
-        is_complete = bool(announced) and all(address in reports for address in announced)
-        return dict.fromkeys(announced if is_complete else [*announced, *self._seeds])
+    def _targets(self) -> dict[_Target, None]:
+        """Return the nodes' addresses. Unless all nodes answer, add those at which any node may answer."""
+        announced = self._routes.announced
+        targets = [_Target(address, node) for node, addresses in announced.items() for address in addresses]
+        if not (announced and all(node in self._reporting for node in announced)):
+            known = {target.address for target in targets}
+            targets += [_Target(seed) for seed in self._seeds if seed not in known]
+            moved = [one for one, poll in self._polls.items() if poll.problem == OTHER_NODE]
+            targets += [_Target(target.address) for target in moved]
+        return dict.fromkeys([*targets, *(poll.target for poll in self._reporting.values())])
 
-    def _ask(self, address: Address, words: list[bytes], on_reply: Callable[[bytes], None]) -> None:
-        connection = self._connections[address]
-        assert connection.lane is not None
+    def _expected(self, target: _Target) -> NodeIdentity:
+        """Return as much of the identity of a target's node as is known."""
+        return self._routes.identities.get(target.node) or NodeIdentity(self.cluster_id, node=target.node)
+
+    def _connect(self, poll: _Poll) -> None:
+        poll.lane = open_control_lane(self._host, poll.target.address, partial(self._on_lost, poll))
+        poll.is_redundant = False
+        poll.lane.submit(ReplyTo(partial(self._on_identity, poll)), self._expected(poll.target).command)
+        self._ask_for_report(poll)
+
+    def _login_to_try(self, poll: _Poll, now_us: int) -> Login | None:
+        """Return the newest login that the node has not just refused, or None."""
+        poll.refused_us = {one: at for one, at in poll.refused_us.items() if now_us < at + LOGIN_RETRY_US}
+        return next(
+            (one for one in self._logins.newest(LOGINS_TRIED_MAX) if one not in poll.refused_us), None
+        )
+
+    def _ask(self, poll: _Poll, words: list[bytes], on_reply: Callable[[bytes], None]) -> None:
+        lane = poll.lane
+        assert lane is not None
 
         def on_answer(reply: bytes) -> None:
-            connection.is_asking = False
-            on_reply(reply)
+            if poll.lane is lane:  # or an earlier reply of the same read has closed it
+                poll.is_asking = False
+                on_reply(reply)
 
-        connection.asked_us, connection.is_asking = self._host.now_us(), True
-        connection.lane.submit(ReplyTo(on_answer), encode_command(words))
+        poll.asked_us, poll.is_asking = self._host.now_us(), True
+        lane.submit(ReplyTo(on_answer), encode_command(words))
 
-    def _ask_for_report(self, address: Address) -> None:
-        known = self._routes.reports.get(address)
-        layout_id = known.layout.id if known is not None and known.layout is not None else "-"
-        self._ask(address, [ROUTES, layout_id.encode()], partial(self._on_reply, address))
+    def _ask_for_report(self, poll: _Poll) -> None:
+        layout = self._routes.reports[poll.target.node].layout if self._is_reporting(poll) else None
+        self._ask(poll, [ROUTES, layout.id.encode() if layout else b"-"], partial(self._on_reply, poll))
 
-    def _on_login(self, address: Address, login: Login, reply: bytes) -> None:
+    def _is_reporting(self, poll: _Poll) -> bool:
+        return self._reporting.get(poll.target.node) is poll
+
+    # -- replies ---------------------------------------------------------------------------------------------
+
+    def _on_identity(self, poll: _Poll, reply: bytes) -> None:
+        """Handle the reply to AZIMUTH.EXPECT. A node that does not know it is judged by its report."""
+        poll.is_confirmed = reply == CONFIRMED and bool(self.cluster_id)
+        if is_wrong_node(reply):
+            self._on_wrong_node(poll, OTHER_CLUSTER if OTHER_CLUSTER.encode() in reply else OTHER_NODE)
+        elif reply[:1] == b"-" and not reply.startswith((b"-ERR unknown command", b"-NOAUTH", b"-LOADING")):
+            self._fail(poll, _error_text(reply))  # the node has refused the connection
+
+    def _on_wrong_node(self, poll: _Poll, mismatch: str) -> None:
+        self._fail(poll, mismatch)
+        if mismatch != OTHER_CLUSTER or poll.target.address not in self._seeds:
+            return
+        now_us = self._host.now_us()
+        if self._reporting or any(one.is_confirmed for one in self._polls.values()):
+            self._other_cluster_since_us = None
+        elif self._other_cluster_since_us is None:
+            self._other_cluster_since_us = now_us
+        elif now_us - self._other_cluster_since_us >= OTHER_CLUSTER_US:
+            self.failure = (
+                f"no node of cluster {self.cluster_id} answers, and the node at "
+                f"{format_address(poll.target.address)} belongs to another cluster; if that one "
+                "has replaced it, start the router again"
+            )
+
+    def _on_login(self, poll: _Poll, login: Login, reply: bytes) -> None:
         if reply == OK:
-            self._ask_for_report(address)
-        elif reply.startswith(b"-WRONGPASS"):  # its password has changed; try another client's login
-            self._logins.stop_polling_with(login)
+            self._ask_for_report(poll)
+        elif is_refusal(reply):
+            poll.refused_us[login] = self._host.now_us()
+            if poll.target.node == ANY_NODE:  # the next connection may reach a node that knows the login
+                self._disconnect(poll)
+            self.login_checker.check(login, partial(self._on_login_checked, login))
         else:
-            self._fail(address, _error_text(reply))
+            self._fail(poll, _error_text(reply))
 
-    def _on_reply(self, address: Address, reply: bytes) -> None:
-        connection = self._connections[address]
+    def _on_login_checked(self, login: Login, reply: bytes) -> None:
+        if is_refusal(reply) and login in self._logins:  # its token has expired, or its password has changed
+            self._logins.remove(login)
+            self._log.info("login_no_longer_valid", user=login[0].decode(errors="replace"))
+
+    def _on_reply(self, poll: _Poll, reply: bytes) -> None:
         if reply.startswith(b"-NOAUTH"):
-            connection.needs_login = True
-            self._routes.remove_report(address)
-            if not self._routes.reports:  # a node that has just started asks for a login in any case
+            poll.needs_login = True
+            self._remove_report(poll)
+            if not self._reporting:  # a node that has just started asks for a login in any case
                 self.needs_login = True
             self._on_report()
             return
@@ -138,18 +260,42 @@ class Poller:
             if reply[:1] != b"$":
                 raise ValueError(_error_text(reply))
             report = decode_report(reply.partition(b"\r\n")[2][:-2])
-            if self.latest is not None and report.cluster_id != self.latest.cluster_id:
-                raise ValueError("it belongs to another cluster; restart the router to use that one")
         except ValueError as error:
-            self._fail(address, str(error))
+            self._fail(poll, str(error))
             return
-        connection.needs_login, connection.problem = False, ""
-        self.latest = report
+        if mismatch := NodeIdentity.of(report).mismatch(self._expected(poll.target).words):
+            self._on_wrong_node(poll, mismatch)
+            return
+        poll.needs_login, poll.problem = False, ""
+        if self._is_reporting(poll) or self._maybe_report_through(poll, report):
+            self._use_report(poll, report)
+
+    def _maybe_report_through(self, poll: _Poll, report: NodeReport) -> bool:
+        """Make `poll` the source of a node's reports, and return True. If the node is polled already and
+        `poll` has not reached it at an announced address, close the connection and return False."""
+        target, current = _Target(poll.target.address, report.node), self._reporting.get(report.node)
+        is_announced = target.address in self._routes.announced.get(report.node, ())
+        if current is not None and (current.target == target or not is_announced):
+            self._disconnect(poll)
+            poll.is_redundant = True
+            return False
+        for other in (current, self._polls.get(target)):
+            if other is not None and other is not poll:
+                self._disconnect(other)
+        del self._polls[poll.target]
+        poll.target = target
+        self._polls[target] = self._reporting[report.node] = poll
+        return True
+
+    def _use_report(self, poll: _Poll, report: NodeReport) -> None:
+        if self.latest is None:
+            self._log.info("cluster_found", cluster_id=report.cluster_id)
+        self.cluster_id, self.latest, self._other_cluster_since_us = report.cluster_id, report, None
         if report.is_primary or self.needs_login is None:
             self.needs_login = report.needs_login
-        self._routes.add_report(address, report)
+        self._routes.add_report(poll.target.address, report)
         if self._needs_commands(report):
-            self._ask(address, [COMMANDS], partial(self._on_commands, address, report))
+            self._ask(poll, [COMMANDS], partial(self._on_commands, poll, report))
         self._on_report()
 
     def _needs_commands(self, report: NodeReport) -> bool:
@@ -160,7 +306,7 @@ class Poller:
             report.command_count > self._command_count or report.is_plain != self.table.specs["get"].together
         )
 
-    def _on_commands(self, address: Address, report: NodeReport, reply: bytes) -> None:
+    def _on_commands(self, poll: _Poll, report: NodeReport, reply: bytes) -> None:
         if not self._needs_commands(report):
             return
         reader = hiredis.Reader()
@@ -173,31 +319,37 @@ class Poller:
             names = frozenset(entry[0].decode().lower() for entry in entries)
             self.table = CommandTable.from_engine(entries, together=report.is_plain, allowed=names)
         except EngineError as error:
-            self._fail(address, str(error))
+            self._fail(poll, str(error))
             return
         self._command_count = report.command_count
         self._on_report()
 
-    def _on_lost(self, address: Address) -> None:
-        if self._connections[address].needs_login:  # a node closes a connection that does not log in
-            self._disconnect(address)
-        else:
-            self._fail(address, "the connection failed")
+    # -- failures --------------------------------------------------------------------------------------------
 
-    def _fail(self, address: Address, problem: str) -> None:
-        connection = self._connections[address]
-        if problem != connection.problem:
-            connection.problem = problem
-            self._log.warning("node_unusable", address=format_address(address), reason=problem)
-        self._disconnect(address)
+    def _on_lost(self, poll: _Poll) -> None:
+        if poll.needs_login:  # a node closes a connection that does not log in
+            self._disconnect(poll)
+        else:
+            self._fail(poll, self._connect_errors.pop(poll.target.address, _CONNECTION_FAILED))
+
+    def _fail(self, poll: _Poll, problem: str) -> None:
+        if problem != poll.problem:
+            poll.problem = problem
+            self._log.warning("node_unusable", address=format_address(poll.target.address), reason=problem)
+        self._disconnect(poll)
         self._on_report()
 
-    def _disconnect(self, address: Address) -> None:
-        connection = self._connections[address]
-        if connection.lane is not None:
-            connection.lane.close()
-        connection.lane, connection.is_asking, connection.needs_login = None, False, False
-        self._routes.remove_report(address)
+    def _disconnect(self, poll: _Poll) -> None:
+        if poll.lane is not None:
+            poll.lane.close()
+        poll.lane = None
+        poll.is_asking = poll.is_confirmed = poll.needs_login = False
+        self._remove_report(poll)
+
+    def _remove_report(self, poll: _Poll) -> None:
+        if self._is_reporting(poll):
+            del self._reporting[poll.target.node]
+            self._routes.remove_report(poll.target.node)
 
 
 def _error_text(reply: bytes) -> str:

@@ -1,11 +1,12 @@
 """A router's clients: their sessions, the limits on them, and the commands that wait for a primary."""
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from random import Random
 from typing import Final, cast
 
 from azimuth.cluster.engine.protocol import OpensLanes
-from azimuth.cluster.errors import Err
+from azimuth.cluster.errors import ClusterDown, Err, Loading, ReplyError
 from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes, call_for
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
@@ -32,7 +33,7 @@ from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.host import PipelineOrder, RouterHost, RouterSettings, format_address
 from azimuth.cluster.router.keyless import covers_notifications
 from azimuth.cluster.router.known_scripts import KnownScripts
-from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
+from azimuth.cluster.router.logins import AcceptedLogins
 from azimuth.cluster.router.monitor import RelayedMonitors
 from azimuth.cluster.router.native_host import RouterNativeHost
 from azimuth.cluster.router.poller import POLL_US, URGENT_POLL_US, Poller
@@ -40,6 +41,7 @@ from azimuth.cluster.router.requests import RequestPlanner
 from azimuth.cluster.router.routing_lane import NoConnection, RoutingLane, RoutingServices
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.router.splitting import first_slot
+from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.router.without_engine import (
     ErrorCounts,
     ForwardedSearch,
@@ -97,8 +99,8 @@ class Router(HostWithoutEngine):
         )
         self.memory_budget = self.open_sessions.memory_budget
         self.connection_limit = self.open_sessions.connection_limit
-        self._poller = Poller(host, settings.seeds, routes, self.logins, log, self._on_report)
-        self.login_checker = LoginChecker(host, settings.primary_wait_us, self._poller.login_addresses)
+        self.poller = Poller(host, settings, routes, self.logins, log, self._on_report)
+        self.login_checker = self.poller.login_checker
         self._routing = RoutingServices(
             host,
             routes,
@@ -133,6 +135,9 @@ class Router(HostWithoutEngine):
         self._needs_login: bool | None = None
         self._is_plain = self._is_stopping = False
         self._urgent_until_us = 0
+        self._command_bytes_max = settings.command_bytes_max
+        self._primaries_found = Counter[ShardId]()
+        self._sessions_opened = self._commands_of_closed = 0
         self._served_us = self._swept_us = host.now_us()  # the first: when a shard last had a primary
         host.call_soon(self._on_tick)
 
@@ -145,6 +150,39 @@ class Router(HostWithoutEngine):
     def has_all_primaries(self) -> bool:
         return bool(self.routes.shards) and all(map(self.forwarder.reachable_primary, self.routes.shards))
 
+    def explain(self, error: ReplyError) -> ReplyError:
+        """Return `error`. If it reports an outage whose cause lies at the router, add that cause."""
+        cause = self.poller.explain_outage() if isinstance(error, ClusterDown | Loading) else ""
+        return type(error)(f"{error.text}: {cause}") if cause else error
+
+    def status(self) -> RouterStatus:
+        routes, native_path = self.routes, self.native_path
+        commands = self._commands_of_closed + sum(one.input.parsed for one in self.sessions.values())
+        return RouterStatus(
+            problem=self._why_not_ready(),
+            has_primary={shard: shard in routes.primaries for shard in routes.shards},
+            primaries_found=self._primaries_found,
+            nodes_known=len(routes.announced),
+            nodes_answering=len(routes.reports),
+            client_connections=len(self.sessions),
+            client_memory_bytes=self.memory_budget.held_bytes,
+            connections_accepted=self._sessions_opened,
+            clients_evicted=self.memory_budget.evicted + self.open_sessions.pending_logins.evicted,
+            commands=commands + (0 if native_path is None else native_path.core.counters()[0]),
+            errors=self.info.errors,
+        )
+
+    def _why_not_ready(self) -> str:
+        """Return why the router is of no use to a new client, or "". A failover and the outage of only some
+        shards do not count, because another router would do no better."""
+        if self.has_contact and self._settings.needs_users and not self._needs_login:
+            return _NO_USERS
+        if self.poller.awaits_login:  # only a new client can end this state
+            return ""
+        if self._is_unavailable():
+            return self.poller.explain_outage() or "no shard has a serving primary"
+        return self.poller.explain_outage() if self.table is None else ""
+
     # -- sessions --------------------------------------------------------------------------------------------
 
     def open_session(self, transport: Transport, address: str) -> Session:
@@ -154,12 +192,14 @@ class Router(HostWithoutEngine):
         if refusal := self.connection_limit.check(address.rpartition(":")[0]):
             raise Err(refusal)
         self._last_id += 1
-        session = Session(self._last_id, self, transport, address, self._settings.command_bytes_max)
+        session = Session(self._last_id, self, transport, address, self._command_bytes_max)
         session.pipeline.handler = CommandFilter(session, self)
         self.open_sessions.add(session)
+        self._sessions_opened += 1
         return session
 
     def close_session(self, session: Session) -> None:
+        self._commands_of_closed += session.input.parsed
         self.open_sessions.remove(session)
         self.monitors.remove(session)
 
@@ -167,7 +207,10 @@ class Router(HostWithoutEngine):
         """Close each connection as soon as it has no command in flight, because the router is stopping."""
         self._is_stopping = True
         self._update_native_path()
-        for session in list(self.sessions.values()):
+        self._dismiss_sessions()
+
+    def _dismiss_sessions(self, *, only_logged_in: bool = False) -> None:
+        for session in [one for one in self.sessions.values() if one.user or not only_logged_in]:
             session.pipeline.dismiss()
             is_busy = session.replies or session.may_block or self.forwarder.has_commands_in_c(session)
             if not (is_busy or session.watched or "x" in session.flags):
@@ -190,7 +233,7 @@ class Router(HostWithoutEngine):
         self._host.call_later(TICK_US, self._on_tick)
         now_us = self.now_us()
         is_awaited = bool(self.sessions) and not self.has_all_primaries
-        self._poller.poll(is_urgent=is_awaited or now_us < self._urgent_until_us)
+        self.poller.poll(is_urgent=is_awaited or now_us < self._urgent_until_us)
         self.login_checker.on_tick(now_us)
         if self.routes.primaries or self.table is None:
             self._served_us = now_us
@@ -203,6 +246,9 @@ class Router(HostWithoutEngine):
             open_sessions.renew_subscriptions(self._front_for_subscriptions)
         if now_us - self._swept_us >= SWEEP_US:
             self._swept_us = now_us
+            if self.poller.awaits_login and self.routes.lacks_primary:
+                self._dismiss_sessions(only_logged_in=True)  # clients log in again only when they reconnect
+            self._use_limits()
             open_sessions.sweep(self._connect_for_broadcasts)
             if self.native_path is not None:
                 self.native_path.sweep()
@@ -211,10 +257,10 @@ class Router(HostWithoutEngine):
         self._urgent_until_us = self.now_us() + POLL_US
 
     def _on_report(self) -> None:
-        if self.routes.shards and (table := self._poller.table) is not None and table is not self.table:
+        if self.routes.shards and (table := self.poller.table) is not None and table is not self.table:
             self._use_table(table)
-        if self._poller.needs_login != self._needs_login:
-            self._needs_login = self._poller.needs_login
+        if self.poller.needs_login != self._needs_login:
+            self._needs_login = self.poller.needs_login
             self.open_sessions.disconnect_all()  # as a node does when logins are turned on or off
         self._update_native_path()
         if self.routes.shards != self._known_shards:
@@ -229,6 +275,7 @@ class Router(HostWithoutEngine):
         if self.table is not None and is_plain != self._is_plain:
             self.open_sessions.disconnect_all()
         self.table, self._is_plain = table, is_plain
+        self._use_limits()
         if (native_path := self.native_path) is None:
             return
         self.forwarder.upstreams = native_path.upstreams if is_plain else None
@@ -236,6 +283,19 @@ class Router(HostWithoutEngine):
             native_path.lose("")
             return
         native_path.learn(table)
+
+    def _use_limits(self) -> None:
+        """Adopt the largest size limits that the nodes report. Each node enforces its own in any case."""
+        reports = self.routes.reports.values()
+        memory_bytes_max = max((one.client_memory_bytes_max or 0 for one in reports), default=0)
+        if memory_bytes_max and not self._settings.keeps_memory_limit:
+            self.memory_budget.bytes_max = memory_bytes_max
+        command_bytes_max = max((one.command_bytes_max or 0 for one in reports), default=0)
+        if command_bytes_max not in (0, self._command_bytes_max):
+            self._command_bytes_max = command_bytes_max
+            for session in self.sessions.values():
+                session.input.set_command_bytes_max(command_bytes_max, is_logged_in=bool(session.user))
+                session.transactions.bytes_max = command_bytes_max
 
     def _on_shards_changed(self) -> None:
         """Disconnect the clients that would silently miss the commands or notifications of a new shard, and
@@ -257,6 +317,7 @@ class Router(HostWithoutEngine):
         primaries = self.routes.primaries
         for shard, primary in sorted(primaries.items()):
             if primary != self._known_primaries.get(shard):
+                self._primaries_found[shard] += 1
                 self._log.info("primary_found", shard=shard, node=primary.node, term=primary.term)
         for shard in sorted(self._known_primaries.keys() - primaries.keys()):
             self._log.warning("primary_lost", shard=shard)
@@ -352,13 +413,16 @@ class Router(HostWithoutEngine):
 
     @property
     def engine_version(self) -> str:
-        return "" if self._poller.latest is None else self._poller.latest.engine_version
+        return "" if self.poller.latest is None else self.poller.latest.engine_version
 
     def facts(self) -> Mapping[str, object]:
         return {"tcp_port": self._settings.address[1]}
 
     def answer(self, session: Session, spec: CommandSpec, args: list[bytes]) -> bytes:
-        return CONNECTION_ANSWERS[spec.name](session, args, self)
+        try:
+            return CONNECTION_ANSWERS[spec.name](session, args, self)
+        except Loading as error:
+            raise self.explain(error) from None
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
         # Only the primary knows the users, so any argument counts as one here.

@@ -18,17 +18,22 @@ class RoutingTable:
     """The primaries, the slots' owners and the nodes' addresses."""
 
     def __init__(self) -> None:
-        self.reports: dict[Address, NodeReport] = {}  # each with its layout
+        self.reports: dict[NodeId, NodeReport] = {}  # each with its layout
         self.primaries: dict[ShardId, Primary] = {}
         self.shards: list[ShardId] = []  # those that own slots, sorted; empty until a node has reported
         self.layouts_seen = 0  # grows when slots move
         self.shards_seen = 0  # the sum of the numbers of shards of all earlier layouts
-        self.announced: dict[NodeId, Address] = {}  # the last known members
+        self.announced: dict[NodeId, list[Address]] = {}  # the last known members
+        self.identities: dict[NodeId, NodeIdentity] = {}  # of all nodes that have ever reported
         self._reached_at: dict[NodeId, Address] = {}
-        self._identities: dict[NodeId, NodeIdentity] = {}
         self._commit_indexes: dict[ShardId, int] = {}
         self._epoch = -1  # of the slots
         self._owners: list[ShardId] = []
+
+    @property
+    def lacks_primary(self) -> bool:
+        """Whether a shard that owns slots has no known primary."""
+        return any(shard not in self.primaries for shard in self.shards)
 
     def owner(self, slot: Slot | None) -> ShardId:
         """Return the shard of `slot`, or the first shard for None. A node must have reported."""
@@ -39,29 +44,29 @@ class RoutingTable:
         return self._commit_indexes.get(shard, 0)
 
     def address_of(self, node: NodeId) -> Address:
-        """Return the address at which `node` has last reported. Raises KeyError if it never has."""
+        """Return the address at which `node` has last reported. Another node may answer there too. Raises
+        KeyError if `node` has never reported."""
         return self._reached_at[node]
 
     def identity_of(self, node: NodeId) -> NodeIdentity:
         """Return the identity that `node` has last reported. Raises KeyError if it never has."""
-        return self._identities[node]
+        return self.identities[node]
 
     def add_report(self, address: Address, report: NodeReport) -> None:
         """Record the report of the node at `address`. Without a layout, its previous layout still holds."""
         if report.layout is None:
-            self.reports[address] = report._replace(layout=self.reports[address].layout)
+            self.reports[report.node] = report._replace(layout=self.reports[report.node].layout)
         else:
-            self.reports[address] = report
+            self.reports[report.node] = report
             self._update_members()
             self._update_slots(report.layout)
         self._reached_at[report.node] = address
-        self._identities[report.node] = NodeIdentity.of(report)
+        self.identities[report.node] = NodeIdentity.of(report)
         self._update_primary(report.shard)
 
-    def remove_report(self, address: Address) -> None:
-        """Forget the report of a node that no longer answers at `address`."""
-        if (report := self.reports.pop(address, None)) is not None:
-            self._update_primary(report.shard)
+    def remove_report(self, node: NodeId) -> None:
+        """Forget the report of a node that no longer answers."""
+        self._update_primary(self.reports.pop(node).shard)
 
     def _update_primary(self, shard: ShardId) -> None:
         members = [report for report in self.reports.values() if report.shard == shard]
@@ -74,10 +79,13 @@ class RoutingTable:
             self.primaries.pop(shard, None)
 
     def _update_members(self) -> None:
-        """Collect the nodes that any report lists. A node knows its own address best."""
+        """Collect the nodes that any report lists. A node knows its own address best. For a node that has
+        not reported, all listed addresses count, because a node that is behind lists an old one."""
         layouts = [(report.node, report.layout) for report in self.reports.values() if report.layout]
-        self.announced = {node: at for _, layout in layouts for node, at in layout.addresses.items()}
-        self.announced |= {node: one.addresses[node] for node, one in layouts if node in one.addresses}
+        self.announced = {}
+        for node, at in dict.fromkeys(pair for _, layout in layouts for pair in layout.addresses.items()):
+            self.announced.setdefault(node, []).append(at)
+        self.announced |= {node: [one.addresses[node]] for node, one in layouts if node in one.addresses}
 
     def _update_slots(self, layout: Layout) -> None:
         ranges = sorted(

@@ -1,18 +1,12 @@
 """The rule by which a supervisor may treat a node as ready, and so may stop another node of its shard, and an
 HTTP port on which a node answers it."""
 
-import asyncio
-import socket
 from collections.abc import Awaitable, Callable
-from contextlib import closing, suppress
-from typing import Final
+from http import HTTPStatus
 
+from azimuth.cluster.runtime.net.http_port import HttpPort, Response
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
-
-PROBES_MAX: Final = 8  # at a time; the port has no login, and must not use up descriptors
-PROBE_TIMEOUT_S: Final = 5.0
-REQUEST_BYTES_MAX: Final = 8192
 
 
 def why_not_ready(answer: NodeStatus) -> str:
@@ -29,27 +23,13 @@ def why_not_ready(answer: NodeStatus) -> str:
     return ""
 
 
-class ReadinessPort:
+class ReadinessPort(HttpPort):
     """An HTTP server that answers every request with 200 if the node is ready, and otherwise with 503."""
 
     def __init__(self, status: Callable[[], Awaitable[admin_pb2.StatusReply]]) -> None:
+        super().__init__(self._answer)
         self._status = status
-        self._probes: dict[asyncio.StreamWriter, None] = {}  # oldest first
 
-    async def start(self, bound: socket.socket) -> asyncio.AbstractServer:
-        return await asyncio.start_server(self._on_probe, sock=bound, limit=REQUEST_BYTES_MAX)
-
-    async def _on_probe(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._probes) >= PROBES_MAX:  # silent callers must not shut out the supervisor
-            oldest = next(iter(self._probes))
-            del self._probes[oldest]
-            oldest.close()
-        self._probes[writer] = None
-        with closing(writer), suppress(OSError, EOFError, asyncio.LimitOverrunError):
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
-                await reader.readuntil(b"\r\n\r\n")
-                answer = NodeStatus.from_reply(await self._status())
-                status = b"503 Not ready" if why_not_ready(answer) else b"200 OK"
-            if not writer.is_closing():
-                writer.write(b"HTTP/1.1 %s\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % status)
-        self._probes.pop(writer, None)
+    async def _answer(self, path: bytes) -> Response:
+        answer = NodeStatus.from_reply(await self._status())
+        return Response(HTTPStatus.SERVICE_UNAVAILABLE if why_not_ready(answer) else HTTPStatus.OK)

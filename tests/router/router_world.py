@@ -23,18 +23,20 @@ def unreplicated_world() -> World:
 
 
 class WorldRouter:
-    """A router, and its `RouterHost`. It is told only one node's address."""
+    """A router, and its `RouterHost`. By default it is told only one node's address."""
 
-    def __init__(self, world: World, log: Log | None = None, **settings) -> None:
+    def __init__(self, world: World, log: Log | None = None, *, waits: bool = True, **settings) -> None:
+        """Start the router. With `waits`, run the world until it has contact."""
         self.world = world
         self._members = {node.client_address: world.members[node.id] for node in world.topology.nodes}
-        seeds = (next(iter(self._members)),)
-        self.router = Router(self, RouterSettings(seeds, **settings), random.Random(1), log or NullLog())
+        settings.setdefault("seeds", (next(iter(self._members)),))
+        self.router = Router(self, RouterSettings(**settings), random.Random(1), log or NullLog())
         if world.native:
             self.router.attach_native_path(partial(inline_path, self, world.command_bytes_max))
         self.clients = behind_native_path(self.router)
-        world.run_until(lambda: self.router.has_contact)
-        world.run(SECOND // 2)
+        if waits:
+            world.run_until(lambda: self.router.has_contact)
+            world.run(SECOND // 2)
 
     def now_us(self) -> int:
         return self.world.now

@@ -74,3 +74,62 @@ def test_user_who_may_not_load_scripts_does_not_prevent_loading_for_others(monke
         "NOSCRIPT",
     ]
     assert app.call(*call, second) == 1
+
+
+def restart(world, member):
+    world.crash(member.id)
+    world.start(member.id)
+    world.run(SECOND)
+
+
+def followers_of(world):
+    return [one for one in world.members.values() if one.id.startswith(FIRST) and one is not world.primary()]
+
+
+def test_client_whose_login_has_become_invalid_is_disconnected_when_the_router_loses_a_shard(world):
+    router = WorldRouter(world)
+    client = router.client()
+    assert client.pipeline(("AUTH", "app", "secret"), ("SET", "b", 1)) == [b"OK"] * 2
+    set_passwords(world, app="new")
+    for follower in followers_of(world):
+        restart(world, follower)
+    assert client.call("INCR", "b") == 2, "it is served as long as the primary is known"
+    world.crash(world.primary().id)
+    world.run_until(lambda: client.closed, 3 * SECOND)
+    assert not router.router.status().problem, "only a client can give it a login"
+    assert router.client().pipeline(("AUTH", "app", "new"), ("INCR", "b")) == [b"OK", 3]
+
+
+def test_router_polls_with_an_older_login_if_the_newest_has_become_invalid(world):
+    router = WorldRouter(world)
+    app = router.client()
+    assert [app.call("AUTH", "app", "secret"), router.client().call("AUTH", "reader", "other")] == [b"OK"] * 2
+    set_passwords(world, app="secret", reader="new")
+    for follower in followers_of(world):
+        restart(world, follower)
+    world.crash(world.primary().id)
+    assert app.call("INCR", "b") == 1
+
+
+def test_node_that_lacks_a_new_password_does_not_make_that_login_invalid(world):
+    behind, other = followers_of(world)
+    world.isolate(behind.id)
+    set_passwords(world, app="new")
+    seed = world.topology.node(behind.id).client_address
+    others = (node.client_address for node in world.topology.nodes if node.id != behind.id)
+    router = WorldRouter(world, seeds=(seed, *others))
+    client = router.client()
+    assert client.pipeline(("AUTH", "app", "new"), ("INCR", "b")) == [b"OK", 1]
+    world.run(SECOND)
+    world.heal()
+    restart(world, other)
+    world.crash(world.primary().id)
+    assert client.call("INCR", "b") == 2
+
+
+def test_router_takes_the_size_limits_of_the_cluster(world):
+    router = WorldRouter(world, command_bytes_max=100_000, client_memory_bytes_max=1 << 20)
+    value = "x" * 200_000
+    replies = router.client().pipeline(("AUTH", "app", "secret"), ("MULTI",), ("SET", "b", value), ("EXEC",))
+    assert replies == [b"OK", b"OK", b"QUEUED", [b"OK"]]
+    assert router.router.memory_budget.bytes_max == world.primary().node.settings.client_memory_bytes_max

@@ -3,8 +3,9 @@
 import asyncio
 import socket
 
+from azimuth.cluster.runtime.net.http_port import PROBES_MAX
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.readiness import PROBES_MAX, ReadinessPort
+from azimuth.cluster.runtime.readiness import ReadinessPort
 
 
 async def test_probe_gets_the_current_readiness_although_silent_callers_fill_the_port() -> None:

@@ -11,17 +11,20 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import uvloop
 
 from azimuth.cluster import native
+from azimuth.cluster.control.router.monitoring import MonitoringPort
+from azimuth.cluster.control.router.unix_socket import bind_unix
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.routes import Address
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.router.host import RouterSettings, format_address
 from azimuth.cluster.router.router import Router
+from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.router.without_engine import needs_engine
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen, prepare
@@ -31,10 +34,11 @@ from azimuth.cluster.runtime.security.tls import Identity, Reloaded, read_tls_fi
 from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.runtime.system.process_setup import JsonLog, leave_no_core, now_us, raise_descriptors
 from azimuth.cluster.runtime.valkey.connections import LaneLink
-from azimuth.cluster.types import Log, NodeId
+from azimuth.cluster.types import Log, NodeId, Subscribers
 
 DRAIN_S: Final = 5.0  # after SIGTERM, for the commands in flight
 POLL_S: Final = 0.01
+FAILURE_CHECK_S: Final = 1.0
 HANDSHAKE_S: Final = 5.0
 OWN_DESCRIPTORS: Final = 256  # for polling, and for the interpreter
 SHARDS_EXPECTED: Final = 8  # a client has a connection to each shard that it uses
@@ -47,6 +51,23 @@ class RouterTls:
     authority: Path | None = None  # verifies the nodes; None: they have no TLS
     certificate: Path | None = None  # shown to clients; None: they connect without TLS
     key: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RouterPorts:
+    """The sockets on which a router listens."""
+
+    has_tcp: bool  # for clients, at `RouterSettings.address`
+    unix_socket: Path | None  # for clients, without TLS
+    unix_socket_mode: int
+    monitoring: Address | None  # for metrics and the readiness check
+
+
+class Listening(NamedTuple):
+    """The TCP addresses of a running router, with the ports that the system has chosen."""
+
+    clients: Address | None
+    monitoring: Address | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +122,7 @@ class LoopHost:
         self._resolver = Resolver(log)
         self._dials: set[asyncio.Task[None]] = set()
         self._tls_errors: dict[Address, str] = {}  # the last one that was logged
+        self.on_connect_error = Subscribers[[Address, str]]()
 
     def now_us(self) -> int:
         return now_us()
@@ -154,10 +176,19 @@ class LoopHost:
             if isinstance(error, ssl.SSLError) and self._tls_errors.get(address) != str(error):
                 self._tls_errors[address] = str(error)
                 self._log.error("tls_handshake_failed", address=format_address(address), reason=str(error))
+            if isinstance(error, ssl.SSLError):
+                cause = getattr(error, "verify_message", "") or error.reason or "no reason given"
+                self.on_connect_error.notify(address, f"the TLS handshake failed: {cause}")
             link.end()
 
 
-async def _serve(settings: RouterSettings, tls: RouterTls, on_listening: Callable[[Address], None]) -> None:
+async def _serve(
+    settings: RouterSettings,
+    tls: RouterTls,
+    ports: RouterPorts,
+    on_listening: Callable[[Listening], None],
+    why_outdated: Callable[[], str] | None,
+) -> None:
     loop, log = asyncio.get_running_loop(), JsonLog()
     context = (
         None if tls.certificate is None else _server_context(tls.certificate, tls.key or tls.certificate, log)
@@ -167,29 +198,64 @@ async def _serve(settings: RouterSettings, tls: RouterTls, on_listening: Callabl
     loop.set_exception_handler(partial(_stop_on_bug, stopped))
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, _stop, stopped)
-    with bind(*settings.address) as bound:
-        address = settings.address[0], bound.getsockname()[1]
+    with ExitStack() as stack:
+        contexts: dict[socket.socket, Reloaded | None] = {}  # of the sockets for clients
+        address = monitoring = None
+        if ports.has_tcp:
+            contexts[bound := stack.enter_context(bind(*settings.address))] = context
+            address = settings.address[0], bound.getsockname()[1]
+        if ports.unix_socket is not None:
+            contexts[stack.enter_context(bind_unix(ports.unix_socket, ports.unix_socket_mode))] = None
         settings = replace(
-            settings, address=address, sessions_max=_fit_open_files(settings.sessions_max, log)
+            settings,
+            address=address or (settings.address[0], 0),
+            sessions_max=_fit_open_files(settings.sessions_max, log),
         )
         router = Router(host, settings, random.SystemRandom(), log)
+        host.on_connect_error.add(router.poller.on_connect_error)
         adopt = _attach_data_thread(router, host, settings, tls, log)
+        _stop_if_failed(router, stopped, why_outdated)
+        listeners: list[Listener] = []
+        if ports.monitoring is not None:
+            bound = stack.enter_context(bind(*ports.monitoring))
+            monitoring = ports.monitoring[0], bound.getsockname()[1]
+            stack.callback((await MonitoringPort(partial(_status, router, listeners)).start(bound)).close)
         while not router.has_contact:  # so that an open port means a usable router
             if (await asyncio.wait([stopped], timeout=POLL_S))[0]:
                 stopped.result()
                 return
-        listen(bound)
-        make_connection = partial(ClientConnection, router, reads_ahead=True)
-        listener = Listener(bound, make_connection, router.connection_limit.check, context, log, adopt)
+        connect, check = partial(ClientConnection, router), router.connection_limit.check
+        for bound, context in contexts.items():
+            listen(bound)
+            listeners.append(Listener(bound, connect, check, context, log, adopt))
         gc.freeze()
         gc.set_threshold(50_000, 20, 50)
-        on_listening(address)
+        on_listening(Listening(address, monitoring))
         await stopped
-        await listener.close_gently()
+        while listeners:
+            await listeners.pop().close_gently()
     deadline_s = loop.time() + DRAIN_S
     while router.sessions and loop.time() < deadline_s:
         router.dismiss_all()
         await asyncio.sleep(POLL_S)
+
+
+def _status(router: Router, listeners: list[Listener]) -> RouterStatus:
+    status = router.status()
+    return status if status.problem or listeners else status._replace(problem="the router's port is not open")
+
+
+def _stop_if_failed(
+    router: Router, stopped: "asyncio.Future[None]", why_outdated: Callable[[], str] | None
+) -> None:
+    """End the router with a ConfigError as soon as it is in a state that only a restart ends."""
+    failure = router.poller.failure
+    if not failure and why_outdated is not None and not router.routes.reports:
+        failure = why_outdated()
+    if not failure:
+        stopped.get_loop().call_later(FAILURE_CHECK_S, _stop_if_failed, router, stopped, why_outdated)
+    elif not stopped.done():
+        stopped.set_exception(ConfigError(failure))
 
 
 def _attach_data_thread(
@@ -245,9 +311,19 @@ def _stop_on_bug(
         stopped.set_exception(error)
 
 
-def run_router(settings: RouterSettings, tls: RouterTls, on_listening: Callable[[Address], None]) -> None:
-    """Run a router until SIGTERM or SIGINT. `on_listening` is called with its address once a node has
-    answered and the port is open. Raises ConfigError if the port or the TLS files cannot be used."""
+def run_router(
+    settings: RouterSettings,
+    tls: RouterTls,
+    ports: RouterPorts,
+    on_listening: Callable[[Listening], None],
+    why_outdated: Callable[[], str] | None = None,
+) -> None:
+    """Run a router until SIGTERM or SIGINT.
+
+    `on_listening` is called once a node has answered and the ports are open. `why_outdated` is called while
+    no node answers, and returns why the settings no longer describe the cluster, or "". Raises ConfigError if
+    a port or the TLS files cannot be used, or if the router must be restarted.
+    """
     leave_no_core()  # a dump would hold clients' passwords
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_serve(settings, tls, on_listening))
+        runner.run(_serve(settings, tls, ports, on_listening, why_outdated))

@@ -79,6 +79,11 @@ class CommandQueue:
         """Apply the parser limits for a client that is, or is not, logged in."""
         self._parser.limit(self._limits if is_logged_in else BEFORE_AUTH)
 
+    def set_command_bytes_max(self, command_bytes_max: int, *, is_logged_in: bool) -> None:
+        """Change the limit on the size of a command, for all input that has not been parsed yet."""
+        self._limits = ParserLimits(command_bytes_max=command_bytes_max)
+        self.set_logged_in(is_logged_in)
+
     def take_deferred(self) -> Command | None:
         """Remove and return the held command, or else the oldest command to retry. Returns None if there is
         neither."""

@@ -97,7 +97,7 @@ class TransactionCommands:
         self._tracking = tracking
         self._subscriber = subscriber
         self._state_change = state_change
-        self._bytes_max = bytes_max
+        self.bytes_max = bytes_max
         self._confirmation = Confirmation(client, host, pipeline)
         self._retryable: tuple[Command, Transaction] | None = None  # a forwarded EXEC that only reads
 
@@ -148,14 +148,14 @@ class TransactionCommands:
         if self.current is not None:
             raise _not_in_transaction("multi")
         self._pipeline.end_wait()
-        self.current = Transaction(self._bytes_max)
+        self.current = Transaction(self.bytes_max)
         self._replies.add_reply(OK)
 
     def restore(self, queued: Sequence[Command]) -> None:
         """Open a transaction with commands that the native path has already checked and answered."""
         table, scripts = self._host.table, self._host.server_state.scripts
         assert table is not None and self.current is None
-        self.current = Transaction(self._bytes_max)
+        self.current = Transaction(self.bytes_max)
         for command in queued:
             spec = table.lookup(command.args)
             self.current.add(command, spec, spec.slot(command.args), writes=scripts.may_write(command, spec))

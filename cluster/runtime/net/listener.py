@@ -28,12 +28,15 @@ HANDSHAKE_GRACE_S = 1.0  # at the connection limit, an older TLS handshake gives
 # Like Valkey's tcp-keepalive of 300: three probes after 300 s of silence.
 KEEPALIVE = {"TCP_KEEPIDLE": 300, "TCP_KEEPINTVL": 100, "TCP_KEEPCNT": 3}
 INHERITS_OPTIONS = sys.platform == "linux"  # an accepted socket has the TCP options of the listening one
+UNIX_PEER = ("localhost", 0)  # the address of a client on a Unix socket
 NO_DESCRIPTOR_PAUSE_S = 0.1
 ACCEPTED_A_ROUND = 16  # per turn of the event loop, so that a burst of clients does not delay heartbeats
 
 
 def prepare(connection: socket.socket) -> None:
     """Enable TCP_NODELAY and TCP keepalive on `connection`. Raises OSError if the client has already gone."""
+    if connection.family == socket.AF_UNIX:
+        return
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in KEEPALIVE.items():
@@ -130,7 +133,8 @@ class Listener:
         accepted = []
         for _ in range(most):
             try:
-                accepted.append(self._listening.accept())
+                connection, address = self._listening.accept()
+                accepted.append((connection, address if isinstance(address, tuple) else UNIX_PEER))
             except OSError as error:  # the backlog is empty, the client has left, or no descriptor is free
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                     self._log.warning("client_not_accepted", error=error.strerror)

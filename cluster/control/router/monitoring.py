@@ -1,0 +1,75 @@
+"""A router's HTTP port: `/metrics` in Prometheus' text format, and `/ready`. docs/reference/router.md lists
+the metrics."""
+
+from collections.abc import Callable, Iterator, Mapping
+from http import HTTPStatus
+from typing import Final, TypeVar
+
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from azimuth.cluster.router.status import RouterStatus
+from azimuth.cluster.runtime.net.http_port import HttpPort, Response
+
+Key = TypeVar("Key", bound=str)
+_PREFIX: Final = "azimuth_router_"
+_METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+
+def families(status: RouterStatus) -> Iterator[Metric]:
+    """Yield the metrics of a router with the state `status`."""
+    for name, text, value in (
+        ("ready", "Whether /ready answers 200.", not status.problem),
+        ("nodes", "Nodes with an engine that the router knows of.", status.nodes_known),
+        ("nodes_answering", "Nodes that answer the router's polls.", status.nodes_answering),
+        ("client_connections", "Clients that are connected.", status.client_connections),
+        ("client_memory_bytes", "Held by the router for its clients.", status.client_memory_bytes),
+    ):
+        yield GaugeMetricFamily(_PREFIX + name, text, value)
+    for name, text, value in (
+        ("connections_accepted", "Connections of clients.", status.connections_accepted),
+        ("clients_evicted", "Clients disconnected to free memory or a connection.", status.clients_evicted),
+        ("commands", "Commands of clients.", status.commands),
+    ):
+        yield CounterMetricFamily(_PREFIX + name, text, value)
+    gauge, counter = GaugeMetricFamily, CounterMetricFamily
+    yield _labelled(gauge, "shard_has_primary", "Whether the router knows it.", "shard", status.has_primary)
+    yield _labelled(counter, "primaries_found", "Primaries, by shard.", "shard", status.primaries_found)
+    yield _labelled(counter, "errors", "The router's own error replies.", "error", status.errors)
+
+
+def _labelled(
+    kind: type[GaugeMetricFamily | CounterMetricFamily],
+    name: str,
+    text: str,
+    label: str,
+    values: Mapping[Key, int],
+) -> Metric:
+    """Return a metric that has one sample for each of `values`, with its key as the label."""
+    family = kind(_PREFIX + name, text, labels=[label])
+    for key, value in sorted(values.items()):
+        family.add_metric([key], value)
+    return family
+
+
+class MonitoringPort(HttpPort, Collector):
+    """The HTTP server of a router, which reads the router's state for each request."""
+
+    def __init__(self, status: Callable[[], RouterStatus]) -> None:
+        super().__init__(self._answer)
+        self._status = status
+        self._registry = CollectorRegistry()
+        self._registry.register(self)
+
+    def collect(self) -> Iterator[Metric]:
+        return families(self._status())
+
+    async def _answer(self, path: bytes) -> Response:
+        if path == b"/metrics":
+            return Response(HTTPStatus.OK, generate_latest(self._registry), _METRICS_TYPE)
+        if path != b"/ready":
+            return Response(HTTPStatus.NOT_FOUND, b"a router answers /metrics and /ready\n")
+        if problem := self._status().problem:
+            return Response(HTTPStatus.SERVICE_UNAVAILABLE, f"{problem}\n".encode())
+        return Response(HTTPStatus.OK, b"ready\n")
