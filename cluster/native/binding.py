@@ -436,6 +436,14 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         return int(client.dedicated.engine_client)
 
     @locked
+    def take_blocked_us(self, number: int) -> int:
+        """Return how long the client's blocking command has waited, if C has left it to Python to send it
+        again. Otherwise, and on a second call, return 0."""
+        blocking = self._clients[number].blocking
+        is_requeued, blocking.is_requeued = blocking.is_requeued, False
+        return int(lib.now_us() - blocking.since_us) if is_requeued else 0
+
+    @locked
     def receive(self, number: int, data: bytes) -> None:
         """Pass input from the client with id `number` to the C extension. The extension handles this client's
         commands from now on, even if Python did before."""

@@ -150,11 +150,6 @@ class UpstreamBinding(Guarded):
         return bool(replies) and not (any(one.is_done for one in replies) or lib.forward_may_repeat(upstream))
 
     @locked
-    def has_unsettled(self, number: int) -> bool:
-        upstream = lib.upstream_find(self._front, number)
-        return bool(upstream) and any(one.request == lib.REQUEST_UNSETTLED for one in _in_flight(upstream))
-
-    @locked
     def has_client_ended(self, number: int) -> bool:
         upstream = lib.upstream_find(self._front, number)
         return bool(not upstream or upstream.client.ended or upstream.client.lost)

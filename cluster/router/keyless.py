@@ -21,9 +21,9 @@ from azimuth.cluster.types import ShardId
 # The nodes themselves apply these to all shards, or give the same answer in all.
 _ON_ANY_SHARD: Final = frozenset({
     "acl|cat", "acl|dryrun", "acl|genpass", "acl|getuser", "acl|list", "acl|users", "acl|whoami",
-    "client|getredir", "client|trackinginfo", "config|get", "config|set", "function|delete", "function|dump",
-    "function|flush", "function|list", "function|load", "function|restore", "lolwut", "module|list",
-    "cluster|keyslot", "publish", "time",
+    "client|caching", "client|getredir", "client|trackinginfo", "cluster|keyslot", "config|get", "config|set",
+    "function|delete", "function|dump", "function|flush", "function|list", "function|load",
+    "function|restore", "lolwut", "module|list", "publish", "time",
 })  # fmt: skip
 ON_ALL_SHARDS: Final[dict[str, Callable[[Sequence[bytes]], bytes]]] = {
     "client|list": merged_replies.joined_texts,
@@ -78,8 +78,8 @@ def _refusal(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> s
             "it can match keyspace notifications, which each shard sends only about its own keys, so begin "
             "the pattern with other text, or subscribe at every primary"
         )
-    if name == "client|caching" or (name == "client|tracking" and redirect_at(args)):
-        return "use CLIENT TRACKING in RESP3, without REDIRECT, OPTIN and OPTOUT"
+    if name == "client|tracking" and redirect_at(args):
+        return "use CLIENT TRACKING in RESP3, without REDIRECT"
     if name.startswith(("eval", "fcall")) and strict_integer(args[2]) == 0:
         return "it declares no key, so it would see only one shard"
     if not spec.is_keyless or _runs_on_any_shard(spec):

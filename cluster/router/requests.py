@@ -35,6 +35,7 @@ from azimuth.cluster.types import ShardId, Slot
 # Whole texts, because a script that has written can return an error with any code.
 _NOT_EXECUTED: Final = (ClusterDown("The shard has no serving primary").resp(), lost_replies()[1])
 _AT_REPLICA: Final = b"-READONLY You can't write against a read only replica.\r\n"
+_PING: Final = encode_command([b"PING"])
 _ONLY_SOME_SHARDS: Final = "The command ran on only some shards; another replied"
 
 
@@ -145,6 +146,9 @@ class RequestPlanner:
             return self._split_transaction(session, request, receiver, calls)
         elif request.name in SPLIT_COMMANDS and len(args) > 2:
             return self._split_command(session, request, receiver, calls)
+        elif request.name == "client|caching":
+            # The session repeats it before the next command, which may go to another shard. PING uses it up.
+            return [request, Request(None, _PING)]
         elif request.name == "scan":
             self._plan_scan(request, receiver, args)
         elif request.name in ON_ALL_SHARDS:

@@ -163,9 +163,13 @@ class RoutingLane(ClientLane):
         super().set_protocol(protocol)
 
     def log_in(self, user: bytes, password: bytes) -> None:
-        """Close the connections, so that new ones log in with the session's new credentials."""
+        """Switch the user of the open connections. Those that are not ready are closed, so that new ones log
+        in with the session's new credentials."""
         for link in list(self._links.values()):
-            self._close_link(link)
+            if _is_usable(link):
+                link.lane.log_in(user, password)
+            else:
+                self._close_link(link)
 
     def close(self) -> None:
         super().close()
@@ -411,8 +415,7 @@ class RoutingLane(ClientLane):
             on_lost = partial(call_for, session, self._on_link_lost, shard)
             link = self._links[shard] = connections.open_link(session, shard, self, on_lost)
             link.lane.push_to(_Invalidations(session))
-            for raw in filter(None, [*session.tracking.commands, session.lanes.no_touch]):
-                link.lane.submit_and_discard(raw)
+            session.lanes.restore_settings(link.lane)
         return link
 
     def _on_link_lost(self, shard: ShardId) -> None:
@@ -437,7 +440,7 @@ class RoutingLane(ClientLane):
         if link is self._watching:
             self._watching, self._is_watch_lost = None, True
         tracking = self._session.tracking
-        tracking.invalidate_all()
+        tracking.on_lane_closed()
         if tracking.is_on and any(one.reply or one.split for one in self._requests):
             again = ReplyTo(lambda _: tracking.invalidate_all(), self._session)  # for the replies that wait
             self._requests.append(Request(again, b"", reply=b""))

@@ -147,7 +147,7 @@ MUTANTS = (
     Mutant(
         why="a reply is released although ROLE reported no offset",
         file="cluster/native/c/replies.c",
-        old="if (!has_offset && !reply->is_done && !shows_nothing(lane, reply))",
+        old="if (!has_offset && is_wanted && !shows_nothing(lane, reply))",
         new="if (false)",
         test=FUZZED,
     ),
@@ -196,7 +196,7 @@ MUTANTS = (
     Mutant(
         why="a client stays blocked after it has ended its input",
         file="cluster/native/c/blocking.c",
-        old="    if (!client->blocking.waits)\n        return;\n",
+        old="    if (!client->blocking.waits && !forward_has_waited(client))\n        return;\n",
         new="    return;\n",
         test=GUARANTEES + "test_client_that_half_closes_its_connection_while_blocked_takes_nothing",
     ),

@@ -374,6 +374,24 @@ def test_commits_continue_after_a_script_has_kept_the_engine_from_reporting_an_o
     assert await_replies(world, direct, 3)[-1] == 2
 
 
+def test_write_is_settled_if_its_connection_breaks_while_a_script_keeps_the_engine_busy(monkeypatch):
+    world, primary, others = started()
+    client, refusals = connected(world, others[0]), []
+
+    def refuse_role():
+        refusals.append(world.now)
+        return Refused("BUSY Valkey is busy running a script.")
+
+    with monkeypatch.context() as during_script:
+        during_script.setattr(primary.engine, "role", refuse_role)
+        client.send("INCR", "n")
+        world.run_until(lambda: bool(refusals))
+        client.session.lanes.dedicated.leave()
+        world.run(SECOND // 10)
+    assert await_replies(world, client, 1) == [1]
+    assert client.call("GET", "n") == b"1"
+
+
 def test_command_is_sent_again_in_the_protocol_that_was_chosen_after_a_watch():
     world, primary, others = started()
     client = connected(world, others[0])

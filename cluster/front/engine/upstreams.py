@@ -83,11 +83,6 @@ class Upstream:
         self._core.bind(self.number)
 
     @property
-    def has_unsettled(self) -> bool:
-        """Whether C has a command in flight that cannot be settled."""
-        return not self.is_closed and self._core.has_unsettled(self.number)
-
-    @property
     def has_client_ended(self) -> bool:
         return not self.is_closed and self._core.has_client_ended(self.number)
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandSpec
@@ -19,7 +20,7 @@ from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.session.watch import Watch
-from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane
+from azimuth.cluster.front.settlement.forwarding_lane import Forwarded, ForwardingLane
 from azimuth.cluster.types import Slot
 
 CONNECT_US: Final = 5_000_000  # the timeout of a connection to the leader of a plain cluster
@@ -166,8 +167,7 @@ class LaneSelector:
             self.close_dedicated()
             self.dedicated = self._host.lanes.open_own(client, route, self.on_dedicated_lost, client)
             self._route, self._opened_us = route, self._host.now_us()
-            for raw in filter(None, [*self._tracking.commands, self.no_touch]):
-                self.dedicated.submit(ReplyTo(self._on_setting_restored, client), raw)
+            self.restore_settings(self.dedicated)
         return self.dedicated
 
     def adopt(self, open_lane: Callable[[Callable[[], None], Blocking | None], ClientLane]) -> None:
@@ -232,27 +232,34 @@ class LaneSelector:
     def set_protocol(self, protocol: int) -> None:
         """Switch the dedicated lane to another RESP version if the engine has watched or redirected keys on
         it. Otherwise close it."""
-        if self.dedicated is not None and (self._has_watched_keys or self._tracking.relay is not None):
+        if self.dedicated is not None and self._must_keep_lane:
             self.dedicated.set_protocol(protocol)
         else:
             self.close_dedicated()
 
     def on_user_changed(self) -> None:
-        """Log the client's new user in on the dedicated lane if the engine has watched keys on it. Otherwise
-        close it."""
+        """Log the client's new user in on the dedicated lane if the engine has watched or redirected keys on
+        it. Otherwise close it."""
         client, login = self._client, None
         if self.is_at_leader:
             login = client.credentials
         elif client.user and (name := self._host.users.engine_user(client.user)) is not None:
             login = name.encode(), b""
-        if self.dedicated is not None and self._has_watched_keys and login is not None:
+        if self.dedicated is not None and self._must_keep_lane and login is not None:
             self.dedicated.log_in(*login)
         else:
             self.close_dedicated()
 
     @property
-    def _has_watched_keys(self) -> bool:
-        return self._watch.is_active and not self._watch.is_lost
+    def _must_keep_lane(self) -> bool:
+        """Whether the dedicated lane has state that cannot be restored on another."""
+        return (self._watch.is_active and not self._watch.is_lost) or self._tracking.is_redirected
+
+    def restore_settings(self, lane: ClientLane) -> None:
+        """Turn on the client's CLIENT TRACKING and NO-TOUCH on a new connection of the dedicated lane."""
+        receiver = ReplyTo(self._on_setting_restored, self._client)
+        for raw in filter(None, [*self._tracking.commands, self.no_touch]):
+            lane.submit(Forwarded(receiver, RequestKind.REPEATABLE) if self.is_at_leader else receiver, raw)
 
     def record_setting(self, command: Command, spec: CommandSpec, reply: bytes) -> bytes:
         """Record the effect of SELECT, CLIENT TRACKING, CLIENT NO-TOUCH or CLIENT CACHING, so that it can be

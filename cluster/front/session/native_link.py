@@ -106,6 +106,12 @@ class NativeLink:
             return 0
         return self._native_path.core.begin_unblock(self.client_id)
 
+    def take_blocked_us(self) -> int:
+        """Return how long a blocking command has waited that C has just handed to the session, or 0."""
+        if self._native_path is None or not self.client_id:
+            return 0
+        return self._native_path.core.take_blocked_us(self.client_id)
+
     def take_back(self) -> None:
         """Let the native path handle the client from now on, unless it does already."""
         assert self._native_path is not None

@@ -13,7 +13,7 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.cursors import CURSOR_AT
 from azimuth.cluster.front.engine.forwarded import RequestKind, kind_of
 from azimuth.cluster.front.engine.forwarding import returned_reply
-from azimuth.cluster.front.engine.lane import ClientLane, LoneRead, Receiver, ShowsNoData
+from azimuth.cluster.front.engine.lane import ClientLane, LoneRead, Receiver, ReplyTo, ShowsNoData
 from azimuth.cluster.front.engine.lane_completions import Completion
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, Rewritten
 from azimuth.cluster.front.engine.users import OnReply
@@ -21,11 +21,13 @@ from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
 from azimuth.cluster.front.session import slow_log
+from azimuth.cluster.front.session.blocking_timeout import BlockingTimeout
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.preflight import Preflight
 from azimuth.cluster.front.session.reply_queue import Effect
+from azimuth.cluster.front.session.stream_positions import StreamPositions
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.session.translation import at_this_port, translated
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
@@ -36,7 +38,13 @@ class Sender:
     it on the right lane."""
 
     def __init__(
-        self, client: Client, host: SessionHost, pipeline: Pipeline, lanes: LaneSelector, tracking: Tracking
+        self,
+        client: Client,
+        host: SessionHost,
+        pipeline: Pipeline,
+        lanes: LaneSelector,
+        tracking: Tracking,
+        timeout: BlockingTimeout,
     ) -> None:
         self.preflight = Preflight(client, host, pipeline, lanes)
         self._client = client
@@ -45,6 +53,8 @@ class Sender:
         self._replies = pipeline.replies
         self._lanes = lanes
         self._tracking = tracking
+        self._timeout = timeout
+        self._positioned: Command | None = None  # an XREAD whose streams have been looked up
 
     def send(self, command: Command, spec: CommandSpec, *, dedicated: bool) -> bool:
         """Send a command to the local engine or the leader, and return whether it was sent.
@@ -53,6 +63,8 @@ class Sender:
         the command is either held, or answered by the node, such as PUBLISH on a replica.
         """
         host, readonly = self._host, self._client.readonly
+        if _has_timeout(spec):
+            self._timeout.begin(command)
         slot = host.server_state.slot_of(spec, command.args)
         write = host.server_state.scripts.may_write(command, spec)
         write = write and not (readonly and spec.name in command_sets.MAY_ONLY_READ)
@@ -70,6 +82,8 @@ class Sender:
             self._pipeline.ask_host(command, host.cross_shard.publish_from_replica, Effect.WRITE)
             return False
         if route is Route.WAIT:
+            if host.is_paused:  # as in Valkey, the timeout begins after CLIENT PAUSE
+                self._timeout.continue_with(None)
             may_be_read = spec.name == "fcall" and not self._tracking.caching
             if not (may_be_read and self.preflight.maybe_call_read_only(command, slot, dedicated=dedicated)):
                 self._pipeline.wait_for_primary(command)
@@ -114,9 +128,13 @@ class Sender:
         refusal = self._host.write_refusal if route is Route.PRIMARY else ""
         if refusal and spec.name in command_sets.SCRIPTS:
             raw, rewrite = read_only.as_read_only_script(raw, rewrite, refusal)
+        if _may_block(spec):
+            raw = self._timeout.with_time_left(raw)
         if spec.name == "pfcount" and (route is Route.REPLICA or refusal):
             # With a single key the engine would cache the result in it, and diverge from the other members.
             raw = encode_command([*command.args, command.args[1]])
+        if command_id is not None and spec.name in command_sets.SCRIPTS and self._host.cluster_enabled:
+            rewrite = partial(_without_redirect, rewrite or bytes)
         if command_id is None or self._omits_record(spec):
             receiver = self._receiver(command, spec, rewrite)
         else:
@@ -165,7 +183,7 @@ class Sender:
             self._replies.add_reply(returned_reply(client.farewell))
             return False
         lane = self._lanes.select_leader(command)
-        if lane is None:
+        if lane is None or (_may_block(spec) and self._maybe_look_up_streams(command, lane)):
             return False
         raw = command.raw
         rewrite: Rewrite | None = None
@@ -177,14 +195,34 @@ class Sender:
             rewrite = partial(at_this_port, self._host)
         elif spec.full_name == "script|load":
             rewrite = self.cache_when_loaded(command, None, is_forwarded=True)
-        kind, blocks = kind_of(spec, command.args), _may_block(spec)
-        if blocks and self._tracking.is_on:
+        kind, blocks = kind_of(spec, command.args), _has_timeout(spec)
+        if blocks and kind.is_write and self._tracking.is_on:
             kind = RequestKind.UNSETTLED  # the primary could not tell an invalidation from its reply
         is_read = spec.is_read or kind is RequestKind.READ
         is_retryable = (is_read and not spec.is_blocking) or spec.name == "select"
         self._replies.add(command if is_retryable else Effect.WRITE)
         receiver = client if rewrite is None else Rewritten(client, rewrite)
         self._submit(lane, Forwarded(receiver, kind, blocks=blocks), spec, raw)
+        return True
+
+    def _maybe_look_up_streams(self, command: Command, lane: ClientLane) -> bool:
+        """Look up the IDs for each `$` in a blocking XREAD, and then dispatch it again with them. Returns
+        False if `command` can be sent as it is."""
+        positioned, self._positioned = self._positioned, None
+        if command is positioned or not (positions := StreamPositions(command)).queries:
+            return False
+
+        def on_done(rewritten: Command) -> None:
+            self._positioned = rewritten
+            self._timeout.continue_with(rewritten)
+            self._pipeline.dispatch_again(rewritten)
+            self._client.deliver(b"", 1)
+
+        self._replies.add(command)
+        self._pipeline.stall_until_drained()
+        receiver = ReplyTo(positions.receiver(on_done), self._client)
+        for query in positions.queries:
+            lane.submit(Forwarded(receiver, RequestKind.READ), query)
         return True
 
     def copy_to_leader(self, command: Command) -> None:
@@ -291,6 +329,18 @@ class Sender:
 def _may_block(spec: CommandSpec) -> bool:
     """Return whether a command may wait for other clients, as BLPOP does."""
     return spec.is_blocking and "blocking" in spec.flags
+
+
+def _has_timeout(spec: CommandSpec) -> bool:
+    """Return whether a command waits for other clients or for replicas, until a timeout of its own."""
+    return _may_block(spec) or spec.name in command_sets.WAITS
+
+
+def _without_redirect(rewrite: Rewrite, reply: bytes) -> bytes:
+    """Rewrite a script's reply, and give it the code ERR if it is a MOVED error. A router would take that for
+    a redirect, and run the script again."""
+    reply = rewrite(reply)
+    return b"-ERR " + reply[1:] if reply.startswith(b"-MOVED ") else reply
 
 
 def _flush_cache(cache: ScriptCache, timestamp: int, reply: bytes) -> bytes:

@@ -21,6 +21,7 @@ from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, greetin
 from azimuth.cluster.front.engine.pubsub import Subscriptions
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX, Command
+from azimuth.cluster.front.session.blocking_timeout import BlockingTimeout
 from azimuth.cluster.front.session.command_queue import CommandQueue
 from azimuth.cluster.front.session.dispatcher import Dispatcher
 from azimuth.cluster.front.session.host import SessionHost, Transport
@@ -110,7 +111,8 @@ class Session:
         self.native = NativeLink(host.native_path, self)
         self._timeouts = Timeouts()
         self._state_change = StateChange()
-        sender = Sender(self, host, self.pipeline, self.lanes, self.tracking)
+        self._blocking_timeout = BlockingTimeout(host.now_us, self.native.take_blocked_us)
+        sender = Sender(self, host, self.pipeline, self.lanes, self.tracking, self._blocking_timeout)
         self.node_commands = NodeCommands(
             self,
             host,
@@ -324,6 +326,7 @@ class Session:
         self.replies.release_memory()
         self.transactions.forget()
         self._dispatcher.release_answered()
+        self._blocking_timeout.continue_with(None)
         self.name, self.library, self.tracking.commands = b"", {}, []
 
     @contained
@@ -333,6 +336,7 @@ class Session:
         self.lanes.sweep()
         if not (self.replies or self.input.has_deferred):
             self._dispatcher.release_answered()  # the memory budget does not count these
+            self._blocking_timeout.continue_with(None)
         if self.pipeline.is_finished:
             if self._timeouts.count_closing_second(self.output.send_progress().sent):
                 self.output.abort()
@@ -417,6 +421,9 @@ class Session:
     @property
     def is_abandoned(self) -> bool:
         return self.pipeline.abandonment.is_abandoned
+
+    def with_time_left(self, raw: bytes) -> bytes:
+        return self._blocking_timeout.with_time_left(raw)
 
     def on_outage(self) -> None:
         self.pipeline.abandonment.on_outage()

@@ -45,10 +45,10 @@ class Tracking:
     @property
     def gets_invalidations(self) -> bool:
         """Whether the client receives its invalidations itself, as RESP3 push messages."""
-        return self._client.protocol == 3 and self.is_on and not self._is_redirected
+        return self._client.protocol == 3 and self.is_on and not self.is_redirected
 
     @property
-    def _is_redirected(self) -> bool:
+    def is_redirected(self) -> bool:
         return self.relay is not None or self._forwarded_target is not None
 
     @property
@@ -99,7 +99,7 @@ class Tracking:
         """Invalidate the cache after the lane with the tracked keys has closed. A client that redirects its
         invalidations is also disconnected."""
         self.invalidate_all()
-        if self._is_redirected:
+        if self.is_redirected:
             self.reset()
             if not self._client.closed:
                 self._client.disconnect()

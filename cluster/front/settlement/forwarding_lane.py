@@ -14,6 +14,7 @@ connection, and follows the same rules (cluster/native/c/forward.c).
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from itertools import chain, count
 from typing import Final, NamedTuple, Protocol
@@ -21,7 +22,7 @@ from typing import Final, NamedTuple, Protocol
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.front.engine.forwarded import Request, RequestKind, SharedConnection
 from azimuth.cluster.front.engine.forwarding import LastGreeting, LeaderFront
-from azimuth.cluster.front.engine.lane import Blocking, PushingLane, Receiver
+from azimuth.cluster.front.engine.lane import Blocking, PushingLane, Queued, Receiver
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.settlement.protocol import SESSION, Bound, parse_bound, with_number
@@ -65,7 +66,19 @@ class LaneClient(Blocking, Protocol):
         """Record that the client's requests have to wait, because their connection is lost."""
         ...
 
+    def with_time_left(self, raw: bytes) -> bytes:
+        """Shorten the timeout of an encoded blocking command by the time that it has already waited."""
+        ...
+
     def kill(self) -> None: ...
+
+
+class ScriptObserver(Protocol):
+    """The part of a router that keeps its clients' scripts (router/known_scripts.py)."""
+
+    def before_submit(
+        self, lane: "ForwardingLane", receiver: Receiver, raw: bytes, count: int
+    ) -> Receiver: ...
 
 
 class Cancellable(Protocol):
@@ -90,6 +103,7 @@ class ForwardingLane(PushingLane):
     * `on_lost` is called when the connection is lost and nothing more can be settled.
     * With `returns_blocking`, a blocking command that must run again is answered with `front.returned_reply`,
       so that the session dispatches it again.
+    * `scripts` sees each client's request before it is queued.
     * `resends` is how often the requests have been sent again before they came to this lane.
     """
 
@@ -104,6 +118,7 @@ class ForwardingLane(PushingLane):
         call_soon: Callable[[Callable[[], None]], None],
         turns: Turns | None = None,
         returns_blocking: bool = False,
+        scripts: ScriptObserver | None = None,
         key: bytes | None = None,
         resends: int = 0,
     ) -> None:
@@ -114,6 +129,7 @@ class ForwardingLane(PushingLane):
         self.returns_blocking = returns_blocking
         self.resends = resends
         self.client = client
+        self.scripts = scripts
         self._settler = settler
         self._report_loss = on_lost
         self._numbers = count(1, 2)  # the native path uses the even ones
@@ -145,6 +161,13 @@ class ForwardingLane(PushingLane):
 
     # -- sending -------------------------------------------------------------------------------------------
 
+    def submit_block(
+        self, receiver: Receiver, raw: bytes, skipped: int, queued: Queued | None = None
+    ) -> None:
+        if self.scripts is not None and isinstance(receiver, Forwarded):
+            receiver.receiver = self.scripts.before_submit(self, receiver.receiver, raw, skipped + 1)
+        super().submit_block(receiver, raw, skipped, queued)
+
     def _submit(self, receiver: Receiver, raw: bytes, replies: int = 1) -> None:
         if isinstance(receiver, Forwarded):
             self._unsent.append(Request(raw, replies, receiver.kind, receiver.blocks))
@@ -175,6 +198,8 @@ class ForwardingLane(PushingLane):
             request.since = self._settler.known_commit_index()
             self._in_flight.append(request)
             self._writes_in_flight += request.kind.is_write
+            if request.blocks:
+                request = replace(request, raw=self.client.with_time_left(request.raw))
             encoded.append(with_number(request))
         super()._write(encoded)
 
@@ -228,10 +253,8 @@ class ForwardingLane(PushingLane):
 
     @property
     def can_settle_all(self) -> bool:
-        """Whether `leave` is expected to leave nothing in doubt."""
+        """Whether `leave` is expected to leave nothing in doubt. C forwards only what can be settled."""
         is_unsettled = any(request.kind is RequestKind.UNSETTLED for request in self._in_flight)
-        if self._shared is not None:
-            is_unsettled = is_unsettled or self._shared.has_unsettled
         return self.bound is not None and not is_unsettled
 
     @property

@@ -126,6 +126,9 @@ class Resumption:
     def on_outage(self) -> None:
         self.loss.lane.client.on_outage()
 
+    def with_time_left(self, raw: bytes) -> bytes:
+        return self.loss.lane.client.with_time_left(raw)
+
     def retry(self) -> None:
         """Continue, because the primary has accepted the connection."""
         if self.lane is None:

@@ -128,6 +128,7 @@ class Settler:
             on_lost=resumption.on_lane_lost,
             client=resumption,
             call_soon=self._host.call_soon,
+            scripts=lost.scripts,
             key=key,
             resends=lost.resends + 1,
         )

@@ -6,6 +6,7 @@
    MULTI, where it returns null instead of blocking. Only after a null does it go to the dedicated lane. */
 
 #include "forward.h"
+#include "system.h"
 
 enum {
     IMMEDIATE_US = 5000,       /* a reply that takes less counts as immediate */
@@ -43,6 +44,7 @@ HandoffReason blocking_dispatch(Front *front, Client *client, const Request *req
     blocking->waits = !attempts;
     blocking->is_repeatable = is_repeatable;
     blocking->is_interrupted = false;
+    blocking->since_us = now_us();
     return REASON_NONE;
 }
 
@@ -78,6 +80,7 @@ void blocking_on_reply(Front *front, Lane *lane, Reply *reply, int64_t now_us) {
         requeue(front, reply);
         if (!is_watching(client))
             lane_close(front, lane, NULL); /* now, or thousands would be closed at once when the node steps down */
+        blocking->is_requeued = true;
         client_hand_off(front, client, REASON_UNBLOCKED);
     }
 }

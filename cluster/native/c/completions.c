@@ -55,7 +55,7 @@ void reply_finish_in_doubt(Front *front, Reply *reply) {
 void reply_finish_recorded(Front *front, const Lane *lane, Reply *reply) {
     if (reply->progress == PROGRESS_NONE)
         return;
-    if (reply->is_done) { /* its client has gone, so the reply may have been discarded */
+    if (reply->is_damaged) {
         reply_finish_in_doubt(front, reply);
         return;
     }

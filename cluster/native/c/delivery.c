@@ -82,6 +82,10 @@ Slice reply_translate(const Front *front, const Lane *lane, const Reply *reply, 
     Slice text = {lane_text(lane, reply->position) + reply->skipped_size, reply->size - reply->skipped_size};
     if (reply->kind == REPLY_EXEC)
         return translate_exec_reply(reply, text, out);
+    if (reply->runs_script && reply->id.number > 0 && front->policy.checks_slots && is_error(text, "-MOVED ")) {
+        append_text(out, "-ERR "); /* or the router would take the script's own error for a redirect */
+        return (Slice){text.data + 1, text.size - 1};
+    }
     return reply->kind == REPLY_SCAN ? translate_scan_reply(front, text, out) : text;
 }
 

@@ -11,8 +11,8 @@
 
 static const char MULTI[] = "*1\r\n$5\r\nMULTI\r\n", EXEC[] = "*1\r\n$4\r\nEXEC\r\n";
 static const char NEXT[] = "*2\r\n$12\r\nAZIMUTH.NEXT\r\n";
-static const char RETURNED[] = " returned\r\n";
 
+enum { SPECIAL_BYTES_MAX = 128 }; /* of the farewell, and of the longer reply that returns commands */
 enum { WAIT_US_MAX = 250000 }; /* as in cluster/front/session/abandonment.py, which explains the rule */
 
 /* -- commands -------------------------------------------------------------------------------------------- */
@@ -136,11 +136,12 @@ static HandoffReason forward_unwatch(Front *front, Client *client, const Request
 static HandoffReason forward_blocking(Front *front, Client *client, const Request *request) {
     if (client->ended)
         return REASON_CLOSED; /* nobody would receive the element */
+    if (!request->writes && find_word(request->args, request->count, 1, "$") > 0)
+        return REASON_ARGUMENTS; /* Python replaces it with an ID, so that the command can be sent again */
     Reply reply = {.kind = REPLY_BLOCKING, .client = client, .writes = true};
-    bool reads_new_entries = !request->writes && find_word(request->args, request->count, 1, "$") > 0;
-    reply.request = request->writes ? REQUEST_WRITE : reads_new_entries ? REQUEST_UNSETTLED : REQUEST_READ;
+    reply.request = request->writes ? REQUEST_WRITE : REQUEST_READ;
     submit(front, reply, request->bytes);
-    client->blocking = (Blocking){.size = request->bytes.size, .slot = NO_SLOT, .waits = true};
+    client->blocking = (Blocking){.size = request->bytes.size, .slot = NO_SLOT, .waits = true, .since_us = now_us()};
     return REASON_NONE;
 }
 
@@ -156,9 +157,16 @@ static bool take_new_script(Front *front, const Request *request) {
     return is_new;
 }
 
+/* Return whether the request calls a script by a digest that a router may first have to load on the primary. */
+static bool may_need_load(Front *front, const Request *request) {
+    bool has_digest = slice_is(request->args[0], "evalsha") || slice_is(request->args[0], "evalsha_ro");
+    return front->policy.holds_scripts && has_digest &&
+           script_place(&front->scripts, request->spec, request->args[1])->spec == NULL;
+}
+
 HandoffReason forward_dispatch(Front *front, Client *client, const Request *request) {
     CommandKind kind = request->spec->kind;
-    if (request->spec->rule == RULE_SCRIPT && take_new_script(front, request))
+    if (request->spec->rule == RULE_SCRIPT && (take_new_script(front, request) || may_need_load(front, request)))
         return REASON_SCRIPT;
     if (client->transaction.is_open && kind == KIND_EXEC)
         return forward_exec(front, client);
@@ -196,11 +204,13 @@ static void take_back(Front *front, Reply *reply) {
    executing them, or the client was killed. In both cases the connection is not used again. */
 static void on_special_reply(Front *front, Upstream *upstream, Reply *reply, Slice text) {
     Lane *lane = &upstream->lane;
-    bool is_returned = text.size == buffer_size(&front->upstreams.farewell) + strlen(RETURNED);
+    bool is_returned = text.size > buffer_size(&front->upstreams.farewell) + strlen("\r\n");
     if (is_returned && reply->kind == REPLY_BLOCKING && !reply->is_done) {
         upstream->client->blocking.size = 0; /* keeps the command in the input */
+        upstream->client->blocking.is_requeued = true;
         take_back(front, reply);
         pop_reply(lane);
+        client_hand_off(front, upstream->client, REASON_UNBLOCKED);
     } else if (is_returned) {
         upstream->is_returned = true;
     } else {
@@ -218,7 +228,7 @@ static bool is_special(const Front *front, Slice text) {
 /* Return the size of the incomplete line at the end of `text` if it may become a special reply, or else 0. */
 static size_t incomplete_special_size(const Front *front, Slice text) {
     Slice farewell = buffer_slice(&front->upstreams.farewell);
-    size_t size = 0, size_max = farewell.size + strlen(RETURNED);
+    size_t size = 0, size_max = SPECIAL_BYTES_MAX;
     while (size < text.size && size <= size_max && text.data[text.size - size - 1] != '\n')
         size++;
     if (size == 0 || size > size_max || farewell.size == 0)

@@ -52,7 +52,8 @@ static void stamp_replies(Front *front, Lane *lane, uint64_t offset, bool has_of
     front->stamps++;
     for (; replies->stamped < replies->answered; replies->stamped++) {
         Reply *reply = reply_at(lane, replies->stamped);
-        if (!has_offset && !reply->is_done && !shows_nothing(lane, reply))
+        bool is_wanted = !reply->is_done || (reply->progress != PROGRESS_NONE && !reply->is_damaged);
+        if (!has_offset && is_wanted && !shows_nothing(lane, reply))
             break;
         if (!has_offset && lane_has_pushes_before(lane, replies->stamped))
             break;
@@ -62,7 +63,7 @@ static void stamp_replies(Front *front, Lane *lane, uint64_t offset, bool has_of
         reply_executed(front, reply);
         if (has_offset)
             reply_finish_recorded(front, lane, reply);
-        else if (reply->is_done)
+        else if (!is_wanted)
             reply_finish_in_doubt(front, reply);
         else
             reply_finish_unrecorded(front, reply);
@@ -132,8 +133,8 @@ static void on_reply(Front *front, Lane *lane, size_t size, int64_t now_us) {
     lane->replies.answered++;
     if (reply->kind == REPLY_ROLE)
         on_role(front, lane, reply, now_us);
-    else if (reply->is_done)
-        return;
+    else if (reply->is_done && (reply->kind == REPLY_ATTEMPT || reply->kind == REPLY_BLOCKING))
+        reply->is_damaged = true;
     else if (reply->kind == REPLY_ATTEMPT || reply->kind == REPLY_BLOCKING)
         blocking_on_reply(front, lane, reply, now_us);
     else if (reply->digests_size > 0)
@@ -164,6 +165,7 @@ void lane_on_replies(Front *front, Lane *lane, int64_t now_us) {
         if (arrived >= LARGE_REPLY_BYTES && lane->state != LANE_GREETING &&
             !reply_charge(front, reply_at(lane, replies->answered), arrived)) {
             /* Nobody will read this reply, so drop the elements that have been scanned. */
+            reply_at(lane, replies->answered)->is_damaged = true;
             size_t scanned = is_complete ? size : lane->scan.position;
             if (scanned > 0)
                 lane_discard(lane, scanned);

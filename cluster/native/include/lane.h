@@ -59,6 +59,7 @@ typedef struct {
     uint64_t key;      /* the key's hash for a single-key read; otherwise 0 */
     bool writes, runs_script;
     bool delays_entry;             /* counted in `writes_submitted`, and not yet in `writes_executed` */
+    bool is_damaged;               /* its client has gone, and the text is not what that client would have got */
     bool is_done;                  /* released or failed */
     Acknowledgements owed;         /* sent to the client before this reply */
     uint32_t skipped;              /* engine replies still expected before the one for the client */

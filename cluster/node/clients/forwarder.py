@@ -27,7 +27,7 @@ from azimuth.cluster.front.engine.upstreams import Upstreams
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane
+from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane, ScriptObserver
 from azimuth.cluster.front.settlement.resumption import Primary
 from azimuth.cluster.front.settlement.settler import Settler
 from azimuth.cluster.node.clients.pause_detector import PauseDetector, Timers
@@ -138,6 +138,7 @@ class Forwarder:
         self, host: ForwarderHost, view: ClusterView, sessions: Mapping[int, Session], turns: Turns
     ) -> None:
         self.upstreams: Upstreams | None = None  # set while the native path forwards commands too
+        self.scripts: ScriptObserver | None = None  # a node needs none, because it replicates its own cache
         self.pause_detector = PauseDetector(host, self._set_native_deadline, self._drop_abandoned)
         self._host = host
         self._view = view
@@ -195,6 +196,7 @@ class Forwarder:
             call_soon=self._host.call_soon,
             turns=self._turns,
             returns_blocking=True,
+            scripts=self.scripts,
         )
         link = Link(session, shard, primary, lane)
         self._links[session] = [*self._open_links(session), link]
@@ -222,7 +224,7 @@ class Forwarder:
             partial(greeting_commands, session, token),
             partial(self._on_unreached, node),
             view.farewell(token),
-            partial(login_commands, session),
+            lambda: [*login_commands(session), *filter(None, [session.lanes.no_touch])],
             view.identity_of,
         )
 

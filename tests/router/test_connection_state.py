@@ -1,0 +1,184 @@
+"""A connection that stays open keeps all of its state, at a follower and behind both kinds of router."""
+
+import pytest
+
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.model import connection_commands
+from azimuth.cluster.sim.model import data as model_data
+from azimuth.cluster.sim.model.commands import COMMAND_TABLE
+from azimuth.cluster.sim.model.replies import OK, Refused
+from azimuth.cluster.sim.model.scripts import NUMBERED, NUMBERED_DIGEST, SCRIPTS
+from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of
+from tests.router.forwarders import PATHS, ROUTERS, Forwarding, every_forwarder, every_router
+from tests.router.router_world import SECOND, RouterClient
+from tests.support.node_world import text_code
+
+SHARDED = ROUTERS[-1]
+
+
+@pytest.fixture
+def engine_saw(monkeypatch):
+    """Make the model engine accept the commands about tracking, and return the list of those that it gets,
+    each with its engine."""
+    seen, others = [], connection_commands.HANDLERS[b"client"]
+
+    def handle(engine, lane, argv):
+        if argv[1].lower() not in (b"tracking", b"caching"):
+            return others(engine, lane, argv)
+        seen.append((engine, b" ".join(argv[1:]).decode()))
+        return OK
+
+    monkeypatch.setitem(connection_commands.HANDLERS, b"client", handle)
+    monkeypatch.setattr(CommandTable, "_last", None)
+    monkeypatch.setitem(model_data.ARITIES, b"client|caching", 3)
+    monkeypatch.setitem(model_data.FLAGS, b"client|caching", frozenset())
+    subcommands = next(row[-1] for row in COMMAND_TABLE if row[0] == b"client")
+    subcommands.append([b"client|caching", 3, [b"noscript"], 0, 0, 0, [b"@connection"], [], [], []])
+    yield seen
+    subcommands.pop()
+
+
+@pytest.fixture
+def stream_reads(monkeypatch):
+    """Teach the model engine an XREAD that blocks forever, and return the list of its last arguments."""
+    seen = []
+
+    def handle(engine, lane, argv):
+        seen.append(argv[-1])
+        engine.block(lane, [b"never"], 0)
+
+    row = [b"xread", -4, [b"readonly", b"blocking"], 4, 4, 1, [b"@read", b"@blocking"], [], [], []]
+    monkeypatch.setitem(connection_commands.HANDLERS, b"xread", handle)
+    monkeypatch.setitem(model_data.ARITIES, b"xread", -4)
+    monkeypatch.setitem(model_data.FLAGS, b"xread", frozenset({b"readonly", b"blocking"}))
+    monkeypatch.setattr(CommandTable, "_last", None)
+    COMMAND_TABLE.append(row)
+    yield seen
+    COMMAND_TABLE.remove(row)
+
+
+def crash_primary(setup: Forwarding) -> None:
+    old = setup.world.primary().id
+    setup.world.crash(old)
+    setup.world.primary(but=old)
+    setup.world.start(old)
+
+
+def restart_first_shard(setup: Forwarding) -> None:
+    nodes = [node for node in setup.world.members if node.startswith(FIRST)]
+    for step in (setup.world.crash, setup.world.start):
+        for node in nodes:
+            step(node)
+
+
+@every_forwarder
+def test_blocking_command_keeps_its_timeout_through_failovers(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, client = setup.world, setup.client()
+    client.send("BLPOP", setup.key, 3)
+    began_us = world.now
+    world.run(SECOND // 2)
+    setup.fail_over()
+    world.run(SECOND // 2)
+    crash_primary(setup)
+    world.run_until(lambda: bool(client.replies))
+    assert client.replies == [None] and (world.now - began_us) // (SECOND // 10) in (29, 30)
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_blocking_command_of_the_leaders_own_client_keeps_its_timeout(path, monkeypatch):
+    setup = Forwarding(f"follower-{path}", monkeypatch)
+    world, setup.acceptor = setup.world, setup.world.primary()
+    client = setup.client()
+    client.send("BLPOP", setup.key, 2)
+    began_us = world.now
+    world.run(SECOND)
+    setup.fail_over()
+    world.run_until(lambda: bool(client.replies))
+    assert client.replies == [None] and (world.now - began_us) // (SECOND // 10) in (19, 20)
+
+
+@every_forwarder
+def test_read_of_new_stream_entries_continues_at_its_position(kind, stream_reads, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, reader, writer = setup.world, setup.client(), setup.client()
+    writer.call("XADD", setup.key, "1-1", "n", 1)
+    reader.send("XREAD", "BLOCK", 0, "STREAMS", setup.key, "$")
+    world.run(SECOND // 10)
+    writer.call("XADD", setup.key, "2-2", "n", 2)
+    crash_primary(setup)
+    world.run(SECOND)
+    assert stream_reads == [b"1-1", b"1-1"] and not (reader.closed or reader.replies)
+
+
+@every_router
+def test_flushed_script_does_not_come_back(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    client = setup.client()
+    client.pipeline(("SCRIPT", "LOAD", NUMBERED), ("SCRIPT", "FLUSH"))
+    setup.fail_over()
+    assert (
+        text_code(client.call("EVALSHA", NUMBERED_DIGEST, 2, setup.key, setup.key + "l", "x")) == "NOSCRIPT"
+    )
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_script_that_returns_a_redirect_runs_once(path, monkeypatch):
+    def count_and_redirect(call, keys, args):
+        call([b"INCR", keys[0]])
+        return Refused(f"MOVED {key_slot(keys[0])} 127.0.0.1:7001")
+
+    text = b"redis.call('INCR', KEYS[1]) return redis.error_reply(ARGV[1])"
+    monkeypatch.setitem(SCRIPTS, text, count_and_redirect)
+    monkeypatch.setattr("azimuth.cluster.front.commands.scripts.guarded", lambda text, *_, **__: text)
+    setup = Forwarding(f"sharded_router-{path}", monkeypatch)
+    client = setup.client()
+    for _ in range(3):  # the later calls take the node's native path
+        assert str(client.call("EVAL", text, 1, setup.key)).startswith("ERR MOVED ")
+    assert client.call("GET", setup.key) == b"3"
+
+
+@every_forwarder
+def test_write_is_settled_while_tracking_is_being_restored(kind, engine_saw, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, client = setup.world, setup.client()
+    client.pipeline(("HELLO", 3), ("CLIENT", "TRACKING", "ON"))
+    setup.fail_over()
+    client.replies.clear()
+    restored = len(engine_saw)
+    client.send("INCR", setup.key)
+    while len(engine_saw) == restored:
+        world.run(20)
+    setup.delay_replies(60 * SECOND)
+    crash_primary(setup)
+    world.run_until(lambda: 1 in client.replies or client.closed)
+    assert not client.closed and setup.client().call("GET", setup.key) == b"1"
+
+
+@every_forwarder
+def test_redirected_tracking_survives_hello(kind, engine_saw, monkeypatch):
+    if kind == SHARDED:
+        assert "without REDIRECT" in str(Forwarding(kind, monkeypatch).client().call(*redirect_to(1)))
+        return
+    setup = Forwarding(kind, monkeypatch)
+    listener, reader = setup.client(), setup.client()
+    assert reader.call(*redirect_to(listener.call("CLIENT", "ID"))) == b"OK"
+    assert reader.pipeline(("HELLO", 3), ("GET", setup.key))[1:] == [None]
+    assert reader.raw.endswith(b"_\r\n") and len(engine_saw) == 1
+
+
+def redirect_to(number: int) -> tuple:
+    return "CLIENT", "TRACKING", "ON", "REDIRECT", number
+
+
+def test_caching_applies_to_the_next_command_on_any_shard_and_to_no_other(engine_saw, monkeypatch):
+    setup = Forwarding(SHARDED, monkeypatch)
+    world, client = setup.world, RouterClient(setup.world, setup.acceptor)
+    client.pipeline(("HELLO", 3), ("CLIENT", "TRACKING", "ON", "OPTOUT"))
+    caching, far = ("CLIENT", "CACHING", "NO"), key_of(world, SECOND_SHARD)
+    assert client.pipeline(caching, ("GET", far)) == [b"OK", None]
+    second_shard = world.primary(SECOND_SHARD).engine
+    assert engine_saw[-1][1] == "CACHING NO" and engine_saw[-1][0] is second_shard
+    del engine_saw[:]
+    assert client.call("GET", setup.key) is None and engine_saw == []
