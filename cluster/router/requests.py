@@ -228,8 +228,4 @@ class RequestPlanner:
 
 
 def _script_commands(calls: Sequence[Call]) -> list[tuple[Command, CommandSpec]]:
-    return [
-        (Command(args, b""), spec)
-        for args, spec in calls
-        if spec.full_name in ABOUT_SCRIPTS or spec.full_name == "script|flush"
-    ]
+    return [(Command(args, b""), spec) for args, spec in calls if spec.full_name in ABOUT_SCRIPTS]

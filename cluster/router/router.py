@@ -11,7 +11,7 @@ from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLa
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.native_core import NativeRoute, Policy
+from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, Policy
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
@@ -88,6 +88,9 @@ class Router(HostWithoutEngine):
         self.lanes = self
         view = RouterView(host, routes, settings.primary_wait_us, rng)
         self.forwarder = Forwarder(host, view, self.sessions, self.turns)
+        self.forwarder.scripts = scripts = KnownScripts(host.now_us, lambda: cast(CommandTable, self.table))
+        scripts.on_ready.add(self._learn_native_digest)
+        scripts.on_outdated.add(self._forget_native_scripts)
         self.open_sessions = OpenSessions(
             host,
             log,
@@ -106,7 +109,6 @@ class Router(HostWithoutEngine):
             routes,
             self.forwarder,
             RequestPlanner(routes, lambda: cast(CommandTable, self.table), settings.cross_slot),
-            KnownScripts(host.now_us),
             settings.primary_wait_us,
             self._poll_urgently,
             settings.pipeline_order,
@@ -298,8 +300,8 @@ class Router(HostWithoutEngine):
                 session.transactions.bytes_max = command_bytes_max
 
     def _on_shards_changed(self) -> None:
-        """Disconnect the clients that would silently miss the commands or notifications of a new shard, and
-        move the subscriptions of the others."""
+        """Disconnect the clients that would silently miss the commands, notifications or invalidations of
+        a new shard, and move the subscriptions of the others."""
         is_total = self._settings.pipeline_order is PipelineOrder.TOTAL
         if is_total and len(self._known_shards) <= 1 < len(self.routes.shards):
             self._log.info("pipeline_order_total", hint=_ORDER_HINT)
@@ -307,7 +309,7 @@ class Router(HostWithoutEngine):
         for session in list(self.sessions.values()):
             held = session.subscriptions
             is_notified = held is not None and covers_notifications(held.channels, held.patterns)
-            if is_notified or self.monitors.has(session):
+            if is_notified or self.monitors.has(session) or session.tracking.is_redirected:
                 session.disconnect()
             else:
                 self.forwarder.review(session)
@@ -322,6 +324,7 @@ class Router(HostWithoutEngine):
         for shard in sorted(self._known_primaries.keys() - primaries.keys()):
             self._log.warning("primary_lost", shard=shard)
         self._known_primaries = dict(primaries)
+        self._forget_native_scripts()
         self.forwarder.on_tick()
         for session in list(self.sessions.values()):
             call_for(session, self._follow_primaries, session)
@@ -355,11 +358,23 @@ class Router(HostWithoutEngine):
         self.forwarder.update_native_path()
         self.native_path.set_policy(
             Policy(
-                holds_commands=self._is_stopping, is_unavailable=self._is_unavailable(), checks_slots=False
+                holds_commands=self._is_stopping,
+                holds_scripts=True,
+                is_unavailable=self._is_unavailable(),
+                checks_slots=False,
             )
         )
         if self.native_path.closed:
             self.native_path.serve(NoConnection(), NativeRoute.LEADER)
+
+    def _learn_native_digest(self, primary: Primary, command: str, digest: bytes) -> None:
+        """Let the native path forward calls of a script that needs no SCRIPT LOAD at the current primary."""
+        if self.native_path is not None and self._is_plain and primary in self.routes.primaries.values():
+            self.native_path.core.learn_script(NativeScript(command, digest, digest, b"", b"", b"", True))
+
+    def _forget_native_scripts(self) -> None:
+        if self.native_path is not None:
+            self.native_path.core.forget_scripts()
 
     # -- routing and waiting ---------------------------------------------------------------------------------
 

@@ -33,7 +33,6 @@ from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
 from azimuth.cluster.node.clients.forwarder import Forwarder, Link
 from azimuth.cluster.router.host import PipelineOrder, RouterHost
 from azimuth.cluster.router.in_flight import InFlight
-from azimuth.cluster.router.known_scripts import KnownScripts
 from azimuth.cluster.router.poller import POLL_US
 from azimuth.cluster.router.requests import Request, RequestPlanner, Split
 from azimuth.cluster.router.routing_table import RoutingTable
@@ -56,7 +55,6 @@ class RoutingServices:
     routes: RoutingTable
     connections: Forwarder
     planner: RequestPlanner
-    scripts: KnownScripts
     primary_wait_us: int
     on_waiting: Callable[[], None]  # makes the router poll the nodes more often for a moment
     order: PipelineOrder
@@ -244,8 +242,6 @@ class RoutingLane(ClientLane):
             return True
         if link is None or not _is_usable(link):
             return self._maybe_time_out(request, shard)
-        for digest in request.digests:
-            self._services.scripts.maybe_load(digest, link.primary, link.lane)
         attempt = _Attempt(request, link, self._services.host.now_us(), self._on_reply)
         receiver = Forwarded(attempt, request.kind, blocks=request.blocks)
         link.lane.submit_block(receiver, request.raw, request.skipped, attempt.queued)
@@ -356,8 +352,6 @@ class RoutingLane(ClientLane):
             self._watching = link
         elif request.is_watched:
             self._watching = None
-        if request.scripts and not (refusal or reply).startswith(b"-NOPERM"):
-            self._services.scripts.record(request.scripts)
 
     def _on_refused(self, attempt: _Attempt, error: bytes) -> None:
         request, shard = attempt.request, attempt.link.shard

@@ -113,6 +113,28 @@ def test_read_of_new_stream_entries_continues_at_its_position(kind, stream_reads
 
 
 @every_router
+@pytest.mark.parametrize("is_in_flight", [False, True], ids=["idle", "in flight"])
+def test_scripts_outlive_a_restart_of_all_nodes(kind, is_in_flight, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, key, client = setup.world, setup.key, setup.client()
+    call = ("EVALSHA", NUMBERED_DIGEST, 2, key, key + "list", "x")
+    assert client.call("EVAL", NUMBERED, *call[2:]) == 1
+    assert [client.call(*call) for _ in range(3)] == [2, 3, 4]
+    client.replies.clear()
+    if not is_in_flight:
+        restart_first_shard(setup)
+        assert client.call("EXISTS", key) == client.call("EXISTS", key) == 1
+    else:
+        world.pause(world.primary().id)
+    client.send_all(("MULTI",), ("INCR", key + "other"), call, ("EXEC",))
+    if is_in_flight:
+        world.run(10_000)
+        restart_first_shard(setup)
+    world.run_until(lambda: len(client.replies) == (4 if is_in_flight else 6))
+    assert client.replies[-1] == [1, 5]
+
+
+@every_router
 def test_flushed_script_does_not_come_back(kind, monkeypatch):
     setup = Forwarding(kind, monkeypatch)
     client = setup.client()
@@ -137,6 +159,17 @@ def test_script_that_returns_a_redirect_runs_once(path, monkeypatch):
     for _ in range(3):  # the later calls take the node's native path
         assert str(client.call("EVAL", text, 1, setup.key)).startswith("ERR MOVED ")
     assert client.call("GET", setup.key) == b"3"
+
+
+@every_forwarder
+def test_unwatch_reaches_the_node_although_an_earlier_watch_was_lost(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    key, client = setup.key, setup.client()
+    client.call("WATCH", key + "first")
+    setup.fail_over()
+    assert client.pipeline(("WATCH", key), ("UNWATCH",)) == [b"OK", b"OK"]
+    assert setup.client().call("SET", key, 1) == b"OK"
+    assert client.pipeline(("MULTI",), ("INCR", key), ("EXEC",))[-1] == [2]
 
 
 @every_forwarder

@@ -192,9 +192,10 @@ class TransactionCommands:
             lane.submit(
                 self._client if is_local else Forwarded(self._client, RequestKind.REPEATABLE), _UNWATCH
             )
+            self.forget()
         else:
+            self.discard()  # a lane that has missed one key may still watch others
             self._replies.add_reply(OK)
-        self.forget()
 
     # -- queueing ----------------------------------------------------------------------------------------
 
