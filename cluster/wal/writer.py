@@ -63,6 +63,12 @@ _ZERO_AHEAD_BYTES = 1 << 20
 _TAIL_BYTES, _TAIL_FROM_SEGMENT_BYTES = 4 << 10, 1 << 20
 
 
+def margin_bytes(segment_bytes: int) -> int:
+    """Return the disk space that a new segment must leave free. Only a snapshot can shorten the log, so a
+    node whose log had taken all space could not recover even after all keys were deleted."""
+    return segment_bytes // 16
+
+
 @dataclass(slots=True)
 class Written:
     """The result of one durable WAL write: what was written, and where, so that the in-memory index can be
@@ -224,7 +230,8 @@ class WalWriter:
         segments = 1
         if total > segment_bytes:  # batches never span segments, so up to half of the space stays unused
             segments += 2 * math.ceil(queued_bytes / segment_bytes) + math.ceil(batch_bytes / segment_bytes)
-        return (segments - (self._spare is not None)) * segment_bytes
+        segments -= self._spare is not None
+        return segments * segment_bytes + margin_bytes(segment_bytes) if segments else 0
 
     def write(self, appends: Iterable[tuple[HardState | None, Sequence[Entry]]]) -> Written:
         """Write the hard states and entries in order, as one batch. They are durable on return."""

@@ -30,7 +30,7 @@ def test_writes_never_allocate_more_than_was_missing(monkeypatch):
         estimates.add(missing)
         while chance.random() < 0.6 and writer.idle():
             pass
-    assert {0, 40_000} < estimates
+    assert {0, 40_000 + writer_module.margin_bytes(40_000)} < estimates
 
 
 def test_log_without_room_for_entries_can_still_record_a_vote_and_a_snapshot():

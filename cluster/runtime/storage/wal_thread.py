@@ -23,7 +23,7 @@ from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
 from azimuth.cluster.wal.group_commit import Callback, Item, QueuedLog
 from azimuth.cluster.wal.recovery import EntryCheck, Recovered
-from azimuth.cluster.wal.writer import DiskTotals, Place, Written
+from azimuth.cluster.wal.writer import DiskTotals, Place, Written, margin_bytes
 
 CACHE_BYTES_MAX = 8 << 20
 
@@ -83,7 +83,7 @@ class Wal(QueuedLog):
         another identity or format, another process uses it, or the directory is unusable. The directory is
         unlocked again after any error.
         """
-        real = RealDirectory(directory)
+        real = RealDirectory(directory, margin_bytes=margin_bytes(segment_bytes))
         try:
             return cls(real, identity, segment_bytes, log, cache_bytes, keys, check_entry)
         except OSError as error:

@@ -143,8 +143,10 @@ class RealDirectory:
     """A WAL `Directory` on the file system, created if necessary. Raises ConfigError if another process has
     locked it."""
 
-    def __init__(self, path: Path, what: str = "log directory") -> None:
-        """Open and lock `path`. `what` names the directory in error messages."""
+    def __init__(self, path: Path, what: str = "log directory", *, margin_bytes: int = 0) -> None:
+        """Open and lock `path`. `what` names the directory in error messages. `create` raises ENOSPC if the
+        file would leave less than `margin_bytes` free."""
+        self._margin_bytes = margin_bytes
         try:
             make_directories(path)
             self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -187,7 +189,8 @@ class RealDirectory:
         descriptor = self._open(name, _FLAGS | os.O_CREAT | os.O_EXCL)
         try:
             if hasattr(os, "posix_fallocate") and size > 0:
-                check_room(descriptor, size)  # a failing fallocate first takes all free blocks
+                # A failing fallocate first takes all free blocks.
+                check_room(descriptor, size + self._margin_bytes)
                 os.posix_fallocate(descriptor, 0, size)
             else:
                 os.ftruncate(descriptor, size)

@@ -19,6 +19,7 @@ from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
 from azimuth.cluster.raft.storage import MemoryStorage
 from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
+from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from azimuth.cluster.wal.cache import RecentEntries
 from azimuth.cluster.wal.format import segment_name
@@ -441,3 +442,24 @@ def test_a_real_file_and_a_simulated_one_agree(tmp_path: Path) -> None:
         real.create("b", 10)
     assert isinstance(real.open("b"), RealFile)
     real.close()
+
+
+@pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="segments are not allocated here")
+def test_new_segment_leaves_room_for_a_small_snapshot(tmp_path: Path, monkeypatch) -> None:
+    segment_bytes = 1 << 20
+    policy, wal = SnapshotPolicy(reserve_bytes=2 * segment_bytes), open_wal(tmp_path, segment_bytes=1 << 20)
+    wal.writer.write([(None, [entry(1, payload=bytes(segment_bytes * 3 // 4))])])
+
+    def bytes_on_disk_with(free_bytes: int) -> int:
+        disk = os.statvfs_result((1, 1, 1 << 30, free_bytes, free_bytes, 1000, 1000, 1000, 0, 255))
+        monkeypatch.setattr(os, "fstatvfs", lambda descriptor: disk)
+        wal.writer._spare_not_before = 0
+        while wal.writer.idle():
+            pass
+        return wal.bytes_on_disk
+
+    assert bytes_on_disk_with(segment_bytes + 2 * policy.last_reserve_bytes - 1) == segment_bytes
+    # A follower accepts entries with this much free space.
+    enough = wal.missing_bytes([], segment_bytes // 2) + policy.last_reserve_bytes
+    assert bytes_on_disk_with(enough) == 2 * segment_bytes
+    wal.close()
