@@ -24,6 +24,7 @@ nav:
   - Get started: [install.md, tutorial.md, glossary.md]
   - Use:
       - use/connect.md
+      - use/failovers.md
       - use/errors.md
       - use/plain.md
       - use/router.md
