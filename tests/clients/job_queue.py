@@ -4,6 +4,7 @@ until the first error.
     python job_queue.py URL CA_FILE NAME COUNT
 
 Each of COUNT producers increments its counter and pushes numbered jobs, which its consumer pops with BRPOP.
+It also sets, reads and deletes keys of several slots in one pipeline, where a repeated DEL counts too few.
 The output is JSON: how many jobs each producer has sent, the jobs that each consumer has received, and all
 errors.
 """
@@ -40,8 +41,16 @@ def produce(key: str) -> None:
         if (total := client.incr(f"count:{key}")) != sent[key] + 1:
             raise redis.DataError(f"{key}: INCR number {sent[key] + 1} returned {total}")
         client.lpush(f"jobs:{key}", sent[key])
+        write_batch([f"batch{number}:{key}" for number in range(4)], b"%d" % sent[key])
         sent[key] += 1
     client.lpush(f"jobs:{key}", "end")
+
+
+def write_batch(keys: list[str], value: bytes) -> None:
+    pipeline = client.pipeline(transaction=False).mset(dict.fromkeys(keys, value))
+    replies = pipeline.mget(keys).delete(*keys).exists(*keys).execute()
+    if replies != [True, [value] * len(keys), len(keys), 0]:
+        raise redis.DataError(f"{keys}: MSET, MGET, DEL and EXISTS of {value!r} returned {replies}")
 
 
 def consume(key: str) -> None:

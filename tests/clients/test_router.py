@@ -1,4 +1,5 @@
-"""Stock clients with default settings notice no zone failure through a router, with users and TLS."""
+"""Stock clients with default settings notice no zone failure and no slot move through a router, with users,
+TLS, and a load balancer as the router's only seed."""
 
 import hashlib
 import json
@@ -6,13 +7,16 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.control.operations.move_slots import move_slots
 from azimuth.cluster.control.operations.users import change_access
+from azimuth.cluster.live.load_balancer import LoadBalancer
 from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.shard.routing.slots import key_slot
 from tests.clients import matrix
 from tests.e2e.plain_clients import plain_client
 from tests.support.cluster_fixtures import make_cluster
@@ -22,7 +26,8 @@ from tests.support.waiting import DEADLINE_S, wait_until
 __all__ = ["make_cluster"]
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 FAULTS = ("kill", "isolate", "pause") * 10
-PRODUCERS = 4  # of each library
+PRODUCERS = 2  # of each library, at each router
+ORDERS = ("total", "slot")  # one router for each
 
 
 def fail_primarys_zone(cluster: RunningCluster, fault: str, wait_for_progress: Callable[[], None]) -> None:
@@ -41,6 +46,16 @@ def fail_primarys_zone(cluster: RunningCluster, fault: str, wait_for_progress: C
     cluster.wait_caught_up()
 
 
+def move_slots_of(cluster: RunningCluster, keys: list[str], number: int) -> None:
+    """Move the slots of the producers' counters, queues and some batch keys to the shard that `number`
+    selects. Successive numbers select other producers and another shard."""
+    shards = cluster.launcher.topology.shards
+    kinds = "count", "jobs", "batch0", "batch1"
+    slots = [key_slot(f"{kind}:{key}".encode()) for kind in kinds for key in keys[number % 2 :: 2]]
+    target = shards[number % len(shards)].id
+    assert move_slots(cluster.launcher, cluster.admin, slots, target, 1000, lambda *_: None) > 0
+
+
 @pytest.mark.parametrize("plain", [True, False], ids=["plain", "sharded"])
 def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zone_failures(
     make_cluster: Callable[..., RunningCluster], tmp_path: Path, plain: bool
@@ -52,17 +67,23 @@ def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zon
         "redis-py": [sys.executable, str(Path(__file__).with_name("job_queue.py"))],
         "ioredis": ["node", str(scripts / "job_queue.js")],
     }
-    cluster = make_cluster(tls=True, **({"plain": True} if plain else {"shards": 2}))
+    cluster = make_cluster(tls=True, **({"plain": True} if plain else {"shards": 3}))
     user = {"name": "app", "rules": "~* &* +@all", "passwords": [hashlib.sha256(b"secret").hexdigest()]}
     change_access(cluster.launcher, "user create", user)
     authority = str(cluster.launcher.directory / "tls" / "ca.crt")
-    keys = [f"{name}{number}" for name in programs for number in range(PRODUCERS)]
-    with TemporaryRouter(cluster.launcher) as router, ExitStack() as cleanup:
-        url, running = "rediss://app:secret@{}:{}".format(*router.address), []
-        for name, program in programs.items():
-            command = [*program, url, authority, name, str(PRODUCERS)]
-            running.append(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
-            cleanup.callback(running[-1].kill)
+    names = [f"{library}-{order}" for library in programs for order in ORDERS]
+    keys = [f"{name}{number}" for name in names for number in range(PRODUCERS)]
+    with ExitStack() as cleanup:
+        nodes, routers, running = cluster.addresses, [], []
+        seed = "{}:{}".format(*cleanup.enter_context(closing(LoadBalancer(lambda: nodes))).address)
+        for order in ORDERS:
+            router = TemporaryRouter(cluster.launcher, seed, "--ca", authority, "--pipeline-order", order)
+            routers.append(cleanup.enter_context(router))
+            url = "rediss://app:secret@{}:{}".format(*router.address)
+            for library, program in programs.items():
+                command = [*program, url, authority, f"{library}-{order}", str(PRODUCERS)]
+                running.append(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+                cleanup.callback(running[-1].kill)
         login = {"username": "app", "password": "secret", "ssl": True, "ssl_ca_certs": authority}
         observer = plain_client(cluster, router.address, socket_timeout=DEADLINE_S, **login)
 
@@ -79,17 +100,21 @@ def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zon
             wait_until(have_continued, "all clients continue")
 
         try:
-            for fault in FAULTS:
+            for number, fault in enumerate(FAULTS):
                 print(time.strftime("%H:%M:%S", time.gmtime()), fault)
                 wait_for_progress()
                 fail_primarys_zone(cluster, fault, wait_for_progress)
+                if not plain:
+                    move_slots_of(cluster, keys, number)
+            wait_for_progress()
         finally:  # a client's error explains why it has not continued
             results = [json.loads(process.communicate(timeout=DEADLINE_S)[0]) for process in running]
-            assert [error for result in results for error in result["errors"]] == [], router.program.output
+            logs = "\n".join(one.program.output for one in routers)
+            assert [error for result in results for error in result["errors"]] == [], logs
 
         sent = {key: count for result in results for key, count in result["sent"].items()}
         assert counts() == sent
         received = {key: jobs for result in results for key, jobs in result["received"].items()}
         assert received == {key: list(range(count)) for key, count in sent.items()}
-        assert "client_error_contained" not in router.program.output
+        assert "client_error_contained" not in logs
         print(f"{sum(sent.values())} increments and jobs")

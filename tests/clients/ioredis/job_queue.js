@@ -18,11 +18,22 @@ function connect() {
 
 async function produce(client, key) {
   for (result.sent[key] = 0; !stop; result.sent[key]++) {
-    const [count] = await Promise.all([client.incr(`count:${key}`), client.lpush(`jobs:${key}`, result.sent[key])]);
+    const [count] = await Promise.all([
+      client.incr(`count:${key}`),
+      client.lpush(`jobs:${key}`, result.sent[key]),
+      writeBatch(client, [0, 1, 2, 3].map((number) => `batch${number}:${key}`), String(result.sent[key])),
+    ]);
     if (count !== result.sent[key] + 1) throw new Error(`${key}: INCR number ${result.sent[key] + 1} returned ${count}`);
     await pause(1);
   }
   await client.lpush(`jobs:${key}`, "end");
+}
+
+async function writeBatch(client, keys, value) {
+  const pairs = keys.flatMap((key) => [key, value]);
+  const replies = await Promise.all([client.mset(pairs), client.mget(keys), client.del(keys), client.exists(keys)]);
+  const [got, expected] = [replies, ["OK", keys.map(() => value), keys.length, 0]].map((one) => JSON.stringify(one));
+  if (got !== expected) throw new Error(`${keys}: MSET, MGET, DEL and EXISTS of ${value} returned ${got}`);
 }
 
 async function consume(client, key) {
