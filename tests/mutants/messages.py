@@ -80,7 +80,7 @@ MUTANTS = (
     Mutant(
         why="a SUBSCRIBE in flight at a failover closes the connection",
         file=SUBSCRIBER,
-        old="self._pipeline.hold(command, Stall.UNAVAILABLE)",
+        old="self._pipeline.hold(commands[0], Stall.UNAVAILABLE)",
         new="self._pipeline.close_when_drained()",
         test=TESTS + "test_command_in_flight_is_sent_again[plain-crash]",
     ),

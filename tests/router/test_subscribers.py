@@ -57,7 +57,9 @@ class Setup:
 
 
 def texts(client: Client) -> list[bytes]:
-    return [reply[-1] for reply in client.replies if reply[0].endswith(b"message")]
+    return [
+        reply[-1] for reply in client.replies if isinstance(reply, list) and reply[0].endswith(b"message")
+    ]
 
 
 @pytest.fixture(params=["follower", "plain", "sharded"])
@@ -336,6 +338,45 @@ def test_command_in_flight_is_sent_again(setup, fault):
     world.run(SECOND // 10)
     assert joining.replies == [[b"subscribe", b"b", 1], [b"message", b"b", b"x"]]
     assert leaving.replies == [[b"unsubscribe", b"b", 1]] and not (joining.closed or leaving.closed)
+
+
+def test_subscription_does_not_wait_for_the_confirmations_before_it(plain):
+    world, subscriber = plain.world, plain.subscriber("SUBSCRIBE a")
+    followers, publisher = plain.followers(), world.client(world.primary())
+    for member in followers:
+        world.pause(member.id)
+    publisher.send("SET", "uncommitted", 1)
+    subscriber.send_all(("UNSUBSCRIBE", "a"), ("SUBSCRIBE", "b"), ("SUBSCRIBE",), ("PING",))
+    world.run(30_000)
+    publisher.send("PUBLISH", "b", "x")
+    for member in followers:
+        world.resume(member.id)
+    world.run(100_000)
+    assert publisher.replies == [b"OK", 1] and texts(subscriber) == [b"x"]
+    replies = [
+        reply for reply in subscriber.replies if not (isinstance(reply, list) and reply[0] == b"message")
+    ]
+    assert replies[:2] == [[b"unsubscribe", b"a", 0], [b"subscribe", b"b", 1]]
+    assert text_code(replies[2]) == "ERR" and replies[3:] == [[b"pong", b""]]
+
+
+def test_pipelined_commands_are_sent_again_in_order(plain):
+    world, subscriber = plain.world, plain.subscriber("SUBSCRIBE a")
+    world.pause(world.primary().id)
+    subscriber.send_all(("SUBSCRIBE", "b"), ("UNSUBSCRIBE", "a"), ("PSUBSCRIBE", "c"), ("PING",))
+    world.run_until(lambda: len(subscriber.replies) == 4)
+    assert subscriber.replies == [
+        [b"subscribe", b"b", 2], [b"unsubscribe", b"a", 1], [b"psubscribe", b"c", 2], [b"pong", b""],
+    ]  # fmt: skip
+
+
+def test_routers_refusal_keeps_its_place_among_confirmations(sharded):
+    replies = sharded.client().pipeline(("SUBSCRIBE", "a"), ("PSUBSCRIBE", "*"), ("SUBSCRIBE", "b"))
+    assert [replies[0], text_code(replies[1]), replies[2]] == [
+        [b"subscribe", b"a", 1],
+        "ERR",
+        [b"subscribe", b"b", 2],
+    ]
 
 
 def test_missed_messages_precede_the_confirmation_of_unsubscribe(plain, monkeypatch):

@@ -47,8 +47,8 @@ def parse_resumption(args: Sequence[bytes]) -> Resumption:
 
 
 class Batch(NamedTuple):
-    """The output for one subscriber up to `position`. Each item is a confirmation, or consecutive messages,
-    encoded as the client receives them."""
+    """The output for one subscriber up to `position`. Each item is a confirmation, an error, or consecutive
+    messages, encoded as the client receives them."""
 
     position: bytes
     items: Sequence[bytes]
@@ -81,7 +81,6 @@ class BatchReceiver(NamedTuple):
     """The callbacks of a subscriber that gets batches from its own node."""
 
     on_batch: Callable[[Batch], None]
-    on_error: Callable[[bytes], None]  # the engine has refused a subscribe or unsubscribe command
     on_growth: Callable[[int], None]  # this many more bytes wait for the subscriber
     on_closed: Callable[[], None]  # the subscriptions can be resumed on another connection
     on_refused: Callable[[], None]  # they cannot be resumed

@@ -216,13 +216,15 @@ class Subscriptions:
             if kind in _KINDS:
                 self._note(kind, item)
                 self._owner.on_reply(item)
+            elif kind is None:  # an error
+                self._owner.on_reply(item)
             else:
                 self._owner.on_messages(item)
         self._owner.on_batch(batch)
         self._owner.on_idle()
 
-    def on_error(self, error: bytes) -> None:
-        """Handle the refusal of a subscribe or unsubscribe command."""
+    def _on_error(self, error: bytes) -> None:
+        """Handle the refusal of a subscribe or unsubscribe command, outside a batch."""
         if error.startswith(_NOT_SERVING):
             self.on_closed()
         else:
@@ -242,7 +244,7 @@ class Subscriptions:
             elif self._own_replies_due:
                 self._on_own_reply(reply)
             elif kind is None:
-                self.on_error(reply)
+                self._on_error(reply)
             else:
                 self._note(kind, reply)
                 self._owner.on_reply(reply)

@@ -118,6 +118,8 @@ class Dispatcher:
 
     def dispatch(self, command: Command) -> None:
         self._state_change.command = None
+        if self._subscriber.maybe_follow(command):
+            return
         if failed := self._state_change.failed:
             refusal = TryAgain if self._host.cluster_enabled else Loading
             raise refusal(f"Not executed, because {failed} failed before it; connect again")

@@ -124,9 +124,9 @@ class ReplyQueue:
     def add_reply(self, data: bytes) -> None:
         """Send a reply that the node has produced itself, after the replies to the commands in flight."""
         if self._inflight:
-            assert self.lane is not None
             self._inflight.append(data)
-            self.lane.submit_local(self._receiver, data)
+            if self.lane is not None:  # otherwise the `Subscriber` sends it after its confirmations
+                self.lane.submit_local(self._receiver, data)
         else:
             self.write(data)
 

@@ -1,5 +1,8 @@
 """A client's subscribe and unsubscribe commands. They run on a separate connection (front/engine/pubsub.py),
-one at a time, so that their confirmations keep their place among other replies.
+and never together with other commands, so that their confirmations keep their place among other replies.
+
+Confirmations may wait for a commit, so consecutive commands are pipelined. Celery, for example, does not
+await its confirmations, and would miss a result if earlier UNSUBSCRIBE commands delayed its SUBSCRIBE.
 
 A command whose connection is lost is sent again. If it cannot be executed in the end, the client gets an
 error and is disconnected (state_commands.py), because most clients subscribe again only on a new connection.
@@ -8,9 +11,11 @@ After AZIMUTH.SUBSCRIBE, the client is a forwarder. It gets whole batches (front
 and its connection ends when this node stops serving as the primary.
 """
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from azimuth.cluster.errors import Err, ReplyError, TryAgain
@@ -37,6 +42,7 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Slot
 
 RETRY_US: Final = 10_000_000  # how long a command is sent again, or waits for an election in a plain cluster
+_PIPELINED: Final = frozenset({b"subscribe", b"psubscribe", b"unsubscribe", b"punsubscribe"})  # no slots
 
 
 @dataclass(slots=True)
@@ -47,10 +53,6 @@ class _InFlight:
     expected: int
     for_exec: OnReply | None  # receives the confirmations of a command in a transaction
     received: list[bytes] = field(default_factory=list)
-
-    @property
-    def is_answered(self) -> bool:
-        return len(self.received) == self.expected
 
 
 class Subscriber:
@@ -73,7 +75,8 @@ class Subscriber:
         self._replies = pipeline.replies
         self._output = output
         self._on_confirmation_lost = on_confirmation_lost
-        self._in_flight: _InFlight | None = None
+        self._in_flight: deque[_InFlight] = deque()  # not answered yet
+        self._answered: list[_InFlight] = []  # since the last `on_idle`
         self._retry_until_us: int | None = None  # for the current command
         self._is_forwarder = False
 
@@ -101,6 +104,11 @@ class Subscriber:
         until_us, self._retry_until_us = self._retry_until_us or self._host.now_us() + RETRY_US, None
         slot = spec.slot(command.args)
         route = self._host.route(slot, write=False, readonly=slot is not None)  # a replica serves both kinds
+        if route is not Route.WAIT and self.is_reconnecting and self.needs_positions:
+            assert self.subscriptions is not None
+            self.subscriptions.renew(*self._host.engine_for_link(self._client), self._client.protocol)
+            if self._pipeline.stall is Stall.CLOSING:
+                return  # they could not be resumed
         if route is Route.WAIT or self.is_reconnecting:
             state = self._host.server_state
             is_plain = not (self._host.cluster_enabled or state.routes_to_shards())
@@ -112,8 +120,27 @@ class Subscriber:
             self._send(command, None)
             self._replies.add(Effect.READ)
             self._replies.lane = None  # no lane carries this reply
-            self._pipeline.stall_until_drained()
+            if not (self.needs_positions and _can_be_pipelined(command)):
+                self._pipeline.stall_until_drained()
         self._retry_until_us = until_us
+
+    def maybe_follow(self, command: Command) -> bool:
+        """Send or hold `command` if subscribe or unsubscribe commands are in flight. Returns False if there
+        are none."""
+        if not self._in_flight:
+            return False
+        has_error_queued = len(self._replies) > len(self._in_flight)
+        if (
+            has_error_queued
+            or self._host.holds_all
+            or self._replies.mode.is_suppressing
+            or not _can_be_pipelined(command)
+        ):
+            self._pipeline.hold(command, Stall.DRAIN)
+        else:
+            self._send(command, None)
+            self._replies.add(Effect.READ)
+        return True
 
     def execute_in_transaction(self, command: Command, on_done: OnReply) -> None:
         """Run a subscribe or unsubscribe command of a transaction. `on_done` receives its confirmations,
@@ -157,8 +184,8 @@ class Subscriber:
             self.subscriptions = Subscriptions(self, Resumption())
             self.subscriptions.renew(engine, user, self._client.protocol)
         expected = self.subscriptions.expected(command.args[0].lower(), command.args[1:])
-        self._in_flight = _InFlight(command, expected, for_exec)
-        self.subscriptions.send(command.raw)
+        self._in_flight.append(_InFlight(command, expected, for_exec))
+        self.subscriptions.send(encode_command(command.args))
 
     # -- messages from the node ----------------------------------------------------------------------------
 
@@ -194,8 +221,7 @@ class Subscriber:
             return None
         assert subscriptions is not None
         receiver = BatchReceiver(
-            on_batch=partial(call_for, self._client, subscriptions.on_batch),
-            on_error=partial(call_for, self._client, subscriptions.on_error),
+            on_batch=lambda batch: call_for(self._client, subscriptions.on_batch, batch),
             on_growth=self._output.memory.add,
             on_closed=partial(call_for, self._client, subscriptions.on_closed),
             on_refused=partial(call_for, self._client, subscriptions.refuse),
@@ -209,7 +235,7 @@ class Subscriber:
     def on_messages(self, data: bytes) -> None:
         if self._is_forwarder:
             return
-        if self._in_flight is not None and self._in_flight.for_exec is None:
+        if any(one.for_exec is None for one in (*self._answered[:1], *islice(self._in_flight, 1))):
             self._write_push(data)  # a message must not follow the confirmation of its UNSUBSCRIBE
         else:
             self._client.push(data)
@@ -219,31 +245,32 @@ class Subscriber:
             self._output.write(data)
 
     def on_reply(self, data: bytes) -> None:
-        in_flight, is_error = self._in_flight, data[:1] == b"-"
-        if in_flight is None or in_flight.is_answered:
+        if not self._in_flight:
             self.on_messages(data)  # a primary of an older release has ended a subscription
             return
+        in_flight, is_error = self._in_flight[0], data[:1] == b"-"
         in_flight.received.append(data)
-        if is_error:
-            in_flight.expected = len(in_flight.received)
-        if in_flight.for_exec is not None or not in_flight.is_answered:
+        if not is_error and len(in_flight.received) < in_flight.expected:
+            return
+        self._answered.append(self._in_flight.popleft())
+        if in_flight.for_exec is not None or self._is_forwarder:
             return
         if is_error:
             self._replies.write(data)
-        elif not self._is_forwarder:
+        else:
             self._output.write(b"".join(in_flight.received))  # sent even under CLIENT REPLY OFF
 
     def on_idle(self) -> None:
-        in_flight = self._in_flight
-        if in_flight is None and self._retry_until_us is not None:
-            self._client.retry()  # its command has waited for the subscriptions to be resumed
-        if in_flight is None or not in_flight.is_answered:
+        answered, self._answered = self._answered, []
+        if not answered:
             return
-        self._in_flight = self._retry_until_us = None
-        if in_flight.for_exec is not None:
-            in_flight.for_exec(b"".join(in_flight.received))
+        self._retry_until_us = self._host.now_us() + RETRY_US if self._in_flight else None
+        if (for_exec := answered[0].for_exec) is not None:
+            for_exec(b"".join(answered[0].received))
         elif self._replies:
-            self._client.deliver(b"", 1)
+            count = len(answered) if self._in_flight else len(self._replies)
+            errors = [] if self._in_flight else self._replies.entries[len(answered) :]
+            self._client.deliver(b"".join(one for one in errors if isinstance(one, bytes)), count)
 
     def on_lost(self) -> None:
         assert self.subscriptions is not None
@@ -251,25 +278,28 @@ class Subscriber:
             self.subscriptions = None  # nothing was subscribed; the next command opens a connection
         elif not (self._client.closed or self._is_forwarder):
             self._host.renew_subscriptions(self._client)
-        in_flight, self._in_flight = self._in_flight, None
-        if in_flight is not None and in_flight.for_exec is not None:
+        in_flight, self._in_flight = self._in_flight, deque()
+        if in_flight and in_flight[0].for_exec is not None:
             self._pipeline.close_when_drained()
             self._on_confirmation_lost()
-        elif in_flight is not None and self._replies:
-            self._send_again(in_flight.command)
+        elif in_flight and self._replies:
+            self._send_again([one.command for one in in_flight])
         if self._is_forwarder:
             self._pipeline.close_when_drained()
 
-    def _send_again(self, command: Command) -> None:
-        """Hold a command whose confirmation was lost until the next tick, or close the connection if it has
-        been lost for too long."""
+    def _send_again(self, commands: list[Command]) -> None:
+        """Hold commands whose confirmations were lost until the next tick. Closes the connection instead if
+        they have been lost for too long, or if the error of a later command waits behind them."""
+        can_wait = len(self._replies) == len(commands) and self._host.now_us() < (self._retry_until_us or 0)
         self._replies.clear()
         self._replies.flush_pushes()
-        if self._pipeline.stall is Stall.CLOSING or self._host.now_us() >= (self._retry_until_us or 0):
+        if self._pipeline.stall is Stall.CLOSING or not can_wait:
             self._pipeline.close_when_drained()
-        else:
+            return
+        if self._replies.mode.skips_current:
             self._replies.mode.postpone_skip()
-            self._pipeline.hold(command, Stall.UNAVAILABLE)
+        self._pipeline.commands.retry_first(commands[1:])
+        self._pipeline.hold(commands[0], Stall.UNAVAILABLE)
 
     def on_refused(self) -> None:
         self.close()
@@ -294,14 +324,19 @@ class Subscriber:
     def on_lanes_lost(self) -> None:
         """Reconnect, because the session has lost all its connections. The session itself then fails a
         transaction that waits for a confirmation."""
-        if self._in_flight is not None and self._in_flight.for_exec is not None:
-            self._in_flight = None
+        if self._in_flight and self._in_flight[0].for_exec is not None:
+            self._in_flight.clear()
             self._pipeline.close_when_drained()
         self.reconnect()
 
     def close(self) -> None:
         """End all subscriptions without confirmations."""
-        self._in_flight, self._is_forwarder = None, False
+        self._in_flight, self._answered, self._is_forwarder = deque(), [], False
         if self.subscriptions is not None:
             self.subscriptions.close()
             self.subscriptions = None
+
+
+def _can_be_pipelined(command: Command) -> bool:
+    """Return whether the number of a command's confirmations is known, and no node can redirect it."""
+    return len(command.args) > 1 and command.args[0].lower() in _PIPELINED

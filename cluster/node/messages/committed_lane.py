@@ -8,8 +8,8 @@ A resumed subscriber first subscribes again, and learns the offset at which that
 between its old position and that offset come from the log, and the later ones from the engine.
 """
 
+from collections import deque
 from collections.abc import Callable
-from enum import Enum, auto
 from functools import partial
 from typing import Final, Protocol
 
@@ -29,11 +29,6 @@ from azimuth.cluster.types import Offset
 BUSY_RETRY_US: Final = 20_000  # between two ROLE commands while a script keeps the engine busy
 _ROLE: Final = encode_command([b"ROLE"])
 _CONFIRMATIONS: Final = frozenset(SUBSCRIBING + UNSUBSCRIBING)
-
-
-class _Sent(Enum):
-    COMMAND = auto()  # of the client
-    ROLE = auto()
 
 
 class LaneHost(Protocol):
@@ -79,7 +74,8 @@ class CommittedLane:
         self._items: list[bytes] = []  # received after the last reply to ROLE
         self._messages: list[bytes] = []  # received after `_items`
         self._is_batch_pending = False  # from ROLE until the release, so that batches grow under load
-        self._unanswered: list[_Sent] = []  # oldest first, to tell which of them an error answers
+        # For each unanswered command, the confirmations that are due; 0 for ROLE
+        self._unanswered: deque[int] = deque()
         # Only RESP3 allows ROLE on a connection with subscriptions.
         setup = [] if user is None else [[b"AUTH", user.encode(), b""]]
         setup.append([b"HELLO", b"3"])
@@ -92,9 +88,10 @@ class CommittedLane:
             self.request_batch()
 
     def write(self, data: bytes) -> None:
-        """Send a subscribe or unsubscribe command. The one before it must have been answered."""
+        """Send a subscribe or unsubscribe command. After one without names, the caller must await the
+        confirmations."""
         if not self.is_closed:
-            self._unanswered.append(_Sent.COMMAND)
+            self._unanswered.append(max(1, int(data[1 : data.index(b"\r")]) - 1))
             self._lane.write(data)
 
     def close(self) -> None:
@@ -132,7 +129,7 @@ class CommittedLane:
 
     def _send_role(self) -> None:
         if not self.is_closed:
-            self._unanswered.append(_Sent.ROLE)
+            self._unanswered.append(0)
             self._lane.write(_ROLE)
 
     def _on_data(self, data: bytes) -> None:
@@ -148,19 +145,30 @@ class CommittedLane:
             elif self._setup_replies_due:
                 self._on_setup_reply(reply)
             elif kind is not None:
-                if self._unanswered[:1] == [_Sent.COMMAND]:  # its first confirmation
-                    self._unanswered.pop(0)
-                self._end_messages()
-                self._items.append(confirmation := reply if self.protocol == 3 else _as_resp2(reply))
-                size += len(confirmation)
-            elif self._unanswered.pop(0) is _Sent.ROLE:
+                self._count_confirmation()
+                size += self._add_reply(reply if self.protocol == 3 else _as_resp2(reply))
+            elif not self._unanswered.popleft():
                 self._on_role(role_offset(reply))
+            elif reply.startswith(b"-BUSY "):
+                self.lose()  # so that the command is sent again
             else:
-                self._receiver.on_error(reply)
+                size += self._add_reply(reply)  # an error
         if size and not self.is_closed:
             self.hold(size)
         if self._items or self._messages:
             self.request_batch()
+
+    def _count_confirmation(self) -> None:
+        if self._unanswered and self._unanswered[0]:  # a command without names may have further ones
+            self._unanswered[0] -= 1
+            if not self._unanswered[0]:
+                self._unanswered.popleft()
+
+    def _add_reply(self, reply: bytes) -> int:
+        """Add a reply to the next batch, and return its size."""
+        self._end_messages()
+        self._items.append(reply)
+        return len(reply)
 
     def _on_setup_reply(self, reply: bytes) -> None:
         self._setup_replies_due -= 1
