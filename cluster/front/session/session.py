@@ -530,7 +530,6 @@ class Session:
         """
         self.subscriber.on_lanes_lost()
         self.lanes.close_dedicated()
-        was_subscribing = self.replies.lane is None
         self.replies.lane = self.pipeline.pending_request = None
         if self.closed or not self.replies:
             return
@@ -540,11 +539,11 @@ class Session:
         may_retry = len(retryable) == len(lost) and self._read_retries < READ_RETRIES_MAX
         if not self._host.cluster_enabled and may_retry:
             self._read_retries += 1
+            self.replies.flush_pushes()  # or later messages would overtake them
             self.input.retry_first(retryable)
             self._resume()
         elif (self._host.cluster_enabled or self.accepts_indoubt) and self.pipeline.binding is None:
-            # A subscribe command gets one error, however many channels it has.
-            self._fail(lost[:1] if was_subscribing else lost, why)
+            self._fail(lost, why)
         else:
             self.on_replies_lost(has_write=Effect.WRITE in lost)
             self.pipeline.close_when_drained()
