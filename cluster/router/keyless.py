@@ -5,13 +5,13 @@ all shards, or is refused. A command that no table here lists is refused, so a n
 shard silently.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.protocol import command_sets
-from azimuth.cluster.front.protocol.channel_patterns import literal_prefix
+from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
 from azimuth.cluster.router import merged_replies
@@ -54,7 +54,6 @@ ON_ALL_SHARDS: Final[dict[str, Callable[[Sequence[bytes]], bytes]]] = {
     "wait": merged_replies.minimum,
     "waitaof": merged_replies.minimum,
 }
-_NOTIFICATION_PREFIXES: Final = (b"__keyspace@", b"__keyevent@")
 _NODE_CURSORS: Final = 10**14  # see front/engine/cursors.py
 _EXACT_PREFIXES: Final = 89  # a cursor with a greater prefix exceeds 2^53
 _ALL_PREFIXES: Final = 89_999  # below 2^63
@@ -87,14 +86,6 @@ def _refusal(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> s
     if name == "scan" or name in ON_ALL_SHARDS:
         return "a transaction runs on one shard, so send it outside MULTI" if in_transaction else ""
     return "it would describe only one of them, so send it to a node"
-
-
-def covers_notifications(channels: Iterable[bytes], patterns: Iterable[bytes]) -> bool:
-    """Return whether subscriptions to `channels` and `patterns` may receive keyspace notifications."""
-    beginnings = [literal_prefix(pattern) for pattern in patterns]
-    return any(name.startswith(_NOTIFICATION_PREFIXES) for name in (*channels, *beginnings)) or any(
-        prefix.startswith(beginning) for prefix in _NOTIFICATION_PREFIXES for beginning in beginnings
-    )
 
 
 def _runs_on_any_shard(spec: CommandSpec) -> bool:

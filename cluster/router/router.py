@@ -18,6 +18,7 @@ from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.users import DEFAULT, OnReply
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol import command_table
+from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.session.client_command import ask_leader_too
 from azimuth.cluster.front.session.host import Route, SharedServerState, Transport
@@ -31,7 +32,6 @@ from azimuth.cluster.router.cluster_view import RouterView
 from azimuth.cluster.router.command_filter import CommandFilter
 from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.host import PipelineOrder, RouterHost, RouterSettings, format_address
-from azimuth.cluster.router.keyless import covers_notifications
 from azimuth.cluster.router.known_scripts import KnownScripts
 from azimuth.cluster.router.logins import AcceptedLogins
 from azimuth.cluster.router.monitor import RelayedMonitors

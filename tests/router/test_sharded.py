@@ -4,8 +4,8 @@ import hashlib
 
 import pytest
 
+from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.session.host import Route
-from azimuth.cluster.router.keyless import covers_notifications
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
 from tests.router.router_world import SECOND, WorldRouter
