@@ -1,0 +1,114 @@
+"""Bugs in what a follower or a router promises to one client: nothing is sent after the client has gone, and
+an open connection keeps its state."""
+
+from tests.mutants import Mutant
+
+ABANDONMENT, FORWARD_C = "cluster/front/session/abandonment.py", "cluster/native/c/forward.c"
+LANE, SENDER = "cluster/front/settlement/forwarding_lane.py", "cluster/front/session/sender.py"
+ABANDONED = "tests/router/test_abandoned_commands.py::"
+STATE = "tests/router/test_connection_state.py::"
+SLOW_READ_TEST = ABANDONED + "test_write_behind_a_slow_read_is_dropped_with_its_client"
+TIMEOUT_TEST = STATE + "test_blocking_command_keeps_its_timeout_through_failovers"
+SCRIPTS_TEST = STATE + "test_scripts_outlive_a_restart_of_all_nodes"
+
+MUTANTS = (
+    Mutant(
+        why="a lane sends the waiting write of a client that has gone",
+        file=LANE,
+        old="if self._unsent and self.client.is_abandoned:",
+        new="if False:",
+        test=SLOW_READ_TEST,
+    ),
+    Mutant(
+        why="C sends the waiting write of a client that has gone",
+        file=FORWARD_C,
+        old="if (client->ended && forward_has_waited(client))",
+        new="if (false)",
+        test=SLOW_READ_TEST,
+    ),
+    Mutant(
+        why="a long wait for a connection does not abandon a command",
+        file=ABANDONMENT,
+        old="return self._host.now_us() - self._progress_us >= WAIT_US_MAX",
+        new="return False",
+        test=ABANDONED + "test_command_that_waits_for_its_connection_is_dropped_with_its_client",
+    ),
+    Mutant(
+        why="a lost connection does not abandon a command",
+        file=ABANDONMENT,
+        old="self._has_waited |= self._host.is_forwarding or self._progress_us is not None",
+        new="pass",
+        test=ABANDONED + "test_commands_of_a_client_that_has_gone_do_not_reach_the_next_primary",
+    ),
+    Mutant(
+        why="a half-closed client loses its commands although it has not waited",
+        file=ABANDONMENT,
+        old="self._has_waited = self.is_abandoned",
+        new="self._has_waited = True",
+        test=ABANDONED + "test_half_closed_client_gets_all_replies_unless_it_has_had_to_wait",
+    ),
+    Mutant(
+        why="a blocking command starts its timeout again at the next primary",
+        file=LANE,
+        old="raw=self.client.with_time_left(request.raw)",
+        new="raw=request.raw",
+        test=TIMEOUT_TEST,
+    ),
+    Mutant(
+        why="a blocking command loses the time that it has waited in C",
+        file=FORWARD_C,
+        old="upstream->client->blocking.is_requeued = true;",
+        new="",
+        test=TIMEOUT_TEST,
+    ),
+    Mutant(
+        why="a forwarded XREAD keeps its $",
+        file=SENDER,
+        old="if command is positioned or not",
+        new="if True or not",
+        test=STATE + "test_read_of_new_stream_entries_continues_at_its_position",
+    ),
+    Mutant(
+        why="a command is sent again without its script",
+        file="cluster/front/settlement/settler.py",
+        old="scripts=lost.scripts,",
+        new="scripts=None,",
+        test=SCRIPTS_TEST,
+    ),
+    Mutant(
+        why="C calls a script that the primary may lack",
+        file=FORWARD_C,
+        old="return front->policy.holds_scripts && has_digest &&",
+        new="return false && has_digest &&",
+        test=SCRIPTS_TEST,
+    ),
+    Mutant(
+        why="UNWATCH does not reach the node after a lost WATCH",
+        file="cluster/front/session/transaction_commands.py",
+        old="self.discard()  # a lane that has missed one key may still watch others",
+        new="self.forget()",
+        test=STATE + "test_unwatch_reaches_the_node_although_an_earlier_watch_was_lost",
+    ),
+    Mutant(
+        why="a restored setting leaves the writes behind it in doubt",
+        file="cluster/front/session/lane_selector.py",
+        old="Forwarded(receiver, RequestKind.REPEATABLE) if self.is_at_leader else receiver",
+        new="receiver",
+        test=STATE + "test_write_is_settled_while_tracking_is_being_restored",
+    ),
+    Mutant(
+        why="HELLO closes the lane with redirected tracking",
+        file="cluster/front/session/lane_selector.py",
+        old="not self._watch.is_lost) or self._tracking.is_redirected",
+        new="not self._watch.is_lost) or self._tracking.relay is not None",
+        test=STATE + "test_redirected_tracking_survives_hello",
+    ),
+    Mutant(
+        why="C does not record a write whose connection has broken",
+        file="cluster/native/c/completions.c",
+        old="if (reply->is_damaged) {",
+        new="if (reply->is_done) {",
+        test="tests/node/test_settlement.py::"
+        "test_write_is_settled_if_its_connection_breaks_while_a_script_keeps_the_engine_busy",
+    ),
+)
