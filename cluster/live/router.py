@@ -4,7 +4,8 @@ import json
 import re
 import shlex
 import sys
-from typing import Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.slowness import slowness
@@ -13,19 +14,20 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.app.program import APP_DIRECTORY, MARKER, Program
 
 START_TIMEOUT_S: Final = 30.0
+THIS_RELEASE: Final = (sys.executable, "-P", "-m", "azimuth")
 _LISTENING: Final = re.compile(r'^\{"host": .*\}$', re.MULTILINE)
 
 
 class TemporaryRouter:
     """A router on a free port. Always call `close`; the cluster's reaper ends it if this process dies."""
 
-    def __init__(self, launcher: Launcher, *arguments: str) -> None:
+    def __init__(self, launcher: Launcher, *arguments: str, azimuth: Sequence[str] = THIS_RELEASE) -> None:
         """Start the router, and wait until it listens. Raises AzimuthError if it does not.
 
         `launcher` must belong to `TemporaryClusters`. `arguments` are added to the command line. If the
-        cluster has TLS, the router requires it too, with a node's certificate.
+        cluster has TLS, the router requires it too, with a node's certificate. `azimuth` is the command.
         """
-        words = [sys.executable, "-P", "-m", "azimuth", "router", "--port", "0", "--json", *arguments]
+        words = [*azimuth, "router", "--port", "0", "--json", *arguments]
         if launcher.config.tls:
             stem = launcher.config.tls_in(launcher.directory) / launcher.topology.nodes[0].id
             words += ["--certificate", f"{stem}.crt", "--key", f"{stem}.key"]
@@ -34,16 +36,17 @@ class TemporaryRouter:
         variables = {MARKER: str(marker), "AZIMUTH_DIR": str(launcher.directory)}
         self.program = Program(f"exec {shlex.join(words)}", variables)
         try:
-            self.address = self._wait_for_address()
+            self.listening = self._wait_until_listening()  # the output of --json
         except BaseException:
             self.close()
             raise
+        self.address: tuple[str, int] = self.listening["host"], self.listening["port"]
 
-    def _wait_for_address(self) -> tuple[str, int]:
+    def _wait_until_listening(self) -> dict[str, Any]:
         for _ in Waiter(START_TIMEOUT_S * slowness(), poll_s=0.02).polls():
             if found := _LISTENING.search(self.program.output):
-                fields = json.loads(found[0])
-                return fields["host"], fields["port"]
+                fields: dict[str, Any] = json.loads(found[0])
+                return fields
             if not self.program.is_running:
                 break
         raise AzimuthError(f"the router has not started: {self.program.output.strip()[-500:]}")

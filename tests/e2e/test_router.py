@@ -5,19 +5,25 @@ import importlib.util
 import signal
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import psutil
 import pytest
 import redis
+from prometheus_client.parser import text_string_to_metric_families
 
 from azimuth.cluster.control.operations.move_slots import move_slots
 from azimuth.cluster.control.operations.users import change_access
+from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.plain_clients import plain_client
+from tests.support.load_balancer import LoadBalancer
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import RunningCluster
 from tests.support.selection import needs_tool
@@ -37,6 +43,18 @@ def check_framework_caches(url: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
+def fetch(router: TemporaryRouter, path: str) -> str:
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with direct.open(f"http://127.0.0.1:{router.listening['metrics_port']}{path}") as response:
+        return str(response.read().decode())
+
+
+def metric(router: TemporaryRouter, name: str) -> float:
+    """Return the sum of a metric's samples."""
+    samples = (it for one in text_string_to_metric_families(fetch(router, "/metrics")) for it in one.samples)
+    return sum(sample.value for sample in samples if sample.name == f"azimuth_router_{name}")
+
+
 @pytest.mark.feature("use/router")
 @pytest.mark.skipif(
     importlib.util.find_spec("flask_caching") is None, reason=needs_tool("the caches' libraries")
@@ -51,7 +69,15 @@ def test_client_without_retries_sees_no_error_when_the_primarys_zone_is_killed(
     options: dict[str, object] = {"username": "app", "password": "secret", "socket_timeout": DEADLINE_S}
     if not plain:
         options |= {"ssl": True, "ssl_ca_certs": str(cluster.launcher.directory / "tls" / "ca.crt")}
-    with TemporaryRouter(cluster.launcher, *PATIENT, *FOR_CACHES) as router:
+    with ExitStack() as stack:
+        unix_socket = f"{stack.enter_context(TemporaryDirectory())}/router"  # its path must be short
+        arguments = [*PATIENT, *FOR_CACHES, "--metrics-port", "0", "--unix-socket", unix_socket]
+        if not plain:  # its only seed is a load balancer
+            balancer = stack.enter_context(LoadBalancer(cluster.addresses))
+            arguments += [balancer.address, "--ca", str(options["ssl_ca_certs"])]
+            arguments += ["--cluster-id", cluster.launcher.topology.cluster_id]
+        router = stack.enter_context(TemporaryRouter(cluster.launcher, *arguments))
+        assert fetch(router, "/ready") == "ready\n", "before any client has logged in"
         with pytest.raises(redis.AuthenticationError):
             plain_client(cluster, router.address, **options | {"password": "wrong"}).ping()
         client = plain_client(cluster, router.address, **options)
@@ -81,8 +107,19 @@ def test_client_without_retries_sees_no_error_when_the_primarys_zone_is_killed(
             write()
         assert (client.dbsize(), set(client.scan_iter(count=1))) == (4, {b"a", b"b", b"c", b"d"})
         assert client.info("keyspace")["db0"]["keys"] == 4
+        commands = metric(router, "commands_total")
+        with redis.Redis(unix_socket_path=unix_socket, username="app", password="secret") as local:
+            assert [local.get("a") for _ in range(50)] == [b"%d" % counts["a"]] * 50
+        assert metric(router, "commands_total") >= commands + 50
+        assert metric(router, "primaries_found_total") > metric(router, "shard_has_primary") > 0
         wait_until(lambda: client.publish("news", "x") == 1, "the subscriber is there again")
         assert (messages.get_message(timeout=DEADLINE_S) or {}).get("data") == b"x"
+
+
+def test_router_exits_if_only_another_cluster_answers(cluster: RunningCluster) -> None:
+    seed = "{}:{}".format(*cluster.addresses[0])
+    with pytest.raises(AzimuthError, match="start the router again"):
+        TemporaryRouter(cluster.launcher, seed, "--cluster-id", "5d41402a")
 
 
 def test_commands_of_a_real_engine_work_across_shards(cluster: RunningCluster) -> None:
@@ -158,6 +195,8 @@ def test_pipeline_is_read_while_its_replies_are_not(cluster: RunningCluster, ord
     [
         ("", "no cluster in"),
         ("127.0.0.1:1", "either --dir or"),
+        ("--cluster-id 5d41402a", "a directory has its own id"),
+        ("--unix-socket-mode 999", "not a file mode"),
         ("--host 0.0.0.0", "give --certificate and --key"),
         ("redis://app:secret@localhost:7001", "'localhost:7001' is not a node's HOST:PORT"),
     ],

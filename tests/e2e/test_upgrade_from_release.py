@@ -1,16 +1,21 @@
 """A cluster of an earlier release, with TLS, encryption and users, is upgraded while a client writes."""
 
 import subprocess
+from contextlib import ExitStack
 
 import pytest
 
 from azimuth import __version__
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from azimuth.cluster.live.router import TemporaryRouter
+from tests.e2e.plain_clients import plain_client
 from tests.support.checked_load import CheckedLoad
+from tests.support.load_balancer import LoadBalancer
 from tests.support.programs import AZIMUTH, json_output, run_azimuth
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 
@@ -69,3 +74,63 @@ def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
                     assert client.fcall("add", 1, "counter") == 3
         finally:
             cluster.close()
+
+
+@pytest.fixture(scope="module")
+def first_release_with_routers(tmp_path_factory):
+    return install_release("0.4.0", tmp_path_factory.mktemp("release"))
+
+
+@pytest.mark.parametrize(
+    "layout", [("--plain",), ("--shards", "2", "--replicas", "1")], ids=["plain", "sharded"]
+)
+def test_routers_and_nodes_of_different_releases_work_together(first_release_with_routers, layout):
+    """An old and a new router serve a cluster while it is old, mixed and new. A primary is killed before and
+    after the upgrade, and the new router's only seed is a load balancer."""
+    old, patient = first_release_with_routers, ("--primary-wait-ms", f"{DEADLINE_S * 1000:.0f}")
+    with TemporaryClusters() as temporary, ExitStack() as stack:
+        launcher = temporary.launcher()
+
+        def run(program, *words, stdin=""):
+            command = [*program, *words, "--dir", str(launcher.directory), "--json"]
+            return json_output(subprocess.run(command, input=stdin, capture_output=True, text=True))
+
+        port = free_base_port(2, 2, DEFAULT_AZS)
+        run(old, "up", *layout, "--port", str(port), "--tls", "--election-timeout-ms", "1500,3000")
+        run(old, "user", "create", "app", "--password-file", "-", stdin=PASSWORD)
+        stack.callback((cluster := RunningCluster(launcher)).close)
+        authority = str(launcher.directory / "tls" / "ca.crt")
+        balancer = stack.enter_context(LoadBalancer(cluster.addresses))
+        routers = [
+            stack.enter_context(TemporaryRouter(launcher, *patient, azimuth=old)),
+            stack.enter_context(TemporaryRouter(launcher, *patient, balancer.address, "--ca", authority)),
+        ]
+        login = {"username": "app", "password": PASSWORD, "ssl": True, "ssl_ca_certs": authority}
+        clients = [plain_client(cluster, one.address, socket_timeout=DEADLINE_S, **login) for one in routers]
+
+        def check_subscriptions():
+            for number, client in enumerate(clients):
+                with client.pubsub() as messages:
+                    messages.subscribe(f"news{number}")
+                    assert messages.get_message(timeout=DEADLINE_S)["type"] == "subscribe"
+                    for publisher in clients:
+                        publisher.publish(f"news{number}", "x")
+                        assert messages.get_message(timeout=DEADLINE_S)["data"] == b"x"
+
+        def replace_primary(program):
+            primary = cluster.primary()
+            run(program, "node", "kill", primary)
+            cluster.primary(but=primary)
+            load.wait_for_progress()
+            run(program, "node", "start", primary)
+
+        with CheckedLoad(clients, lists=8, may_fail=False) as load:
+            load.wait_for_progress()
+            check_subscriptions()
+            replace_primary(old)
+            run(AZIMUTH, "upgrade")
+            load.wait_for_progress()
+            check_subscriptions()
+            replace_primary(AZIMUTH)
+            check_subscriptions()
+        load.verify()
