@@ -252,7 +252,7 @@ class Poller:
         if reply.startswith(b"-NOAUTH"):
             poll.needs_login = True
             self._remove_report(poll)
-            if not self._reporting:  # a node that has just started asks for a login in any case
+            if self._do_most_need_login():
                 self.needs_login = True
             self._on_report()
             return
@@ -269,6 +269,12 @@ class Poller:
         poll.needs_login, poll.problem = False, ""
         if self._is_reporting(poll) or self._maybe_report_through(poll, report):
             self._use_report(poll, report)
+
+    def _do_most_need_login(self) -> bool:
+        """Return whether the nodes that ask for a login outweigh those that report. A node that has just
+        started asks for one in any case, and a node that is behind may know no users."""
+        asking = sum(poll.needs_login for poll in self._polls.values() if poll.target.node != ANY_NODE)
+        return not self._reporting or (asking > len(self._reporting) and not self._routes.primaries)
 
     def _maybe_report_through(self, poll: _Poll, report: NodeReport) -> bool:
         """Make `poll` the source of a node's reports, and return True. If the node is polled already and

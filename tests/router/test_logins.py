@@ -127,6 +127,18 @@ def test_node_that_lacks_a_new_password_does_not_make_that_login_invalid(world):
     assert client.call("INCR", "b") == 2
 
 
+def test_node_that_knows_no_users_does_not_keep_the_router_from_asking_for_logins():
+    world = PlainWorld(seed=2)
+    world.primary()
+    behind = followers_of(world)[0].id
+    world.run(SECOND)
+    world.isolate(behind)
+    set_passwords(world, app="secret")
+    router = WorldRouter(world, seeds=(world.topology.node(behind).client_address,), needs_users=True)
+    replies = router.client().pipeline(("GET", "b"), ("AUTH", "app", "secret"), ("INCR", "b"))
+    assert codes(replies) == ["NOAUTH", b"OK", 1]
+
+
 def test_router_takes_the_size_limits_of_the_cluster(world):
     router = WorldRouter(world, command_bytes_max=100_000, client_memory_bytes_max=1 << 20)
     value = "x" * 200_000
