@@ -199,7 +199,8 @@ class Connection:
 
     def _check_error(self, reply: object) -> None:
         if self._settlement is not None and isinstance(reply, hiredis.ReplyError) and (op := self._oldest_op):
-            self._settlement.on_error(self.machine.id, self._address, op, str(reply).partition(" ")[0])
+            cause = str(reply).rpartition(" replied: ")[2]  # of a command that has run for only some slots
+            self._settlement.on_error(self.machine.id, self._address, op, cause.partition(" ")[0])
 
     def _note_redirect(self, reply: object) -> None:
         """Save a MOVED error that a transaction receives before its EXEC.

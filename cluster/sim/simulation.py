@@ -286,6 +286,7 @@ class Simulation(SimCluster):
         if not acked:
             missing = sorted(set(self.serving_nodes) - set(self.first_ack_after))
             self._fail_unserved(missing, "could not be reached through the router", began)
+        self.trace.marks["router_served_again"] += 1
 
     def _votes_for_lossy_nodes(self, healed: Sequence[Machine]) -> set[tuple[NodeId, Term]]:
         """Return the candidate and term of each healed node's current vote for a node behind a lossy link.

@@ -6,7 +6,7 @@ their commits are slow, so that most faults find commands in flight.
 
 import random
 from dataclasses import replace
-from typing import Final
+from typing import Final, get_args
 
 from azimuth.cluster.sim.kernel.config import ForwarderCheck, PlannedFault, SimConfig, WorkloadConfig
 
@@ -17,7 +17,6 @@ DURATION_US: Final = 2_000_000
 PLAIN_SHARE: Final = 0.25  # the profile "forwarded writes" also has plain clusters with a router
 OP_TIMEOUTS_US: Final = (300_000, 8_000_000, 8_000_000)  # the first ends during most failovers
 CHECKS_PER_RUN: Final = 3
-_CHECKS: Final[tuple[ForwarderCheck, ...]] = ("abandoned", "watch", "keyless", "split", "order")
 _LEADER_FAULTS: Final = (
     "kill", "power_cut", "pause", "isolate", "engine_kill", "transfer", "reset_links", "power_cut_all",
 )  # fmt: skip
@@ -39,7 +38,7 @@ def _with_options(rng: random.Random, config: SimConfig) -> SimConfig:
     return replace(
         config,
         load_balancer=rng.random() < 0.6,
-        misrouted_percent=rng.choice((0.0, 0.0, 0.0)),
+        misrouted_percent=rng.choice((0.0, 0.0, 10.0)),
         pipeline_order=rng.choice(("total", "slot")),
     )
 
@@ -58,7 +57,7 @@ def add_router(rng: random.Random, config: SimConfig) -> SimConfig:
         _with_options(rng, config),
         plot=PLOT,
         router=True,
-        forwarder_checks=tuple(rng.sample(_CHECKS, CHECKS_PER_RUN)),
+        forwarder_checks=tuple(rng.sample(get_args(ForwarderCheck), CHECKS_PER_RUN)),
         plain=is_plain,
         shards=1 if is_plain else rng.choice((2, 2, 3)),
         azs=config.azs[:3],

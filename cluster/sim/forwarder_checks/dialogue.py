@@ -47,7 +47,7 @@ class DialogueClient:
         assert sim.settlement is not None, "the run has a forwarder"
         self.sim = sim
         self.number = _FIRST_CLIENT + number
-        self.rng = random.Random(f"{self.kind} check {sim.config.seed}")
+        self.rng = random.Random(f"{self.kind} check {sim.config.seed} {number}")
         self.settlement = sim.settlement
         self.timeout_us = TIMEOUT_US
         self.committed: dict[str, int] = {}  # the client's values, with their positions in commit order

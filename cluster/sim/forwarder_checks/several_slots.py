@@ -53,6 +53,7 @@ class SplitCheck(DialogueClient):
         words: Words = ("MSET", *(word for pair in stored.items() for word in pair))
         (reply,) = yield [words]
         self.check_write(words, reply, list(stored.values()))
+        self.sim.trace.marks["split_in_doubt"] += error_code(reply) == IN_DOUBT
         if not self.check_reply(words, reply, b"OK"):
             return
         yield from self._read(stored)

@@ -34,6 +34,7 @@ They are checked after every event of a node. The first four are from figure 3.2
 22. **A lost log is never forgotten**: a node that has lost or replaced its log starts as recovering, until it
     has recovered. It replaces a log only after a fault has damaged its disk, and returns to an earlier log
     only if it has not used the later one.
+23. Invariant 23 concerns the commands of clients that have gone, and is in abandoned_commands.py.
 
 The Raft core's own invariants are checked whenever an index, the term or the role changes, and periodically
 otherwise. Its window of entries is only checked periodically.

@@ -19,6 +19,7 @@ from typing import Any, Final
 import hiredis
 
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
+from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
 from azimuth.cluster.router.host import PRIMARY_WAIT_US
 from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
@@ -47,6 +48,7 @@ WAIT_US_MIN: Final = 1_000_000  # a shorter wait for a primary can end during a 
 REPLY_US_MAX: Final = 5_000_000  # while a primary is reachable
 _FAREWELL: Final = re.compile(rb"-[0-9a-f]{64}\r\n")
 _FAREWELL_BYTES: Final = 67
+_REFUSALS: Final = (b"-MOVED ", b"-CLUSTERDOWN ", lost_replies()[1])  # a router sends the command again
 _ANY_CLIENT: Final = ""
 _ENCODING_BYTES: Final = 32  # at least what RESP adds to a value
 _READS_OF_VALUES: Final = (b"GET", b"LRANGE", b"SMEMBERS", b"BLPOP")
@@ -69,6 +71,7 @@ class Limit(Enum):
     LARGE_REPLY = "large_reply"  # the connection has read a key whose values may be too large to record
     # The connection of a blocked pop, or of a command under WATCH, has ended while its primary stayed
     BROKEN_LINK = "broken_link"
+    OVERTAKEN = "overtaken"  # a node has refused a router's command, and then run a later one for its slot
 
 
 # The marks whose names are composed while a run counts them, so that a search of the source cannot find them
@@ -87,11 +90,13 @@ class SettlementCheck:
         self.abandoned = AbandonedCommands(sim)
         # A forwarder sends a client's command to a leader
         self.on_forwarded = Subscribers[[NodeId, NodeId, Sequence[bytes]]]()
+        self.on_forwarded.add(self.abandoned.on_forwarded)
         self.links: dict[bytes, _ObservedLink] = {}  # by the key of their connection
         self.forked_us: dict[tuple[NodeId, int], int] = {}  # the last fork of a primary in a term
         self._machines = machines
         self._applied_us: dict[tuple[NodeId, str, Limit], int] = {}  # the last time, by node and client
         self._lost_us: dict[tuple[NodeId, str], list[int]] = {}  # the ends of connections that had commands
+        self._refused_us: dict[tuple[NodeId, str], int] = {}  # the last refusal of a client's command
         self._unreachable_us: dict[NodeId, int] = {}  # the last time at which a node could reach no primary
         self._polled_from_us: dict[NodeId, int] = {}  # when the router has given up a poll that a cut lost
         self._clocks: dict[NodeId, int] = {}
@@ -108,6 +113,9 @@ class SettlementCheck:
 
     def on_connection_ended(self, node: NodeId, address: str) -> None:
         self._lost_us.setdefault((node, address), []).append(self.sim.world.now)
+
+    def on_refused(self, node: NodeId, address: str) -> None:
+        self._refused_us[node, address] = self.sim.world.now
 
     def on_message_resent(self, message: str) -> None:
         """Count a resend in the operation that has published `message`."""
@@ -203,6 +211,8 @@ class SettlementCheck:
             self.on_disconnected(node, address, op)
         elif code == "READONLY" and self.sim.config.sources:
             return  # a migration refuses writes
+        elif code == "TRYAGAIN" and self._refused_us.get((node, address), 0) >= op.began_us:
+            self.sim.trace.marks[f"limit_{Limit.OVERTAKEN.value}"] += 1
         elif code in OUTAGE_ERRORS:
             wait_us = PRIMARY_WAIT_US if node == ROUTER else self.sim.config.unavailable_wait_us
             # Commands share the timeout of an earlier command that waited for a primary.
@@ -343,6 +353,8 @@ class _ObservedLink(LinkObserver):
         self._reply_tail = recent[1 - _FAREWELL_BYTES :]
         if _FAREWELL.search(recent) and node is not None and node.leads and not node.serves:
             self._apply(Limit.LOST_READ)
+        if not self._check.sim.config.plain and any(refusal in recent for refusal in _REFUSALS):
+            self._check.on_refused(self._forwarder, self._address)
         if self._awaited:
             self._replies.feed(data)
             while self._awaited and (reply := self._replies.gets()) is not False:

@@ -43,7 +43,8 @@ class _Host:
         else:
             return self._node_at[address]
         members = [node for nodes in sim.serving_nodes.values() for node in nodes]
-        return self._rng.choice([node for node in members if machines[node].node is not None] or members)
+        running = [node for node in members if (process := machines[node].process) and not process.paused]
+        return self._rng.choice([node for node in running if node not in sim.client_cut] or members)
 
     def connect(
         self, address: Address, on_data: Callable[[bytes], None], on_closed: Callable[[], None]

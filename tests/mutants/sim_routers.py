@@ -1,0 +1,82 @@
+"""Bugs in routers and followers that the simulator must find: one or more for each of their promises. Those
+for subscribers are in messages.py."""
+
+from tests.mutants import ROUTER_TESTS, Mutant
+
+IN_FLIGHT, LANE = "cluster/router/in_flight.py", "cluster/router/routing_lane.py"
+REFUSED_PART = ROUTER_TESTS + "test_split_write_that_one_shard_refuses_is_in_doubt"
+ORDER = ROUTER_TESTS + "test_pipeline_is_committed_in_its_order"
+
+MUTANTS = (
+    Mutant(
+        why="a node serves a router's connection that is meant for another node",
+        file="cluster/front/engine/identity.py",
+        old='OTHER_NODE if any(differs) else ""',
+        new='""',
+        test=ROUTER_TESTS + "test_connection_that_reaches_another_node_carries_no_command[python]",
+    ),
+    Mutant(
+        why="a router does not poll a node again after it has failed",
+        file="cluster/router/poller.py",
+        old="if waited_us >= (SEED_RECONNECT_US if may_wait else RECONNECT_US):",
+        new="if not poll.problem:",
+        test=ROUTER_TESTS + "test_router_serves_again_after_all_nodes_have_lost_power",
+    ),
+    Mutant(
+        why="a write that has waited is sent after its client has gone",
+        file="cluster/front/session/abandonment.py",
+        old="if not self._commands.has_ended:",
+        new="if True:",
+        test=ROUTER_TESTS + "test_write_is_not_sent_after_its_client_has_timed_out[sharded]",
+    ),
+    Mutant(
+        why="a blocking command that is sent again starts its timeout again",
+        file="cluster/front/session/blocking_timeout.py",
+        old="max(round(timeout_ms) - waited_ms, TIMEOUT_MS_MIN)",
+        new="round(timeout_ms)",
+        test=ROUTER_TESTS + "test_blocking_pop_keeps_its_time_left_across_failovers[plain]",
+    ),
+    Mutant(
+        why="a router does not load a script again after a restart of the cluster",
+        file="cluster/router/known_scripts.py",
+        old="if (primary, digest) in self._loads or (script",
+        new="if any(one == digest for _, one in self._loads) or (script",
+        test=ROUTER_TESTS + "test_script_outlives_a_restart_of_all_nodes[plain]",
+    ),
+    Mutant(
+        why="a router runs a transaction although the connection that watched its keys is gone",
+        file=LANE,
+        old="if request.is_watched and (self._is_watch_lost or link is None or link is not self._watching):",
+        new="if False:",
+        test=ROUTER_TESTS + "test_watch_holds_across_failovers[sharded]",
+    ),
+    Mutant(
+        why="a part of a split command whose reply is lost is sent again without being settled",
+        file="cluster/front/settlement/resumption.py",
+        old="self._is_queried, self._outcomes = True, dict(zip(query.numbers, outcomes, strict=True))",
+        new="self._is_queried, self._outcomes = True, dict.fromkeys(query.numbers, NoReply.ABSENT)",
+        test=ROUTER_TESTS + "test_each_part_of_a_split_command_runs_once",
+    ),
+    Mutant(
+        why="a split write that ran in part is reported as not executed",
+        file="cluster/router/splitting.py",
+        old='_ONLY_SOME_KEYS if self._spec.is_write else ""',
+        new='""',
+        test=REFUSED_PART,
+        not_swept="a router sends a refused part again, unless the engine has refused it, as with BUSY",
+    ),
+    Mutant(
+        why="a pipeline in total order is sent to all shards at once",
+        file=IN_FLIGHT,
+        old="self._order is PipelineOrder.SLOT\n",
+        new="True\n",
+        test=ORDER + "[total-python]",
+    ),
+    Mutant(
+        why="a pipeline's refused commands for one slot are sent again in reverse order",
+        file=LANE,
+        old='attrgetter("position"), reverse=True)',
+        new='attrgetter("position"))',
+        test=ORDER + "[slot-python]",
+    ),
+)
