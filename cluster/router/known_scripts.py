@@ -90,6 +90,8 @@ class KnownScripts:
         return reply
 
     def _add_load(self, primary: Primary, digest: bytes) -> None:
+        if not primary.term:
+            return  # the connection is not bound to a term, so a restart of the node would go unnoticed
         if len(self._loads) >= _LOADS_MAX:
             self._loads.clear()
         self._loads.add((primary, digest))

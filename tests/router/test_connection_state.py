@@ -135,6 +135,20 @@ def test_scripts_outlive_a_restart_of_all_nodes(kind, is_in_flight, monkeypatch)
 
 
 @every_router
+def test_scripts_outlive_a_restart_of_nodes_that_bind_no_connection(kind, monkeypatch):
+    monkeypatch.setattr("azimuth.cluster.front.settlement.forwarding_lane.parse_bound", lambda line: None)
+    setup = Forwarding(kind, monkeypatch)
+    key, client = setup.key, setup.client()
+    arguments = (2, key, key + "list", "x")
+    assert client.call("EVAL", NUMBERED, *arguments) == 1
+    for count in range(2, 6):  # one of the three nodes becomes the primary for a second time
+        restart_first_shard(setup)
+        setup.world.run(SECOND)
+        assert client.call("EXISTS", key) == 1
+        assert client.call("EVALSHA", NUMBERED_DIGEST, *arguments) == count
+
+
+@every_router
 def test_flushed_script_does_not_come_back(kind, monkeypatch):
     setup = Forwarding(kind, monkeypatch)
     client = setup.client()
