@@ -31,6 +31,20 @@ def test_write_behind_a_slow_read_is_dropped_with_its_client(kind, monkeypatch):
 
 
 @every_forwarder
+def test_end_is_noticed_behind_input_that_waits_for_the_native_path(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, key, client, other = setup.world, setup.key, setup.client(), setup.client()
+    setup.delay_replies(WAIT_US_MAX + 150_000)
+    client.connection.receive(f"GET {key}\r\n".encode())  # the native path leaves it to Python
+    world.run(WAIT_US_MAX - 50_000)
+    client.send("SET", key, "old")
+    world.run(100_000)
+    end_input(client)
+    world.run(SECOND)
+    assert other.call("GET", key) is None
+
+
+@every_forwarder
 def test_command_that_waits_for_its_connection_is_dropped_with_its_client(kind, monkeypatch):
     setup = Forwarding(kind, monkeypatch)
     world, primary = setup.world, setup.world.primary()

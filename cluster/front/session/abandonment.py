@@ -35,6 +35,12 @@ class Abandonment:
             return self._has_waited  # a client that does not read its replies causes its own wait
         return self._host.now_us() - self._progress_us >= WAIT_US_MAX
 
+    @property
+    def may_be_abandoned_soon(self) -> bool:
+        """Whether the client has waited so long that its input must be read, to notice the end in time."""
+        waited_us = 0 if self._progress_us is None else self._host.now_us() - self._progress_us
+        return self._has_waited or waited_us >= WAIT_US_MAX // 2
+
     def on_progress(self) -> None:
         """End the client's current wait, unless its commands are already abandoned."""
         self._has_waited = self.is_abandoned
