@@ -172,8 +172,8 @@ class ThreadClient(SocketTransport):
         return is_busy and self._native_path.serves and self._native_path.now_us() >= self._next_drain_us
 
     def _drain(self, session: Session, unread: bytes, deadline_us: int) -> None:
-        """Pass `unread` on once the session's commands in flight are answered, or at the deadline. No input is
-        read meanwhile, so the wait also ends before a forwarder's client may give up."""
+        """Pass `unread` on once the session's commands in flight are answered, or at the deadline. No input
+        is read meanwhile, so the wait also ends before a forwarder's client may give up."""
         is_overdue = self._native_path.now_us() >= deadline_us
         must_read = session.pipeline.abandonment.may_be_abandoned_soon
         self._is_draining = bool(session.replies) and not (is_overdue or must_read)
