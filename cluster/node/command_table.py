@@ -38,7 +38,7 @@ class CommandTableUpdater:
             state.script_loader.forget()
         if self._clients.native_path is not None:
             self._clients.native_path.core.forget_scripts()
-        state.review_functions()
+        self._clients.review_functions()
 
     def _allowed_now(self) -> frozenset[str]:
         return frozenset(self._settings.values.get(ALLOWED_COMMANDS, "").split())

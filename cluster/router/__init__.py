@@ -18,6 +18,6 @@ does. It has no engine and no users, and stores nothing.
 | `poller.py`, `routing_table.py` | the nodes' reports; the primaries and slots that follow from them |
 | `status.py` | the figures for the metrics and the readiness check |
 | `native_host.py` | the callbacks of the native path, which forwards commands to a plain cluster in C |
-| `without_engine.py` | the services of a node that a router lacks |
+| `users.py` | the logins and permissions that a router's sessions see |
 | `host.py` | the interface to the shell, and the settings |
 """

@@ -7,15 +7,13 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.memory_budget import MemoryBudget
 from azimuth.cluster.node.clients.native_host import restore_session
 from azimuth.cluster.router.host import RouterHost
-from azimuth.cluster.router.without_engine import needs_engine
 
 
 class RouterNativeHost:
     """A router's `NativePathHost`."""
 
     cluster_enabled = False
-    on_boundary = on_ledger_events = on_native_path_lost = on_slow = on_stray_keys = needs_engine
-    check_engine_links = on_settings_lost = needs_engine
+    engine_host = None
 
     def __init__(self, host: RouterHost, memory_budget: MemoryBudget) -> None:
         self.now_us, self.call_soon = host.now_us, host.call_soon

@@ -42,13 +42,7 @@ from azimuth.cluster.router.routing_lane import NoConnection, RoutingLane, Routi
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.router.splitting import first_slot
 from azimuth.cluster.router.status import RouterStatus
-from azimuth.cluster.router.without_engine import (
-    ErrorCounts,
-    ForwardedSearch,
-    ForwardedUsers,
-    HostWithoutEngine,
-)
-from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.router.users import ForwardedUsers
 from azimuth.cluster.types import Log, ShardId, Slot
 
 TICK_US: Final = URGENT_POLL_US
@@ -64,8 +58,14 @@ _NO_USERS: Final = (
 )
 
 
-class Router(HostWithoutEngine):
+class Router:
     """The host of a router's sessions (`SessionHost`), and their view of it (`ConnectionView`)."""
+
+    engine_host = None
+    is_forwarding = True
+    cluster_enabled = is_primary = False
+    may_lack_users = False  # a node has checked each login before the session sees it
+    zone = ""
 
     def __init__(self, host: RouterHost, settings: RouterSettings, rng: Random, log: Log) -> None:
         """Begin to poll the nodes. `rng` must be unpredictable, because it yields the router's secret."""
@@ -81,8 +81,7 @@ class Router(HostWithoutEngine):
         self.routes = routes = RoutingTable()
         self.logins = AcceptedLogins()
         self.users = ForwardedUsers(self.logins.__contains__, self._first_user)
-        self.access = _users_named([DEFAULT])
-        self.info = ErrorCounts()
+        self.errors = Counter[str]()
         self.monitors = RelayedMonitors()
         self.cross_slot = CrossSlotPolicy(settings.cross_slot, log)
         self.lanes = self
@@ -114,19 +113,12 @@ class Router(HostWithoutEngine):
             settings.pipeline_order,
         )
         self.server_state = SharedServerState(
-            logs_all=lambda: False,
-            memory_check=lambda: None,
             lane_queue=LaneQueue(host.now_us, host.call_later),
-            is_unblocking=lambda: False,
-            count_fallback=lambda client, command: None,
-            review_functions=lambda: None,
             is_unavailable=self._is_unavailable,
             routes_to_shards=lambda: self.table is not None and not self._is_plain,
             slot_of=first_slot,
             may_read_ahead=self._may_read_ahead,
-            search=ForwardedSearch(),
             client_errors=ClientErrors(log, contains=settings.contains_client_errors),
-            is_leader=lambda: False,
             check_for_pause=self.forwarder.pause_detector.check,
         )
         # Random, so that the clients of different routers have different ids at the nodes
@@ -171,7 +163,7 @@ class Router(HostWithoutEngine):
             connections_accepted=self._sessions_opened,
             clients_evicted=self.memory_budget.evicted + self.open_sessions.pending_logins.evicted,
             commands=commands + (0 if native_path is None else native_path.core.counters()[0]),
-            errors=self.info.errors,
+            errors=self.errors,
         )
 
     def _why_not_ready(self) -> str:
@@ -430,6 +422,16 @@ class Router(HostWithoutEngine):
     def engine_version(self) -> str:
         return "" if self.poller.latest is None else self.poller.latest.engine_version
 
+    @property
+    def has_users(self) -> bool:
+        return bool(self._needs_login)
+
+    def may_have_user(self, name: str) -> bool:
+        return True  # the primary gets the same command, and refuses an unknown user
+
+    def note_refused(self, session: Session, name: str) -> None:
+        """Do nothing, because the node that checks a login logs its refusal."""
+
     def facts(self) -> Mapping[str, object]:
         return {"tcp_port": self._settings.address[1]}
 
@@ -440,13 +442,4 @@ class Router(HostWithoutEngine):
             raise self.explain(error) from None
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
-        # Only the primary knows the users, so any argument counts as one here.
-        self.access = _users_named([DEFAULT, *(arg.decode(errors="replace") for arg in args)])
-        try:
-            return ask_leader_too(self.sessions[session.id], args, self)
-        finally:
-            self.access = _users_named([DEFAULT])
-
-
-def _users_named(names: list[str]) -> Access:
-    return Access(users={name: User(name, "") for name in names})
+        return ask_leader_too(self.sessions[session.id], args, self)

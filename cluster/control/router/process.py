@@ -25,7 +25,6 @@ from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.router.host import RouterSettings, format_address
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.router.status import RouterStatus
-from azimuth.cluster.router.without_engine import needs_engine
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen, prepare
 from azimuth.cluster.runtime.net.native_sockets import SocketDialer, ThreadIo, adopt_socket
@@ -274,7 +273,7 @@ def _attach_data_thread(
     if native.core is None or (tls.certificate is not None and not native.HAS_TLS):
         return None
     loop = asyncio.get_running_loop()
-    io = ThreadIo(native.make_core(settings.command_bytes_max), needs_engine, loop)
+    io = ThreadIo(native.make_core(settings.command_bytes_max), None, loop)
     try:
         router.attach_native_path(partial(NativePath, io))
     except OSError as error:  # no epoll

@@ -65,7 +65,7 @@ CLIENT_MODULES: Final = (
     "router.requests",
     "router.router",
     "router.routing_lane",
-    "router.without_engine",
+    "router.users",
     "runtime.info_fields",
     "runtime.net.admin_proxy",
     "runtime.net.client_connection",

@@ -43,13 +43,9 @@ CONNECTION_CLOSING = "This connection is being closed; the write may or may not 
 SCRIPTED = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "fcall", "fcall_ro"})
 
 
-class NativePathHost(Protocol):
-    """The node's callbacks for `NativePath`."""
+class NativeEngineHost(Protocol):
+    """The callbacks for the events on lanes to an engine, which only a node has."""
 
-    @property
-    def cluster_enabled(self) -> bool: ...
-    def now_us(self) -> int: ...
-    def call_soon(self, callback: Callable[[], None]) -> None: ...
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
         """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
         end there. With `is_awaited`, also wake the native path when that offset is committed."""
@@ -71,21 +67,31 @@ class NativePathHost(Protocol):
         """Delete keys of other shards that a script has written."""
         ...
 
-    def on_native_growth(self, session: object, held_bytes: int) -> None:
-        """Record that the memory that C holds for `session` has grown to `held_bytes`."""
-        ...
-
     def check_engine_links(self, is_shared: bool = False) -> None:
         """Count a new lane against the limit on engine connections. Raises Err at the limit."""
+        ...
+
+    def on_settings_lost(self, session: object) -> None:
+        """Handle the loss of the lane with CLIENT TRACKING or NO-TOUCH that `session` has passed to C."""
+        ...
+
+
+class NativePathHost(Protocol):
+    """The callbacks of a node or a router for `NativePath`."""
+
+    @property
+    def engine_host(self) -> NativeEngineHost | None: ...
+    @property
+    def cluster_enabled(self) -> bool: ...
+    def now_us(self) -> int: ...
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+    def on_native_growth(self, session: object, held_bytes: int) -> None:
+        """Record that the memory that C holds for `session` has grown to `held_bytes`."""
         ...
 
     def restore_client(self, session: object, state: ClientState, connection: OpensLanes | None) -> None:
         """Give `session` its client's state from C. `connection` holds the WATCH or the settings, if there
         are any."""
-        ...
-
-    def on_settings_lost(self, session: object) -> None:
-        """Handle the loss of the lane with CLIENT TRACKING or NO-TOUCH that `session` has passed to C."""
         ...
 
 
@@ -190,6 +196,11 @@ class NativePath:
             self.wake()
 
     @property
+    def _engine_host(self) -> NativeEngineHost:
+        assert self._host.engine_host is not None, "a router opens no lanes to an engine"
+        return self._host.engine_host
+
+    @property
     def serves(self) -> bool:
         return not (self.closed or self._policy.holds_commands)
 
@@ -220,11 +231,11 @@ class NativePath:
 
     def _report_lost_settings(self) -> None:
         for client in self.core.take_settings_lost():
-            self._host.on_settings_lost(self._session_of(client))
+            self._engine_host.on_settings_lost(self._session_of(client))
 
     def _on_lost(self) -> None:
         self._next_try_us = self._host.now_us() + RECONNECT_US
-        self._host.on_native_path_lost()
+        self._engine_host.on_native_path_lost()
 
     def set_policy(self, policy: Policy) -> None:
         if policy != self._policy:
@@ -352,16 +363,18 @@ class NativePath:
             self._on_lost()
             return
         if standing.has_ledger_events:
-            self._host.on_ledger_events()
+            self._engine_host.on_ledger_events()
         if standing.has_lane_events:
             self._serve_lanes()
         if standing.has_slow:
-            self._host.on_slow([(self._session_of(client), raw) for client, raw in self.core.take_slow()])
+            self._engine_host.on_slow(
+                [(self._session_of(client), raw) for client, raw in self.core.take_slow()]
+            )
         if standing.has_strays:
-            self._host.on_stray_keys(self.core.take_strays())
+            self._engine_host.on_stray_keys(self.core.take_strays())
         if standing.boundary > self._boundary or self._settling:
             self._boundary = standing.boundary
-            self._host.on_boundary(Offset(standing.boundary), is_awaited=bool(self._settling))
+            self._engine_host.on_boundary(Offset(standing.boundary), is_awaited=bool(self._settling))
         while self._settling and self.core.has_settled(self._settling[0][0]):
             _, receiver = self._settling.pop(0)
             receiver.deliver(b"*3\r\n$6\r\nmaster\r\n:%d\r\n*0\r\n" % standing.boundary, 1)
@@ -379,7 +392,7 @@ class NativePath:
     def _open_lane(self, wanted: WantedLane) -> None:
         try:
             if not wanted.is_nodes_own:
-                self._host.check_engine_links(not wanted.is_dedicated)
+                self._engine_host.check_engine_links(not wanted.is_dedicated)
         except Err as error:
             refusal = LostReplies(error.resp(), error.resp(), is_refusal=True)
             self._on_replies_lost(self.core.lose_lane(wanted.id, refusal))

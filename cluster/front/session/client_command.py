@@ -10,7 +10,6 @@ from typing import Final, Protocol
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_text
-from azimuth.cluster.front.engine.users import known_users
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import as_error_text
 from azimuth.cluster.front.protocol.resp import (
@@ -24,7 +23,6 @@ from azimuth.cluster.front.protocol.resp import (
 )
 from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.shard.acl import Access
 
 _FLAGS: Final = b"OSMPxbtRBdcuAUreTIN"
 # No client is a master or a primary
@@ -36,7 +34,7 @@ LINE_WORK: Final = 50
 
 
 class ClientsView(Protocol):
-    """The interface of the node that the CLIENT subcommands use."""
+    """The interface of a node or a router that the CLIENT subcommands use."""
 
     sessions: dict[int, Session]
     turns: Turns
@@ -51,9 +49,15 @@ class ClientsView(Protocol):
         """The number of databases that a client may select."""
         ...
 
-    @property
-    def access(self) -> Access: ...
     def now_us(self) -> int: ...
+    def may_have_user(self, name: str) -> bool:
+        """Return False if the cluster is known to have no user `name`."""
+        ...
+
+
+class PausableView(ClientsView, Protocol):
+    """The interface of a node, which also executes CLIENT PAUSE."""
+
     def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:
         """Hold back clients' commands for `pause_us` microseconds, for CLIENT PAUSE. A longer pause that is
         already in effect is not shortened."""
@@ -160,7 +164,7 @@ def _by_database(value: bytes, view: ClientsView) -> Matches:
 
 def _by_user(value: bytes, view: ClientsView) -> Matches:
     name = value.decode(errors="replace")
-    if name not in known_users(view.access):
+    if not view.may_have_user(name):
         raise Err(f"No such user '{as_error_text(value)}'")
     return lambda one: one.user == name
 
@@ -372,12 +376,6 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
                 session.capabilities = "r"
             session.accepts_indoubt |= b"indoubt" in words
             return OK
-        case b"pause":
-            view.pause_clients(_pause_us(args), writes_only=args[3:4] != [] and args[3].lower() == b"write")
-            return OK
-        case b"unpause":
-            view.unpause_clients()
-            return OK
         case b"no-evict":
             if args[2].lower() not in (b"on", b"off"):
                 raise Err("syntax error")
@@ -386,6 +384,18 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
         case _:
             name = args[1].decode(errors="replace")
             raise Err(f"CLIENT {name.upper()} is not supported by this version of azimuth")
+
+
+def client_at_node(session: Session, args: list[bytes], view: PausableView) -> bytes:
+    """Answer CLIENT PAUSE and UNPAUSE, which a router forwards, and all subcommands of `client`."""
+    match args[1].lower():
+        case b"pause":
+            view.pause_clients(_pause_us(args), writes_only=args[3:4] != [] and args[3].lower() == b"write")
+        case b"unpause":
+            view.unpause_clients()
+        case _:
+            return client(session, args, view)
+    return OK
 
 
 def _pause_us(args: list[bytes]) -> int:

@@ -16,7 +16,7 @@ from azimuth.cluster.front.engine.client_errors import ErrorOwner, call_for
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec
 from azimuth.cluster.front.protocol.resp import Command
-from azimuth.cluster.front.session.host import SessionHost
+from azimuth.cluster.front.session.host import SessionHost, engine_of
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 
 CHANGES_SETTINGS: Final = "config|set"
@@ -81,7 +81,7 @@ class Confirmation:
             return True
         if not self._is_confirmed:
             error = ClusterDown if host.cluster_enabled else Loading
-            primary = f"shard {host.topology.shards[0].id}" if all_shards else "this shard"
+            primary = f"shard {engine_of(host).topology.shards[0].id}" if all_shards else "this shard"
             raise error(f"Not executed: the primary of {primary} must authorize it, and does not answer")
         return False
 

@@ -46,7 +46,7 @@ from azimuth.cluster.front.session.cluster_changes import (
     after_commit,
     reach_of,
 )
-from azimuth.cluster.front.session.host import Route, SessionHost
+from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
@@ -105,7 +105,8 @@ class Dispatcher:
 
     def on_parsed(self, command: Command) -> None:
         host, transaction = self._host, self._transactions.current
-        host.server_state.count_fallback(self._client, command)
+        if host.engine_host is not None:
+            host.engine_host.count_fallback(self._client, command)
         if transaction is None and not self._follows_client_command:
             self._lanes.end_caching()
         self._follows_client_command = command.args[0].lower() == b"client"
@@ -141,7 +142,7 @@ class Dispatcher:
         if (transaction := self._transactions.current) is not None:
             transaction.failed = True
             transaction.is_invalid |= not is_transient(error.resp())
-        self._host.info.errors[error.code] += 1
+        self._host.errors[error.code] += 1
         self.rejected += 1
         table = self._host.table
         if command is not None and table is not None and (name := table.name_of(command.args)):
@@ -184,7 +185,8 @@ class Dispatcher:
         self.last_command = spec.full_name
         if self._pipeline.command_id is not None and spec.name != "exec" and not is_data_command(spec):
             raise Err("only a data command or EXEC can have a number")
-        if host.holds_all and spec.full_name not in command_sets.NEVER_PAUSED:
+        is_paused = host.engine_host is not None and host.engine_host.holds_all
+        if is_paused and spec.full_name not in command_sets.NEVER_PAUSED:
             self._pipeline.wait_for_primary(command)
             return
         counts_entries = spec.full_name in slow_log.LENGTHS and not host.is_forwarding
@@ -276,10 +278,10 @@ class Dispatcher:
         if name == "client|tracking" and redirect_at(command.args) and self._sender.maybe_open_relay(command):
             return
         if name == "client|unblock" and host.route(None, write=False, readonly=True) is not Route.WAIT:
-            self._pipeline.ask_host(command, host.unblock, Effect.WRITE)
+            self._pipeline.ask_host(command, engine_of(host).unblock, Effect.WRITE)
         elif name == "acl|getuser":
             if self._node_commands.authorize(command, spec):
-                self._pipeline.ask_host(command, host.users.describe)
+                self._pipeline.ask_host(command, engine_of(host).users.describe)
         elif name == CHANGES_SETTINGS:
             self._change_settings(command, spec)
         elif name in CHANGING:

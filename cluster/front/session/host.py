@@ -1,6 +1,7 @@
-"""The interfaces that a session depends on: the client's transport, and the node.
+"""The interfaces that a session depends on: the client's transport, and its host.
 
-The node routes commands and knows all clients. A session knows only its own client.
+The host is a node or a router. It routes commands and knows all clients, while a session knows only its own.
+`SessionHost` has what both provide, and `EngineHost` adds what only a node has.
 """
 
 from collections import Counter
@@ -62,7 +63,7 @@ class Transport(Protocol):
 
 
 class Users(Protocol):
-    """The node's users, which decide on logins and permissions (node/users.py)."""
+    """The host's check of logins and permissions (node/users.py, router/users.py)."""
 
     def log_in(self, name: str, password: bytes) -> bool:
         """Return whether the cluster admits this user with this password."""
@@ -82,6 +83,10 @@ class Users(Protocol):
         while the permission is still being fetched from the engine."""
         ...
 
+
+class NodeUsers(Users, Protocol):
+    """The users of a node, which also exist in its engine."""
+
     def engine_user(self, user: str) -> str | None:
         """Return the name with which this user's connections log in to the engine. Returns None if they need
         no login, and so run with the node's own permissions."""
@@ -98,16 +103,21 @@ class Users(Protocol):
 
 
 class LanePool(Protocol):
-    """The node's connections to the engine or the leader (node/clients/lanes.py)."""
+    """The host's connections to the engine or to a primary (node/clients/lanes.py)."""
 
-    @property
-    def slow_clients(self) -> SlowClients: ...
     def open_own(
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
     ) -> ClientLane:
         """Open a connection to the engine or the leader for this session alone. `on_lost` is called if it is
         lost, and `pushes_to` receives its push messages. Raises Err if there are too many connections."""
         ...
+
+
+class EngineLanePool(LanePool, Protocol):
+    """The connections of a node, which include those to its engine."""
+
+    @property
+    def slow_clients(self) -> SlowClients: ...
 
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
         """Open a RESP3 connection to the engine for CLIENT TRACKING … REDIRECT. Its push messages go to
@@ -153,23 +163,27 @@ class ReplicaOffsets(Protocol):
 class Statistics(Protocol):
     """The node's own INFO counters (node/clients/info_fields.py)."""
 
-    errors: Counter[str]  # errors that the node has sent to clients, by error code
-
     def reset(self) -> None:
         """Reset the node's own INFO counters, for CONFIG RESETSTAT."""
         ...
 
 
 class SessionHost(Protocol):
-    """The services that a node provides to its sessions.
-
-    Methods with an `on_done` parameter call it with the reply, at once or later, or never if the engine is
-    lost.
-    """
+    """The services that every server, a node or a router, provides to its sessions."""
 
     table: CommandTable | None
     turns: Turns
     server_state: "SharedServerState"
+
+    @property
+    def engine_host(self) -> "EngineHost | None":
+        """The services that need an engine, or None in a router."""
+        ...
+
+    @property
+    def errors(self) -> Counter[str]:
+        """The errors that the host itself has sent to clients, by error code."""
+        ...
 
     @property
     def monitors(self) -> Monitors: ...
@@ -179,24 +193,11 @@ class SessionHost(Protocol):
         ...
 
     @property
-    def topology(self) -> Topology: ...
-    @property
-    def parameters(self) -> Parameters: ...
-    @property
     def sessions(self) -> Mapping[int, Listener]: ...
     @property
     def users(self) -> Users: ...
     @property
     def lanes(self) -> LanePool: ...
-    @property
-    def cross_shard(self) -> CrossShard: ...
-    @property
-    def replicas(self) -> ReplicaOffsets: ...
-    @property
-    def info(self) -> Statistics: ...
-
-    engine_mark: int  # see front/engine/cursors.py; 0: cursors are not marked
-
     @property
     def cluster_enabled(self) -> bool:
         """Whether clients see a Redis cluster and understand its errors. If not, every node looks like the
@@ -215,40 +216,13 @@ class SessionHost(Protocol):
         ...
 
     @property
-    def is_paused(self) -> bool:
-        """Whether CLIENT PAUSE is in effect."""
-        ...
-
-    @property
-    def holds_all(self) -> bool:
-        """Whether CLIENT PAUSE ALL is in effect, which also holds back commands that need no engine."""
-        ...
-
-    @property
     def is_primary(self) -> bool: ...
-
-    @property
-    def write_refusal(self) -> str:
-        """Why the shard's primary refuses writes, or "" if it accepts them."""
-        ...
-
-    @property
-    def blocks_writes_to_any_key(self) -> bool:
-        """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being
-        migrated."""
-        ...
 
     def now_us(self) -> int: ...
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
         """Choose the destination of a command for `slot`: the local engine, the leader, or none yet. Raises
         Moved or another ReplyError if this node cannot serve the command."""
         ...
-
-    def owns(self, slot: Slot) -> bool:
-        """Return whether the slot belongs to this node's shard."""
-        ...
-
-    def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane: ...
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
         """Return the engine and the user name with which the session may open a pub/sub or other extra
@@ -264,6 +238,79 @@ class SessionHost(Protocol):
         command for the leader, and a function that merges the leader's reply with the local result. Raises
         Err for invalid arguments."""
         ...
+
+    def facts(self) -> Mapping[str, object]:
+        """Return the INFO fields that the node supplies, by name. A value replaces the engine's value, except
+        that a `Plus` value is added to it."""
+        ...
+
+    def wait_deadline_us(self, so_far_us: int | None) -> int:
+        """Return the deadline for a command that waits for the shard to have a primary. `so_far_us` is None
+        on the command's first attempt. On a retry it is the deadline that was returned before."""
+        ...
+
+    def add_waiting(self, session: Client) -> None: ...
+
+
+class EngineHost(SessionHost, Protocol):
+    """The further services of a node, which need its engine or its replica of a shard.
+
+    Methods with an `on_done` parameter call it with the reply, at once or later, or never if the engine is
+    lost.
+    """
+
+    @property
+    def users(self) -> NodeUsers: ...
+    @property
+    def lanes(self) -> EngineLanePool: ...
+    @property
+    def info(self) -> Statistics: ...
+
+    engine_mark: int  # see front/engine/cursors.py; 0: cursors are not marked
+
+    @property
+    def topology(self) -> Topology: ...
+
+    @property
+    def parameters(self) -> Parameters: ...
+
+    @property
+    def cross_shard(self) -> CrossShard: ...
+
+    @property
+    def replicas(self) -> ReplicaOffsets: ...
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether CLIENT PAUSE is in effect."""
+        ...
+
+    @property
+    def holds_all(self) -> bool:
+        """Whether CLIENT PAUSE ALL is in effect, which also holds back commands that need no engine."""
+        ...
+
+    @property
+    def write_refusal(self) -> str:
+        """Why the shard's primary refuses writes, or "" if it accepts them."""
+        ...
+
+    @property
+    def blocks_writes_to_any_key(self) -> bool:
+        """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being
+        migrated."""
+        ...
+
+    @property
+    def may_be_busy(self) -> bool:
+        """Whether a long-running script may be blocking the engine. `Users.ping_engine` finds out."""
+        ...
+
+    def owns(self, slot: Slot) -> bool:
+        """Return whether the slot belongs to this node's shard."""
+        ...
+
+    def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane: ...
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         """Apply a FUNCTION command to all shards, if the user is permitted to. `on_done` receives the
@@ -289,21 +336,38 @@ class SessionHost(Protocol):
         ...
 
     @property
-    def may_be_busy(self) -> bool:
-        """Whether a long-running script may be blocking the engine. `Users.ping_engine` finds out."""
+    def is_leader(self) -> bool:
+        """Whether this node leads in Raft, whether or not its engine serves."""
         ...
 
-    def facts(self) -> Mapping[str, object]:
-        """Return the INFO fields that the node supplies, by name. A value replaces the engine's value, except
-        that a `Plus` value is added to it."""
+    @property
+    def logs_all(self) -> bool:
+        """Whether this is a primary whose SLOWLOG records every command."""
         ...
 
-    def wait_deadline_us(self, so_far_us: int | None) -> int:
-        """Return the deadline for a command that waits for the shard to have a primary. `so_far_us` is None
-        on the command's first attempt. On a retry it is the deadline that was returned before."""
+    @property
+    def is_unblocking(self) -> bool:
+        """Whether new blocking commands must wait, although other commands are executed."""
         ...
 
-    def add_waiting(self, session: Client) -> None: ...
+    def memory_check(self) -> "HostAnswer | None":
+        """Return a probe that replies `-OOM …` if the engine's memory is full. Returns None if there is no
+        limit."""
+        ...
+
+    def count_fallback(self, client: Client, command: Command) -> None:
+        """Count a command that a session has parsed, and that has therefore left the native path."""
+        ...
+
+    def review_functions(self) -> None:
+        """Compare the functions of all shards, because a transaction has changed them."""
+        ...
+
+
+def engine_of(host: SessionHost) -> EngineHost:
+    """Return the node behind `host`, for a command that is not forwarded."""
+    assert host.engine_host is not None, "a router forwards every command that needs an engine"
+    return host.engine_host
 
 
 class SearchService(Protocol):
@@ -350,18 +414,11 @@ class SharedServerState:
 
     scripts: Scripts = field(default_factory=lambda: Scripts(dict))
     answered: Answered = field(default_factory=Answered)
-    logs_all: Callable[[], bool]  # whether this primary's SLOWLOG records every command
-    # Returns a probe that replies `-OOM …` if the engine's memory is full, or None if there is no limit.
-    memory_check: Callable[[], HostAnswer | None]
     disk_refusal: Callable[[], DiskRefusal] = DiskRefusal
     script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts
     # Runs an encoded command in a database of the primary, with the node's own rights.
     execute_in: Callable[[int, bytes, Callable[[bytes], None]], None] | None = None
     lane_queue: LaneQueue | None = None  # None: blocking commands open their lanes at once
-    is_unblocking: Callable[[], bool]  # blocking commands wait, though others are executed
-    # Called for each command that a session parses, and that has therefore left the native path.
-    count_fallback: Callable[[Client, Command], None]
-    review_functions: Callable[[], None]  # called after a transaction has changed functions
     # Whether this node of a plain cluster has long been without a leader (node/clients/availability.py).
     is_unavailable: Callable[[], bool]
     routes_to_shards: Callable[[], bool]  # whether this is a router of a sharded cluster
@@ -376,6 +433,5 @@ class SharedServerState:
     batches: BatchSource | None = None  # None in a router
     authority: Authority | None = None  # None: there are no users, and no other node follows a change
     client_errors: ClientErrors = field(default_factory=lambda: ClientErrors(NullLog(), contains=False))
-    is_leader: Callable[[], bool]  # in Raft, whether or not the engine serves
     check_for_pause: Callable[[], None] | None = None  # see node/clients/pause_detector.py
     fetch_progress: Callable[[], None] | None = None  # see `NodeContext.fetch_progress`

@@ -16,7 +16,7 @@ from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command
-from azimuth.cluster.front.session.host import Route, SessionHost
+from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.session.watch import Watch
@@ -162,7 +162,7 @@ class LaneSelector:
         another destination is closed, and the client's settings are set again on the new one."""
         client = self._client
         if not dedicated:
-            return self._host.shared_lane(route, client.protocol, client.user, client.database)
+            return engine_of(self._host).shared_lane(route, client.protocol, client.user, client.database)
         if self.dedicated is None or self.dedicated.closed or self._route is not route:
             self.close_dedicated()
             self.dedicated = self._host.lanes.open_own(client, route, self.on_dedicated_lost, client)
@@ -205,8 +205,8 @@ class LaneSelector:
     def maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
         """Hold a blocking command if no lane may be opened for it yet, for example because too many are being
         opened at once. Returns whether the command was held."""
-        server = self._host.server_state
-        if server.is_unblocking():
+        server, node = self._host.server_state, self._host.engine_host
+        if node is not None and node.is_unblocking:
             self._pipeline.wait_for_primary(command)
             return True
         lane = self.dedicated
@@ -240,12 +240,14 @@ class LaneSelector:
     def on_user_changed(self) -> None:
         """Log the client's new user in on the dedicated lane if the engine has watched or redirected keys on
         it. Otherwise close it."""
+        if self.dedicated is None:
+            return
         client, login = self._client, None
         if self.is_at_leader:
             login = client.credentials
-        elif client.user and (name := self._host.users.engine_user(client.user)) is not None:
+        elif client.user and (name := engine_of(self._host).users.engine_user(client.user)) is not None:
             login = name.encode(), b""
-        if self.dedicated is not None and self._must_keep_lane and login is not None:
+        if self._must_keep_lane and login is not None:
             self.dedicated.log_in(*login)
         else:
             self.close_dedicated()

@@ -30,10 +30,16 @@ from azimuth.cluster.front.protocol.resp import (
     encode_map,
     strict_integer,
 )
-from azimuth.cluster.front.session.client_command import ClientsView, checked_name, client
+from azimuth.cluster.front.session.client_command import (
+    ClientsView,
+    PausableView,
+    checked_name,
+    client,
+    client_at_node,
+)
 from azimuth.cluster.front.session.host import ReplicaOffsets, SharedServerState, Users
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.shard.acl import User
+from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.types import NodeId
 
@@ -70,6 +76,11 @@ class ConnectionView(ClientsView, Protocol):
     def users(self) -> Users: ...
 
     @property
+    def has_users(self) -> bool:
+        """Whether the cluster has any user with whom a client can log in."""
+        ...
+
+    @property
     def may_lack_users(self) -> bool:
         """Whether the node may not know all users yet, because it is still catching up with the Raft log."""
         ...
@@ -93,7 +104,7 @@ class ConnectionView(ClientsView, Protocol):
         ...
 
 
-class NodeView(ConnectionView, Protocol):
+class NodeView(ConnectionView, PausableView, Protocol):
     """The node's interface for the other commands that it answers without the engine, such as CLUSTER."""
 
     node_id: NodeId
@@ -104,6 +115,8 @@ class NodeView(ConnectionView, Protocol):
     shard_map: ShardMap
     table: CommandTable | None
 
+    @property
+    def access(self) -> Access: ...
     @property
     def replicas(self) -> ReplicaOffsets: ...
     @property
@@ -163,7 +176,7 @@ def auth(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     """Answer AUTH [user] password."""
     if len(args) > 3:
         raise Err("syntax error")
-    if len(args) == 2 and view.access.is_open:
+    if len(args) == 2 and not view.has_users:
         _raise_if_users_unknown(view)
         raise Err(
             "AUTH <password> called without any password configured for the default user. "
@@ -367,6 +380,7 @@ ANSWERS: dict[str, Answer] = {
     **CONNECTION_ANSWERS,
     INTRODUCTION.decode().lower(): introduction,
     "acl": acl,
+    "client": client_at_node,
     "azimuth.commands": commands,
     "azimuth.routes": routes,
     "azimuth.session": bind,

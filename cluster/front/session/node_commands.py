@@ -15,7 +15,7 @@ from azimuth.cluster.front.engine.reply_rewriting import is_busy
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, unknown_command
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk
-from azimuth.cluster.front.session.host import Route, SessionHost
+from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.native_link import CACHED_COMMANDS, NAME_COMMANDS
 from azimuth.cluster.front.session.pipeline import Pipeline
@@ -113,7 +113,7 @@ class NodeCommands:
         try:
             return self._answer(spec, command.args)
         except ReplyError as error:
-            self._host.info.errors[error.code] += 1
+            self._host.errors[error.code] += 1
             return error.resp()
 
     def close_after_reply(self) -> None:
@@ -134,7 +134,7 @@ class NodeCommands:
                 self._pipeline.wait_for_primary(command)
                 return
         if self.authorize(command, spec):
-            self._pipeline.ask_host(command, self._host.change_functions, Effect.WRITE)
+            self._pipeline.ask_host(command, engine_of(self._host).change_functions, Effect.WRITE)
 
     def _check_usable_as_sentinel(self) -> None:
         """Raise Loading if this node is a Sentinel that cannot serve clients. Lettuce asks its next Sentinel
@@ -167,7 +167,7 @@ class NodeCommands:
             return
         if route is not Route.PRIMARY:
             raise replica_error(command.args)
-        self._pipeline.ask_host(command, self._host.replicas.wait_for)
+        self._pipeline.ask_host(command, engine_of(self._host).replicas.wait_for)
         self._pipeline.replies.blocking = BlockingCommand(command, waits_for_others=True)
 
     def _maybe_ping_engine(self, command: Command, spec: CommandSpec) -> bool:
@@ -179,15 +179,15 @@ class NodeCommands:
         * SLOWLOG is configured to record every command, so it must record the PING.
         * The client uses CLIENT TRACKING, so the reply must follow all earlier invalidations.
         """
-        host, lanes = self._host, self._lanes
-        if self._subscriber.is_restricted or host.server_state.is_unavailable():
+        host, lanes = self._host.engine_host, self._lanes
+        if host is None or self._subscriber.is_restricted or host.server_state.is_unavailable():
             return False
         if host.may_be_busy and len(command.args) <= 2:
             pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
             self._pipeline.ask_host(
                 command, host.users.ping_engine, on_reply=lambda reply: reply if is_busy(reply) else pong
             )
-        elif host.server_state.logs_all() or (self._tracking.gets_invalidations and lanes.is_at_primary):
+        elif host.logs_all or (self._tracking.gets_invalidations and lanes.is_at_primary):
             self._sender.send(command, spec, dedicated=lanes.has_settings)
         else:
             return False

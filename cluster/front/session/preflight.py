@@ -83,7 +83,8 @@ class Preflight:
         FCALL is dispatched again. Returns False if the caller must make the FCALL wait for the end of the
         pause.
         """
-        if not self._host.is_paused or self._writing_fcall is command:
+        node = self._host.engine_host
+        if node is None or not node.is_paused or self._writing_fcall is command:
             return False
         if self._host.route(slot, write=False, readonly=False) is not Route.PRIMARY:
             return False

@@ -14,7 +14,7 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command
 from azimuth.cluster.front.search.definitions import deletes_documents
-from azimuth.cluster.front.session.host import Route, SearchService, SessionHost
+from azimuth.cluster.front.session.host import Route, SearchService, SessionHost, engine_of
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.reply_queue import Effect
 from azimuth.cluster.front.session.transaction import Transaction
@@ -49,7 +49,8 @@ class SearchCommands:
             return False
         if [word.upper() for word in command.args[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
             return False
-        if host.blocks_writes_to_any_key or host.route(None, write=True, readonly=False) is not Route.PRIMARY:
+        is_migrating = engine_of(host).blocks_writes_to_any_key
+        if is_migrating or host.route(None, write=True, readonly=False) is not Route.PRIMARY:
             return False
         is_allowed = host.users.may(self._client.user, spec)
         if is_allowed is None:
@@ -78,7 +79,8 @@ def check_queued(
     """Raise ReplyError if `command` cannot be added to `transaction` because of search."""
     search = host.server_state.search
     if spec.is_about_index:
-        _service_of(host).authorize(client, spec)
+        if search is not None:  # otherwise the primary checks the permission
+            search.authorize(client, spec)
         transaction.deletes_documents |= deletes_documents(command.args)
     elif spec.name in FLUSHES and search is not None and search.spans_shards:
         raise Err(

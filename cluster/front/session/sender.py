@@ -22,7 +22,7 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
 from azimuth.cluster.front.session import slow_log
 from azimuth.cluster.front.session.blocking_timeout import BlockingTimeout
-from azimuth.cluster.front.session.host import Route, SessionHost
+from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.preflight import Preflight
@@ -68,9 +68,11 @@ class Sender:
         slot = host.server_state.slot_of(spec, command.args)
         write = host.server_state.scripts.may_write(command, spec)
         write = write and not (readonly and spec.name in command_sets.MAY_ONLY_READ)
-        if host.write_refusal and host.is_primary and spec.name in read_only.ALLOWED:
+        node = host.engine_host
+        if node is not None and node.write_refusal and node.is_primary and spec.name in read_only.ALLOWED:
             write = False
-        if slot is None and spec.name in command_sets.CHANGES_ANY and host.blocks_writes_to_any_key:
+        changes_any = slot is None and spec.name in command_sets.CHANGES_ANY
+        if changes_any and node is not None and node.blocks_writes_to_any_key:
             self._pipeline.wait_for_primary(command)
             return False
         try:
@@ -79,10 +81,10 @@ class Sender:
             if spec.name != "publish":
                 raise
             # A replica's engine would reach only its own subscribers.
-            self._pipeline.ask_host(command, host.cross_shard.publish_from_replica, Effect.WRITE)
+            self._pipeline.ask_host(command, engine_of(host).cross_shard.publish_from_replica, Effect.WRITE)
             return False
         if route is Route.WAIT:
-            if host.is_paused:  # as in Valkey, the timeout begins after CLIENT PAUSE
+            if node is not None and node.is_paused:  # as in Valkey, the timeout begins after CLIENT PAUSE
                 self._timeout.continue_with(None)
             may_be_read = spec.name == "fcall" and not self._tracking.caching
             if not (may_be_read and self.preflight.maybe_call_read_only(command, slot, dedicated=dedicated)):
@@ -109,7 +111,7 @@ class Sender:
         if lane is None:
             return False
         if spec.full_name in command_sets.IN_SLOTS:
-            scan = SlotScan(self._client, command.args, lane.submit, self._host.owns)
+            scan = SlotScan(self._client, command.args, lane.submit, engine_of(self._host).owns)
             self._replies.add(Effect.READ)
             scan.begin()
             return True
@@ -125,7 +127,7 @@ class Sender:
         raw, rewrite = self.translate(command, spec)
         if spec.full_name == "script|load":
             rewrite = self.cache_when_loaded(command, rewrite, is_forwarded=False)
-        refusal = self._host.write_refusal if route is Route.PRIMARY else ""
+        refusal = engine_of(self._host).write_refusal if route is Route.PRIMARY else ""
         if refusal and spec.name in command_sets.SCRIPTS:
             raw, rewrite = read_only.as_read_only_script(raw, rewrite, refusal)
         if _may_block(spec):
@@ -165,8 +167,9 @@ class Sender:
         return self._with_script_tracking(receiver, spec)
 
     def _with_script_tracking(self, receiver: Receiver, spec: CommandSpec) -> Receiver:
-        is_tracked = spec.name in command_sets.CHANGES_ANY
-        return self._host.cross_shard.script_receiver(receiver, self._client) if is_tracked else receiver
+        if spec.name not in command_sets.CHANGES_ANY:
+            return receiver
+        return engine_of(self._host).cross_shard.script_receiver(receiver, self._client)
 
     # -- forwarding to the leader (front/engine/forwarding.py) --------------------------------------------
 
@@ -285,7 +288,7 @@ class Sender:
             return command.raw, partial(_flush_cache, loader.cache, loader.cache.begin_flush())
         if spec.full_name in ABOUT_SCRIPTS:
             self.cache_evaluated_script(command, spec, is_forwarded=False)
-        raw, rewrite = translated(command, spec, self._host, server, self._client.protocol)
+        raw, rewrite = translated(command, spec, engine_of(self._host), server, self._client.protocol)
         if rewrite is not None and spec.full_name == "config|set":
             return raw, lambda reply: self._audit_config_set(command.args, rewrite(reply))
         return raw, rewrite
@@ -322,7 +325,7 @@ class Sender:
         if reply == OK:
             given = [word.decode(errors="replace") for word in args[2:]]
             user = self._client.user or "default"
-            self._host.record_audit_event("CONFIG SET", given, user, self._client.address)
+            engine_of(self._host).record_audit_event("CONFIG SET", given, user, self._client.address)
         return reply
 
 

@@ -211,7 +211,8 @@ class Session:
     @property
     def is_blocked(self) -> bool:
         """Whether the client waits in a blocking command, or is held back by CLIENT PAUSE."""
-        is_paused = self.pipeline.stall is Stall.UNAVAILABLE and self._host.is_paused
+        node = self._host.engine_host
+        is_paused = self.pipeline.stall is Stall.UNAVAILABLE and node is not None and node.is_paused
         return is_paused or self.replies.blocked_in is not None
 
     @property
@@ -375,7 +376,10 @@ class Session:
 
     @property
     def _greeting(self) -> bytes:
-        return greeting(self.protocol, self._host.users.engine_user(self.user), self.database)
+        node = self._host.engine_host
+        return greeting(
+            self.protocol, None if node is None else node.users.engine_user(self.user), self.database
+        )
 
     def _cache_reply(self, name: str, command: bytes, reply: bytes) -> None:
         self.native.cache_reply(name, self._greeting, command, reply)
@@ -567,7 +571,8 @@ class Session:
         binding = self.pipeline.binding
         if binding is not None:
             binding.has_lost_replies = True
-        if self._host.server_state.is_leader() and not (binding is not None and has_write):
+        node = self._host.engine_host
+        if node is not None and node.is_leader and not (binding is not None and has_write):
             self._send_farewell()
 
     def _resume(self) -> None:

@@ -132,7 +132,7 @@ class Subscriber:
         has_error_queued = len(self._replies) > len(self._in_flight)
         if (
             has_error_queued
-            or self._host.holds_all
+            or (self._host.engine_host is not None and self._host.engine_host.holds_all)
             or self._replies.mode.is_suppressing
             or not _can_be_pipelined(command)
         ):

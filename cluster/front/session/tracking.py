@@ -14,7 +14,7 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import ReplyTo
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol.resp import Command, strict_integer
-from azimuth.cluster.front.session.host import Route, SessionHost
+from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.output import Output
 
 _CLIENT_ID: Final = b"*2\r\n$6\r\nCLIENT\r\n$2\r\nID\r\n"
@@ -128,7 +128,7 @@ class Tracking:
                 self.end_redirection()
                 on_done(reply)
 
-        relay.lane = self._host.lanes.open_relay(route, relay, on_lost)
+        relay.lane = engine_of(self._host).lanes.open_relay(route, relay, on_lost)
         relay.lane.submit(ReplyTo(on_client_id, self._client), _CLIENT_ID)
 
     def end_redirection(self) -> None:

@@ -40,7 +40,7 @@ from azimuth.cluster.front.session.cluster_changes import (
     after_commit,
     reach_of,
 )
-from azimuth.cluster.front.session.host import Route, SessionHost
+from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.native_link import NAME_COMMANDS
 from azimuth.cluster.front.session.node_commands import NodeCommands
@@ -232,9 +232,10 @@ class TransactionCommands:
         # will also report. A long transaction is checked only at intervals, for the same reason.
         is_due = len(transaction.queued) < PROBED_COMMANDS or len(transaction.queued) % PROBED_COMMANDS == 0
         checks_memory = "denyoom" in spec.flags and is_due and not self._pipeline.commands.buffered
-        probe = host.server_state.memory_check() if checks_memory else None
-        if probe is None and host.may_be_busy and "allow_busy" not in spec.flags:
-            probe = host.users.ping_engine
+        node = host.engine_host
+        probe = node.memory_check() if node is not None and checks_memory else None
+        if probe is None and node is not None and node.may_be_busy and "allow_busy" not in spec.flags:
+            probe = node.users.ping_engine
         on_probe_reply = transaction.on_probe_reply
         if name in PUBSUB and rules and authority is not None:  # the permission depends on the channels
             if host.users.may(self._client.user, spec) is None:  # the engine may not have the current users
@@ -278,7 +279,8 @@ class TransactionCommands:
         except ReplyError:
             self.discard()
             raise
-        if route is Route.WAIT or (transaction.changes_any and host.blocks_writes_to_any_key):
+        is_migrating = host.engine_host is not None and host.engine_host.blocks_writes_to_any_key
+        if route is Route.WAIT or (transaction.changes_any and is_migrating):
             self._pipeline.wait_for_primary(command)
             return
         is_local, digests = route is not Route.LEADER, transaction.script_digests
@@ -329,7 +331,7 @@ class TransactionCommands:
 
     @property
     def _has_one_shard(self) -> bool:
-        return len(self._host.topology.shards) == 1
+        return len(engine_of(self._host).topology.shards) == 1
 
     def _select_lane(self, command: Command, transaction: Transaction, route: Route) -> ClientLane | None:
         """Switch the client to the lane for its transaction, and return that lane. Returns None if EXEC was
@@ -381,7 +383,7 @@ class TransactionCommands:
             receiver = completion = Completion(self._client, command_id, rewrite)
         receiver = AfterExec(Rewritten(receiver, rewrites, queued), deferred, deferred_replies)
         if (transaction.has_script or transaction.changes_any) and is_local:
-            receiver = self._host.cross_shard.script_receiver(receiver, self._client)
+            receiver = engine_of(self._host).cross_shard.script_receiver(receiver, self._client)
         if completion is not None:
             assert lane.completions is not None, "a bound connection ends with its primary"
             lane.completions.add(receiver, completion)
@@ -457,7 +459,7 @@ class TransactionCommands:
         self, transaction: Transaction, command: Command, spec: CommandSpec, on_done: OnReply
     ) -> None:
         if spec.full_name in CHANGING:  # also if the client has disconnected, to complete its transaction
-            self._host.change_functions(self._client, command.args, on_done)
+            engine_of(self._host).change_functions(self._client, command.args, on_done)
         elif spec.is_about_index and (search := self._host.server_state.search) is not None:
             search.execute(self._client, spec, command.args, on_done)
         elif self._client.closed or self._pipeline.pending_request is not transaction.request:
@@ -465,7 +467,7 @@ class TransactionCommands:
         elif spec.disposition is Disposition.PUBSUB:
             self._subscriber.execute_in_transaction(command, on_done)
         elif spec.full_name == "acl|getuser":
-            self._host.users.describe(self._client, command.args, on_done)
+            engine_of(self._host).users.describe(self._client, command.args, on_done)
         else:
             self._scan_slots(command.args, on_done)
 
@@ -476,23 +478,24 @@ class TransactionCommands:
             if route is Route.WAIT:
                 raise ClusterDown("The shard has no serving primary")
             lane = self._replies.lane = self._lanes.open(route, dedicated=True)
-            SlotScan(ReplyTo(on_done, self._client), args, lane.submit, self._host.owns).begin()
+            SlotScan(ReplyTo(on_done, self._client), args, lane.submit, engine_of(self._host).owns).begin()
         except ReplyError as error:
             on_done(error.resp())
 
     def _abort(self, command: Command, transaction: Transaction) -> None:
         """Answer EXEC with EXECABORT, because a queued command was rejected."""
-        if self._host.may_be_busy and self._pipeline.maybe_hold_until_drained(command):
+        may_be_busy = self._host.engine_host is not None and self._host.engine_host.may_be_busy
+        if may_be_busy and self._pipeline.maybe_hold_until_drained(command):
             return
         if transaction.changes_state and not transaction.is_invalid:
             self._state_change.fail(command)
         self.discard()
-        if not self._host.may_be_busy:
+        if not may_be_busy:
             raise ExecAbort(_PREVIOUS_ERRORS)
         aborted = ExecAbort(_PREVIOUS_ERRORS).resp()
         self._pipeline.ask_host(
             command,
-            self._host.users.ping_engine,
+            engine_of(self._host).users.ping_engine,
             on_reply=lambda reply: ABORTED + reply[1:] if is_busy(reply) else aborted,
         )
 

@@ -10,11 +10,11 @@ from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_text
 from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
 from azimuth.cluster.front.session import restore, slow_log
-from azimuth.cluster.front.session.host import SessionHost, SharedServerState
+from azimuth.cluster.front.session.host import EngineHost, SessionHost, SharedServerState
 
 
 def translated(
-    command: Command, spec: CommandSpec, host: SessionHost, server_state: SharedServerState, protocol: int
+    command: Command, spec: CommandSpec, host: EngineHost, server_state: SharedServerState, protocol: int
 ) -> tuple[bytes, Rewrite | None]:
     """Translate a client's command for the engine. Returns the encoded command, and a function that rewrites
     the reply. The function is None if the reply stays unchanged."""
@@ -27,7 +27,7 @@ def translated(
     elif name in CHANGING:  # inside a transaction, in a cluster of one shard
         if name == "function|load":
             raw = encode_command([*args[:-1], server_state.scripts.library_for_engine(args[-1])])
-        rewrite = partial(_review_functions, server_state)
+        rewrite = partial(_review_functions, host)
     elif name in cursors.CURSOR_AT:
         raw = cursors.for_engine(args, cursors.CURSOR_AT[name], host.engine_mark)
         rewrite = partial(cursors.for_client, mark=host.engine_mark)
@@ -93,10 +93,8 @@ def _probes(args: list[bytes], spec: CommandSpec, table: CommandTable) -> list[b
     return [probe] if probe else []
 
 
-def _info(host: SessionHost, server_state: SharedServerState, reply: bytes) -> bytes:
-    reply = info.as_node(
-        reply, host.replicas.replication(), host.facts(), host.info.errors, server_state.answered
-    )
+def _info(host: EngineHost, server_state: SharedServerState, reply: bytes) -> bytes:
+    reply = info.as_node(reply, host.replicas.replication(), host.facts(), host.errors, server_state.answered)
     return reply if server_state.sentinel_view is None else change_text(reply, _with_redis_mode)
 
 
@@ -106,10 +104,10 @@ def _with_redis_mode(text: bytes) -> bytes:
     return text.replace(b"\nserver_mode:standalone\r", b"\nserver_mode:standalone\r\nredis_mode:standalone\r")
 
 
-def _review_functions(server_state: SharedServerState, reply: bytes) -> bytes:
+def _review_functions(host: EngineHost, reply: bytes) -> bytes:
     """Report a change of the functions to the node, unless `reply` is an error. Returns the reply."""
     if reply[:1] != b"-":
-        server_state.review_functions()
+        host.review_functions()
     return reply
 
 
@@ -127,7 +125,7 @@ def at_this_port(host: SessionHost, reply: bytes) -> bytes:
     )
 
 
-def _reset(host: SessionHost, reply: bytes) -> bytes:
+def _reset(host: EngineHost, reply: bytes) -> bytes:
     """Reset the node's statistics if the engine accepted CONFIG RESETSTAT. Returns the reply."""
     if reply == OK:
         host.info.reset()

@@ -26,12 +26,14 @@ from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, 
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS, ROUTER_TOKEN_PREFIX, NodeTokens
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
+from azimuth.cluster.front.engine.users import known_users
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
 from azimuth.cluster.front.session.host import (
     Authority,
+    EngineHost,
     HostAnswer,
     Route,
     SearchService,
@@ -88,7 +90,7 @@ LEAVE_THE_NODE_UNCHANGED = frozenset(
 
 class Clients(Part):
     """The manager of a node's client sessions, responsible for routing their commands. It also exposes node
-    state to the sessions (`SessionHost`) and to the commands that the node answers itself (`NodeView`)."""
+    state to the sessions (`EngineHost`) and to the commands that the node answers itself (`NodeView`)."""
 
     disk_refusal = Published(DiskRefusal())  # set while disks are full (node/disk_guard.py)
     write_refusal = Published("")  # set during a migration from another server (node/migration/manager.py)
@@ -152,6 +154,7 @@ class Clients(Part):
         self.memory_budget = self.open_sessions.memory_budget
         self.connection_limit = self.open_sessions.connection_limit
         self.info = Facts(context, sessions, self._pause, lanes, self.memory_budget, process_facts)
+        self.errors = self.info.errors
         self._waiting = HeldClients(self._conditions)
         self._no_timeout_until_us = 0  # waiting commands do not time out while blocked clients are unblocked
         self._unblock_queue = UnblockQueue(
@@ -177,25 +180,19 @@ class Clients(Part):
         self.server_state = SharedServerState(
             scripts=scripts,
             answered=self.info.answered,
-            logs_all=self._logs_all,
             disk_refusal=lambda: self.disk_refusal,
-            memory_check=self._memory_check,
             script_loader=loader,
             execute_in=lanes.execute_in,
             lane_queue=self._lane_queue,
-            is_unblocking=self._is_unblocking,
-            review_functions=lambda: context.functions.review(),
             is_unavailable=self._availability.is_unavailable,
             routes_to_shards=lambda: False,
             sentinel_view=None if self._sentinel is None else self._sentinel.view,
-            count_fallback=self._count_fallback,
             search=search,
             settlement=settlement,
             batches=batches,
             identity=context.identity_of(context.node_id),
             authority=authority,
             client_errors=ClientErrors(context.log, contains=context.settings.contains_client_errors),
-            is_leader=lambda: context.raft.is_leader,
             check_for_pause=None if forwarder is None else forwarder.pause_detector.check,
             fetch_progress=context.fetch_progress,
         )
@@ -346,6 +343,10 @@ class Clients(Part):
     # -- node state for sessions and the front's commands ----------------------------------------------------
 
     @property
+    def engine_host(self) -> EngineHost:
+        return self
+
+    @property
     def databases(self) -> int:
         return self._context.databases
 
@@ -372,6 +373,17 @@ class Clients(Part):
         return self.users.access
 
     @property
+    def has_users(self) -> bool:
+        return not self.access.is_open
+
+    def may_have_user(self, name: str) -> bool:
+        return name in known_users(self.access)
+
+    @property
+    def is_leader(self) -> bool:
+        return self._context.raft.is_leader
+
+    @property
     def is_primary(self) -> bool:
         return self._context.is_primary
 
@@ -385,11 +397,12 @@ class Clients(Part):
         self.turns.expect(len(self.sessions) * INFO_BYTES_PER_SESSION)
         return self.info.now() | self.psync.info_fields() | self.parameters.memory.info_fields()
 
-    def _memory_check(self) -> HostAnswer | None:
+    def memory_check(self) -> HostAnswer | None:
         has_limit = self.is_primary and self.parameters.values.get("maxmemory", "0") != "0"
         return self.users.ask_for_memory if has_limit and not self.is_paused else None
 
-    def _logs_all(self) -> bool:
+    @property
+    def logs_all(self) -> bool:
         return self.is_primary and not self.lanes.slow_clients.slow_us()
 
     @property
@@ -413,6 +426,9 @@ class Clients(Part):
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
         return ask_leader_too(self.sessions[session.id], args, self)
+
+    def review_functions(self) -> None:
+        self._context.functions.review()
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         if self.write_refusal:
@@ -456,7 +472,7 @@ class Clients(Part):
         if context.installing or (moving and (readonly or replica.serving is Serving.PRIMARY)):
             return Route.WAIT  # the data is being replaced, or the slot is migrating
         if replica.serving is Serving.PRIMARY:
-            serves = replica.draining_to is None or self._is_unblocking()
+            serves = replica.draining_to is None or self.is_unblocking
             return Route.PRIMARY if serves and may_run else Route.WAIT
         if not write and (slot is None or readonly):
             if replica.serving is Serving.REPLICA:
@@ -481,7 +497,8 @@ class Clients(Part):
         such as BLPOP. That can take seconds."""
         return self._unblock_queue.is_busy or bool(self._lane_queue)
 
-    def _is_unblocking(self) -> bool:
+    @property
+    def is_unblocking(self) -> bool:
         """Return whether a planned failover is still interrupting the blocking commands of many clients.
         Until that is done, new blocking commands wait, but other commands still run."""
         return self._unblock_queue.is_busy and self._context.replica.draining_to not in (None, self.node_id)
@@ -717,7 +734,7 @@ class Clients(Part):
             self.forwarder.upstreams = native_path.upstreams
         return native_path
 
-    def _count_fallback(self, client: Client, command: Command) -> None:
+    def count_fallback(self, client: Client, command: Command) -> None:
         session = self.sessions[client.id]
         self.info.fallbacks.add(fallback_reason(self.native_path, self.table, session, command))
 
@@ -783,13 +800,13 @@ class Clients(Part):
             or self._holds_back(write=True)
             or (replica.engine is not None and bool(replica.engine.busy_reply))
             or bool(self.monitors)
-            or self._logs_all(),  # the native path can record only some commands for SLOWLOG
+            or self.logs_all,  # the native path can record only some commands for SLOWLOG
             holds_writes=bool(self.write_refusal or self.disk_refusal.reason) and self.is_primary,
             holds_scripts=context.moves.busy or self.cross_shard.has_found_strays,
             holds_publishers=self.cross_shard.publications.is_full,
             may_be_busy=self.may_be_busy,
             is_unavailable=self._availability.is_unavailable(),
-            has_memory_limit=self._memory_check() is not None,
+            has_memory_limit=self.memory_check() is not None,
             checks_slots=self.cluster_enabled,
             has_other_shards=len(context.topology.shards) > 1,
             has_clients=bool(self.sessions),

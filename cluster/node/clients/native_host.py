@@ -18,12 +18,13 @@ from azimuth.cluster.types import Offset
 
 
 class NativeHost:
-    """A node's `NativePathHost`."""
+    """A node's `NativePathHost` and `NativeEngineHost`."""
 
     def __init__(
         self, context: NodeContext, lanes: Lanes, cross_shard: CrossShardEffects, memory_budget: MemoryBudget
     ) -> None:
         self.cluster_enabled = context.cluster_enabled
+        self.engine_host = self
         self.now_us = context.host.now_us
         self._context = context
         self._lanes = lanes

@@ -64,9 +64,10 @@ class ThreadIo:
     adopts_lanes = True
 
     def __init__(
-        self, core: Core, connect: Callable[[], socket.socket], loop: asyncio.AbstractEventLoop
+        self, core: Core, connect: Callable[[], socket.socket] | None, loop: asyncio.AbstractEventLoop
     ) -> None:
-        """`connect()` must open a connection to the engine, or raise OSError if no engine is running."""
+        """`connect()` must open a connection to the engine, or raise OSError if no engine is running. It is
+        None in a router."""
         self.core = core
         self._connect = connect
         self._loop = loop
@@ -79,6 +80,7 @@ class ThreadIo:
         self._loop.call_later(delay_us / 1e6, callback)
 
     def connect_engine(self, engine: OpensLanes) -> int:
+        assert self._connect is not None, "a router has no engine"
         return self._connect().detach()
 
     def to_lane(self, socket: int) -> OpensLanes:

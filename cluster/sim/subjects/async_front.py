@@ -21,7 +21,7 @@ from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.users import DEFAULT
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
-from azimuth.cluster.front.protocol.resp import encode_integer
+from azimuth.cluster.front.protocol.resp import Command, encode_integer
 from azimuth.cluster.front.session.host import Route, SharedServerState, Transport
 from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.session import Session
@@ -56,10 +56,10 @@ class NodeState(Protocol):
 class AsyncFront:
     """The client sessions and command routing of a node in the asynchronously replicated comparison system.
 
-    Implements `SessionHost` and `NodeView`, and also the services that they name, such as `Users`.
+    Implements `EngineHost` and `NodeView`, and also the services that they name, such as `Users`.
     """
 
-    may_lack_users = False
+    may_lack_users = has_users = is_leader = is_unblocking = logs_all = False
 
     def __init__(self, node: NodeState, process: SimProcess) -> None:
         self.native_path: NativePath | None = None
@@ -72,18 +72,9 @@ class AsyncFront:
         self.engine_version, self.may_be_busy = "", False  # no long-running scripts
         self.parameters = Parameters(None)
         self.users = self.lanes = self.cross_shard = self.replicas = self
-        self.info = self.psync = self.memory_budget = self
+        self.engine_host = self.info = self.psync = self.memory_budget = self
         self.slow_clients = SlowClients()
-        self.server_state = SharedServerState(
-            logs_all=lambda: False,
-            memory_check=lambda: None,
-            is_unblocking=lambda: False,
-            count_fallback=lambda client, command: None,
-            review_functions=lambda: None,
-            is_unavailable=lambda: False,
-            routes_to_shards=lambda: False,
-            is_leader=lambda: False,
-        )
+        self.server_state = SharedServerState(is_unavailable=lambda: False, routes_to_shards=lambda: False)
         self.errors = Counter[str]()
         self.sessions: dict[int, Session] = {}
         self.monitors = Monitors(lambda: self.now_us() // 1000)
@@ -118,6 +109,18 @@ class AsyncFront:
 
     def log_in(self, name: str, password: bytes) -> bool:
         return name == DEFAULT
+
+    def may_have_user(self, name: str) -> bool:
+        return name == DEFAULT
+
+    def memory_check(self) -> None:
+        """Return None, because this front has no memory limit."""
+
+    def count_fallback(self, client: Client, command: Command) -> None:
+        """Do nothing, because this front has no native path."""
+
+    def review_functions(self) -> None:
+        """Do nothing, because this front does not copy functions between shards."""
 
     def monitor(self, session: Session) -> None:
         self.monitors.add(session)
