@@ -90,6 +90,8 @@ def bench(
     replica-get         GET on a replica
     follower-set        SET at a follower of a plain cluster
     follower-get        GET at a follower of a plain cluster
+    router-set          SET through a router in front of a plain cluster
+    router-get          GET through that router
     mixed-sizes         SET of 1 kB, INCR and EXPIRE on one connection; Valkey waits for no replica
     ping-get            PING before each GET, as connection pools check
     connect-get         a new connection for each GET, as PHP makes
@@ -97,6 +99,12 @@ def bench(
     bullmq              BullMQ jobs; needs Node.js and `npm install bullmq ioredis`
     rq                  RQ jobs; needs `pip install rq`
     workloads           all of the above
+
+    \b
+    router-plain        six workloads through a router, beside a direct connection and twemproxy
+    router-tls          the same with TLS and a user
+    router-shards       the same with TLS, a user and 3 shards
+    routers             all three; twemproxy is used if it is installed (Debian: nutcracker)
 
     \b
     sustained           a minute of 1 kB writes on 500 MB, and the peak memory; one round

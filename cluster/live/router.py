@@ -21,14 +21,20 @@ _LISTENING: Final = re.compile(r'^\{"host": .*\}$', re.MULTILINE)
 class TemporaryRouter:
     """A router on a free port. Always call `close`; the cluster's reaper ends it if this process dies."""
 
-    def __init__(self, launcher: Launcher, *arguments: str, azimuth: Sequence[str] = THIS_RELEASE) -> None:
+    def __init__(
+        self,
+        launcher: Launcher,
+        *arguments: str,
+        azimuth: Sequence[str] = THIS_RELEASE,
+        requires_tls: bool = True,
+    ) -> None:
         """Start the router, and wait until it listens. Raises AzimuthError if it does not.
 
         `launcher` must belong to `TemporaryClusters`. `arguments` are added to the command line. If the
-        cluster has TLS, the router requires it too, with a node's certificate. `azimuth` is the command.
+        cluster has TLS, the router `requires_tls` too, with a node's certificate. `azimuth` is the command.
         """
         words = [*azimuth, "router", "--port", "0", "--json", *arguments]
-        if launcher.config.tls:
+        if launcher.config.tls and requires_tls:
             stem = launcher.config.tls_in(launcher.directory) / launcher.topology.nodes[0].id
             words += ["--certificate", f"{stem}.crt", "--key", f"{stem}.key"]
         marker = launcher.directory.parent / APP_DIRECTORY / "router" / f"{id(self)}" / "done"

@@ -33,7 +33,8 @@ class OurCluster:
     admin: AdminClient
     up_result: UpResult
     at_follower: bool = False  # the load goes to a follower instead of the primary
-    router: TemporaryRouter | None = None  # the load goes through it
+    router: TemporaryRouter | None = None  # the load goes through it, without TLS
+    users: str = ""  # as in Load
 
     @property
     def name(self) -> str:
@@ -78,10 +79,12 @@ class OurCluster:
         target = next(node for node in members if node.id != primary.id) if self.at_follower else primary
         tls = str(config.tls_in(self.launcher.directory) / "ca.crt") if config.tls else ""
         processes = {"nodes": nodes, "engines": engines}
-        port = target.port
-        if self.router is not None:
-            port, processes["nodes"] = self.router.address[1], [*nodes, self.router.program.pid]
-        return Side(self.name, port, processes, tls=tls, node_ports=[node.port for node in members])
+        ports = [node.port for node in members]
+        if self.router is None:
+            return Side(self.name, target.port, processes, tls=tls, node_ports=ports, users=self.users)
+        processes["router"] = [self.router.program.pid]
+        ports = [] if tls else ports  # the generator would have to ask the nodes with TLS
+        return Side(self.name, self.router.address[1], processes, node_ports=ports, users=self.users)
 
     def run(self, load: Load) -> Figures:
         """Run the load generator once against the cluster, and return the measurements.
@@ -117,8 +120,8 @@ class PausedCluster:
     Pausing keeps its idle nodes from taking CPU time while a competing system is measured.
     """
 
-    def __init__(self, ours: OurCluster) -> None:
-        self.name = ours.name
+    def __init__(self, ours: OurCluster, name: str = "") -> None:
+        self.name = name or ours.name
         self._ours = ours
 
     def run(self, load: Load) -> Figures:

@@ -7,6 +7,7 @@
   primary and at one of the two replicas (P1's peer).
 * `redis_cluster`: one shard of three nodes with default settings. With `WAIT 1 0` after a write, the write is
   in the memory of two nodes and on no disk.
+* `twemproxy`: that proxy in front of several servers with `appendfsync always` (the peer of a router).
 
 Their data is on the same file system as Azimuth's, so both sides fsync to the same disk. Like Azimuth's
 nodes, each server leads its own session, because Linux divides CPU time among sessions.
@@ -36,6 +37,7 @@ SYNCING = "Valkey alone, appendfsync always"
 SYNC_OPTIONS = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
 REPLICAS_CAUGHT_UP = "the peer's replicas to catch up"
 CLUSTER = "Redis Cluster, 3 nodes, WAIT 1, on no disk"
+TWEMPROXY = "twemproxy, without TLS, login or replicas"
 
 
 def free_ports(count: int) -> list[int]:
@@ -147,6 +149,39 @@ def redis_cluster(binary: Path) -> Iterator[Side]:
             wait_until(partial(_follows, server.port, primary_id), REPLICAS_CAUGHT_UP)
         wait_until(lambda: _is_confirmed(first.port, "WAIT 2 1000"), REPLICAS_CAUGHT_UP)
         yield _side(CLUSTER, servers, "WAIT 1 0")
+
+
+def has_twemproxy() -> bool:
+    return _find_twemproxy() is not None
+
+
+def _find_twemproxy() -> str | None:
+    return shutil.which("nutcracker") or shutil.which("nutcracker", path="/usr/sbin")
+
+
+@contextmanager
+def twemproxy(binary: Path, count: int) -> Iterator[Side]:
+    """Start and yield twemproxy, which must be installed, in front of `count` Valkeys that fsync every
+    write."""
+    with (
+        _valkeys(binary, count, *SYNC_OPTIONS) as servers,
+        tempfile.NamedTemporaryFile("w", encoding="utf-8") as config,
+    ):
+        port, statistics_port = free_ports(2)
+        config.write(f"pool:\n  listen: 127.0.0.1:{port}\n  redis: true\n")
+        config.write("  hash: crc32a\n  distribution: modula\n  servers:\n")
+        config.writelines(f"   - 127.0.0.1:{server.port}:1\n" for server in servers)
+        config.flush()
+        options = ["-c", config.name, "-a", "127.0.0.1", "-s", str(statistics_port)]
+        with running([[str(_find_twemproxy()), *options]]) as pids:
+            wait_until(partial(_accepts, port), "twemproxy to start")
+            processes = {"servers": [server.pid for server in servers], "proxy": pids}
+            yield Side(TWEMPROXY, port, processes, is_proxy=True)
+
+
+def _accepts(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def _side(name: str, servers: Sequence[Server], confirm: str = "") -> Side:

@@ -28,6 +28,7 @@ from azimuth.cluster.live.bench.migration import measure_following
 from azimuth.cluster.live.bench.modules import check_modules, measure_json_set, measure_knn
 from azimuth.cluster.live.bench.recovery import p10_recovery
 from azimuth.cluster.live.bench.results import NAMES, Comparison, Result
+from azimuth.cluster.live.bench.routing import DEPLOYMENTS, ROUTED_WORK, measure_routing
 from azimuth.cluster.live.bench.run import CURVE_CONNECTIONS, BenchSettings, Estimate, Run, Say
 from azimuth.cluster.live.bench.scaling import SHARDS, p8_growth
 from azimuth.cluster.live.bench.sustained import measure_sustained
@@ -111,10 +112,12 @@ MEASURES: dict[str, Measure] = {
     "following": Measure(measure_following, _rounds(2)),
     **{name: Measure(partial(measure_application, name), _rounds(2)) for name in APPLICATIONS},
     **{name: Measure(partial(measure_jobs, name), _rounds(2)) for name in JOB_LIBRARIES},
+    **{name: Measure(partial(measure_routing, name), _rounds(4 * len(ROUTED_WORK))) for name in DEPLOYMENTS},
 }
 DEFAULT_MEASURES = ("set", "get", "failover", "startup")
 GROUPS = {
     "workloads": ("set", "get", "pipelined-set", "mixed", *APPLICATIONS, *JOB_LIBRARIES),
+    "routers": tuple(DEPLOYMENTS),
     "modules": ("json-set", "knn"),
 }
 

@@ -9,8 +9,6 @@ from functools import cache, partial
 from itertools import count
 from typing import NamedTuple
 
-import hiredis
-
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.load import Load
 from azimuth.cluster.live.bench.load_loop import REPLY_TIMEOUT_S, Connection
@@ -26,6 +24,7 @@ from azimuth.cluster.live.bench.workloads import (
 from azimuth.cluster.shard.routing.slots import key_slot
 
 OPERATIONS_PREPARED = 4096  # by all connections together
+PIPELINED_OPERATIONS_MAX = 65_536  # likewise, if each operation counts for its whole pipeline
 FILL_PIPELINE = 100
 
 Address = tuple[str, int]
@@ -46,6 +45,12 @@ def _tls_context(authority: str) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=authority)
 
 
+def _login(load: Load, number: int) -> list[Request]:
+    """Return the request that logs the connection `number` in, or none if `load` has no users."""
+    users = load.users.split()
+    return [command("AUTH", *users[number % len(users)].split(":", 1))] if users else []
+
+
 @contextmanager
 def connect(load: Load, address: Address, number: int = 0) -> Iterator[Connection]:
     """Yield a connection with the TLS, user and database of `load`. `number` selects the user."""
@@ -58,8 +63,8 @@ def connect(load: Load, address: Address, number: int = 0) -> Iterator[Connectio
     with made:
         made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection = Connection(made)
-        if users := load.users.split():
-            connection.call(command("AUTH", *users[number % len(users)].split(":", 1)))
+        for request in _login(load, number):
+            connection.call(request)
         if load.database:
             connection.call(command("SELECT", str(load.database)))
         yield connection
@@ -68,8 +73,8 @@ def connect(load: Load, address: Address, number: int = 0) -> Iterator[Connectio
 def find_shards(load: Load) -> list[Shard]:
     """Return the shards from CLUSTER SLOTS. A server that is not a cluster counts as one shard."""
     with connect(load, (load.host, load.port)) as connection:
-        (slots,) = connection.exchange(command("CLUSTER", "SLOTS"))
-    if isinstance(slots, hiredis.ReplyError):
+        (slots,) = connection.exchange(command("CLUSTER", "SLOTS")) if load.finds_shards else [None]
+    if not isinstance(slots, list):
         return [Shard((load.host, load.port), None, lambda key: True)]
     ranges: dict[Address, list[range]] = {}
     replicas: dict[Address, Address | None] = {}
@@ -93,8 +98,8 @@ def _keys_of(shard: Shard, load: Load) -> list[bytes]:
 def open_connections(load: Load) -> Iterator[list[Connection]]:
     """Yield the connections of `load`, divided among the shards and ready for the inner loop."""
     workload, rng, shards = WORKLOADS[load.work], random.Random(load.seed), find_shards(load)
-    if workload.reconnects and (load.tls or load.users or load.database):
-        raise BenchError(f"the workload {load.work} cannot use TLS, users or a database")
+    if workload.reconnects and (load.tls or load.database):
+        raise BenchError(f"the workload {load.work} cannot use TLS or a database")
     if workload.draws_keys and (len(shards) > 1 or load.pipeline > 1):
         raise BenchError(f"the workload {load.work} needs a single shard, and no pipeline")
     keys = [_keys_of(shard, load) for shard in shards]
@@ -112,10 +117,13 @@ def open_connections(load: Load) -> Iterator[list[Connection]]:
             if workload.script and number < len(shards):
                 connection.call(command("SCRIPT", "LOAD", workload.script))
             connection.call(builder.request(workload.setup))
-            pipelines = range(max(1, OPERATIONS_PREPARED // load.connections))
+            prepared = min(OPERATIONS_PREPARED, PIPELINED_OPERATIONS_MAX // load.pipeline)
+            pipelines = range(max(1, prepared // load.connections))
             connection.requests = [
                 each for _ in pipelines for each in builder.pipeline(workload, load.pipeline)
             ]
+            if workload.reconnects:
+                connection.requests = [joined([*_login(load, number), each]) for each in connection.requests]
             connection.reconnects = workload.reconnects
             connection.key_count = load.key_count if workload.draws_keys else 0
             connections.append(connection)

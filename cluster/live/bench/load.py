@@ -29,6 +29,7 @@ class Load:
     tls: str = ""  # path of a CA certificate; if set, connections use TLS
     users: str = ""  # the connections log in as these users, in turn: "name:password name:password"
     database: int = 0
+    finds_shards: int = 1  # 0 for a proxy that does not know CLUSTER SLOTS
     library: str = ""  # path of the compiled inner loop; if empty, the loop runs in Python
 
 

@@ -132,7 +132,10 @@ class Comparison:
         * `of` is appended to the row's description, for example ": p99".
         """
         found = {name: [figure(each) for each in rounds] for name, rounds in self.rounds.items()}
-        (_, ours), (peer_name, peer), *others = found.items()
+        (_, ours), *peers = found.items()
+        if not peers:
+            return Result(id or self.id, self.work + of, median(ours), unit, None, at_least, note=self.note)
+        (peer_name, peer), *others = peers
         notes = [f"{median(ours) / median(each):.2f} × {name}" for name, each in others]
         if failed := sum(each.failed_before for rounds in self.rounds.values() for each in rounds):
             notes.append(f"rounds run again, since the primary changed: {failed}")

@@ -33,18 +33,23 @@ class Side:
     confirm: str = ""  # a command that follows each write, to give the durability that the comparison needs
     tls: str = ""  # path of a CA certificate, as in Load
     node_ports: Sequence[int] = ()  # of all nodes, if the system is Azimuth
+    users: str = ""  # as in Load; if empty, those of the load are used
+    is_proxy: bool = False  # it does not know CLUSTER SLOTS
+
+    def _directed(self, load: Load) -> Load:
+        """Return `load` with this system's address and logins."""
+        users, finds_shards = self.users or load.users, int(not self.is_proxy)
+        return replace(load, port=self.port, tls=self.tls, users=users, finds_shards=finds_shards)
 
     def run(self, load: Load) -> Figures:
         watch = " ".join(f"{role}:{','.join(map(str, pids))}" for role, pids in self.processes.items())
         ports = ",".join(map(str, self.node_ports))
-        load = replace(
-            load, port=self.port, confirm=self.confirm, watch=watch, node_ports=ports, tls=self.tls
-        )
+        load = replace(self._directed(load), confirm=self.confirm, watch=watch, node_ports=ports)
         return run_jobs(load) if load.work in LIBRARIES else run_generator(load)
 
     def fill(self, load: Load) -> None:
         """Write every key of `load` to this system."""
-        fill(replace(load, port=self.port, tls=self.tls))
+        fill(self._directed(load))
 
 
 def wait_until(true: Callable[[], bool], waiting_for: str) -> None:

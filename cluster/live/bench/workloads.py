@@ -4,6 +4,7 @@ An *operation* is what a benchmark counts, for example one transaction. It takes
 and each of those sends one or more commands. Commands are written as text with these placeholders:
 
     $key    a random key of the connection's shard. `name:{$key}` is another key in the same slot
+    $keys   MGET_KEYS random keys of that shard, in any slots
     $own    a key that only this connection uses
     $value  a random value
 """
@@ -20,6 +21,7 @@ SCRIPT = (
 )
 SCRIPT_SHA = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
 CHANNEL = "news"
+MGET_KEYS = 20
 KEY_PREFIX = b"key:"
 KEY_DIGITS = 12  # also in load_loop.c
 
@@ -91,6 +93,8 @@ WORKLOADS = {
     "connect-get": Workload(
         [[read("CLIENT SETINFO LIB-NAME bench", "GET $key")]], needs_keys=True, reconnects=True
     ),
+    "reconnect-get": Workload([GET], needs_keys=True, reconnects=True),
+    "mget": Workload([[read("MGET $keys")]], needs_keys=True),
     "tracking-get": Workload([GET], setup=["HELLO 3", "CLIENT TRACKING ON"], needs_keys=True),
     "json-set": Workload(
         [[write('JSON.SET $key $ {"id":12345,"tags":["red","green"],"seen":true,"text":"$value"}')]]
@@ -132,13 +136,10 @@ class RequestBuilder:
     def request(self, commands: Sequence[str], key: bytes = b"") -> Request:
         """Encode `commands` as one round trip, with `key` in place of $key."""
         value = b"%0*x" % (self.value_bytes, self.rng.getrandbits(4 * self.value_bytes))
-        text = (
-            "\n".join(commands)
-            .encode()
-            .replace(b"$key", key)
-            .replace(b"$own", self.own_key)
-            .replace(b"$value", value)
-        )
+        text = "\n".join(commands).encode()
+        if b"$keys" in text:
+            text = text.replace(b"$keys", b" ".join(self.rng.choices(self.keys, k=MGET_KEYS)))
+        text = text.replace(b"$key", key).replace(b"$own", self.own_key).replace(b"$value", value)
         return Request(b"".join(encode(*line.split()) for line in text.splitlines()), len(commands))
 
     def operation(self, workload: Workload) -> list[Request]:

@@ -25,6 +25,7 @@ from azimuth.cluster.live.bench.azimuth import OurCluster
 from azimuth.cluster.live.bench.baselines import (
     client,
     durable_valkey,
+    has_twemproxy,
     plain_valkey,
     redis_cluster,
 )
@@ -36,6 +37,7 @@ from azimuth.cluster.live.bench.latencies import added, histogram, percentile, s
 from azimuth.cluster.live.bench.load import Figures, Load
 from azimuth.cluster.live.bench.report import page
 from azimuth.cluster.live.bench.results import Comparison, Result, compared
+from azimuth.cluster.live.bench.routing import DIRECT, ROUTED_WORK
 from azimuth.cluster.live.bench.run import BenchSettings, Estimate, Run
 from azimuth.cluster.live.bench.sustained import memory_bytes
 from azimuth.cluster.live.bench.targets import Side
@@ -271,6 +273,18 @@ def test_every_workload_gives_a_row_with_its_native_share(tmp_path: Path) -> Non
     rows = {row["name"]: row for row in json.loads(done.stdout)["results"]}
     for name in GROUPS["workloads"]:
         assert rows[name]["ratio"] > 0 and rows[name]["native_share"] is not None, name
+
+
+@pytest.mark.e2e
+@pytest.mark.nightly
+def test_router_is_measured_with_tls_a_user_and_shards() -> None:
+    words = ["bench", "--only", "router-shards", "--rounds", "1", "--seconds", "0.2", "--json"]
+    done = CliRunner().invoke(cli, words, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    summary = json.loads(done.stdout)
+    assert [row["name"] for row in summary["results"]] == [f"router-shards.{name}" for name in ROUTED_WORK]
+    assert all(row["ours"] > 0 and bool(row["reach"]) == has_twemproxy() for row in summary["results"])
+    assert DIRECT in summary["comparisons"][0]["sides"]
 
 
 @pytest.mark.e2e

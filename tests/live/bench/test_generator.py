@@ -87,7 +87,7 @@ def test_each_operation_of_a_reconnecting_workload_has_its_own_connection(run_lo
         server.config_resetstat()
         outcome = run_loop(connections, 0.005, 0.02)
         assert server.info("stats")["total_connections_received"] == outcome.all_operations - 3 > 0
-    with pytest.raises(BenchError, match="cannot use TLS, users or a database"):
+    with pytest.raises(BenchError, match="cannot use TLS or a database"):
         drive(replace(load, database=1))
 
 
