@@ -23,6 +23,7 @@ from azimuth.cluster.front.engine.native_core import (
     LostReplies,
     NativeState,
     Policy,
+    ReturnedCommand,
 )
 from azimuth.cluster.front.engine.native_path import NATIVE_COMMAND_BYTES_MAX
 from azimuth.cluster.native._native import ffi, lib
@@ -338,12 +339,17 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     @locked
     def take_state(self, number: int) -> ClientState | None:
         """Remove and return the open transaction, the watched keys and the lane with the settings of a client
-        that was handed off. Returns None if it has none of these.
+        that was handed off, or its returned commands. Returns None if it has none of these.
 
         If the lane cannot be passed on, the client is reported by `take_settings_lost`.
         """
         client = self._clients[number]
         transaction, lane = client.transaction, client.dedicated
+        if size_of(client.sharded.returned):  # C routes no client that has other state
+            words = parse_all(take(client.sharded.returned))
+            return ClientState(
+                None, frozenset(), False, returned=[*map(ReturnedCommand, words[::2], words[1::2])]
+            )
         if not (transaction.is_open or lib.is_watching(client) or client.has_settings):
             return None
         queued = parse_all(contents(transaction.commands)) if transaction.is_open else None

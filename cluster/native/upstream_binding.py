@@ -4,6 +4,8 @@ It implements `UpstreamCore` of cluster/front/engine/native_core.py. Upstreams a
 their ids, and connections by their index.
 """
 
+from collections.abc import Mapping, Sequence
+
 from azimuth.cluster.front.engine.forwarded import Request, RequestKind
 from azimuth.cluster.front.engine.native_core import UpstreamEvent, UpstreamKind
 from azimuth.cluster.front.engine.native_path import lost_replies
@@ -36,6 +38,7 @@ class UpstreamBinding(Guarded):
         self._share(front)
         self._state = ffi.addressof(self._front, "upstreams")
         self._state.forwards_until_us = (1 << 63) - 1
+        self._shards = ffi.addressof(self._front, "shards")
         self._proxy = ffi.addressof(self._thread, "proxy")
         self._tls: dict[int, object] = {}  # keeps alive what the connections' wires point to
         self._errors = lost_replies()  # keeps alive what `_lost` points to
@@ -47,8 +50,9 @@ class UpstreamBinding(Guarded):
     def release_client(self, client: Pointer) -> None:
         """Free the upstreams and the stream of a client that is being closed. The caller must hold the
         lock."""
-        for upstream in filter(None, client.upstreams):
-            self._close(upstream)
+        for place in range(lib.upstream_places(client)):
+            if upstream := lib.upstream_at(client, place):
+                self._close(upstream)
         if client.wire.stream:
             lib.stream_free(client.wire.stream)
             client.wire.stream = ffi.NULL
@@ -66,8 +70,30 @@ class UpstreamBinding(Guarded):
     def set_leader(self, leader: int, farewell: bytes) -> None:
         """Forward new commands only on upstreams that were opened for `leader`, which may be 0 for none."""
         self._state.leader = leader
+        self._set_farewell(farewell)
+
+    def _set_farewell(self, farewell: bytes) -> None:
         take(self._state.farewell)
         append(self._state.farewell, farewell.removesuffix(b"\r\n"))
+
+    @locked
+    def set_slots(self, owners: Sequence[int], keeps_total_order: bool, splits: bool) -> None:
+        """Set the index of each slot's shard, and the rules for routing by slot (include/sharding.h)."""
+        self._shards.owners = [shard if shard < lib.ROUTED_SHARDS_MAX else lib.NO_SHARD for shard in owners]
+        self._shards.layout += 1
+        self._shards.keeps_total_order, self._shards.splits = keeps_total_order, splits
+
+    @locked
+    def set_primaries(self, nodes: Mapping[int, int], farewell: bytes) -> None:
+        """Do what `set_leader` does, for all shards by their indexes."""
+        for shard in range(lib.ROUTED_SHARDS_MAX):
+            self._shards.primaries[shard].node = nodes.get(shard, 0)
+        self._set_farewell(farewell)
+
+    def set_shard_commit_index(self, shard: int, index: int) -> None:
+        """Set a log index that the shard is known to have committed. This frequent call takes no lock."""
+        if shard < lib.ROUTED_SHARDS_MAX:
+            self._shards.primaries[shard].commit_index = index
 
     @locked
     def forward_until(self, until_us: int) -> None:
@@ -75,12 +101,13 @@ class UpstreamBinding(Guarded):
         self._state.forwards_until_us = until_us
 
     @locked
-    def open(self, client: int, kind: UpstreamKind, leader: int) -> int | None:
-        """Create an upstream, and return its id. Returns None if the client is closed or has an upstream of
-        this kind."""
-        found = lib.client_find(self._front, client)
-        upstream = found and not found.upstreams[kind] and lib.upstream_open(found, kind, leader)
-        return int(upstream.id) if upstream else None
+    def open(self, client: int, kind: UpstreamKind, leader: int, shard: int = 0) -> int | None:
+        """Create an upstream, and return its id. Returns None if the client is closed or has such an
+        upstream, or if C has no room for the index `shard`."""
+        found, place = lib.client_find(self._front, client), kind + shard
+        if not found or place >= lib.UPSTREAM_PLACES or lib.upstream_at(found, place):
+            return None
+        return int(lib.upstream_open(found, place, leader).id)
 
     @locked
     def write(self, number: int, data: bytes) -> None:
@@ -128,7 +155,9 @@ class UpstreamBinding(Guarded):
     def has_forwarded(self, client: int) -> bool:
         """Return whether C has commands of the client in flight at a leader."""
         found = lib.client_find(self._front, client)
-        return bool(found and found.upstreams[UpstreamKind.COMMANDS] and found.inflight)
+        return bool(
+            found and found.inflight and (found.upstreams[UpstreamKind.COMMANDS] or found.sharded.links)
+        )
 
     # -- settlement (cluster/front/settlement/forwarding_lane.py) ------------------------------------------
 

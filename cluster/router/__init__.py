@@ -17,7 +17,8 @@ does. It has no engine and no users, and stores nothing.
 | `logins.py` | the check of a login at a node |
 | `poller.py`, `routing_table.py` | the nodes' reports; the primaries and slots that follow from them |
 | `status.py` | the figures for the metrics and the readiness check |
-| `native_host.py` | the callbacks of the native path, which forwards commands to a plain cluster in C |
+| `native_host.py` | the callbacks of the native path, which forwards data commands in C |
+| `returned_commands.py` | the commands that the native path gives back after a redirect or a lost reply |
 | `users.py` | the logins and permissions that a router's sessions see |
 | `host.py` | the interface to the shell, and the settings |
 """

@@ -17,6 +17,7 @@ from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.keyless import check_covers_all_shards
 from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
+from azimuth.cluster.router.returned_commands import Answered
 from azimuth.cluster.router.routing_table import RoutingTable
 
 _NO_FOLLOWERS: Final = "a router has no replication stream, so connect to a node"
@@ -58,6 +59,9 @@ class CommandFilter:
         self.should_close = dispatcher.should_close
 
     def dispatch(self, command: Command) -> None:
+        if isinstance(command, Answered):
+            command.answer(self._session)
+            return
         table, login = self._router.table, _login_arguments(command.args)
         if login and not self._is_login_accepted(command, login):
             return

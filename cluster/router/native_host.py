@@ -1,12 +1,17 @@
 """The callbacks of a router's native path (`NativePathHost`), which forwards data commands in C as it does at
-a follower. It is used only in front of a plain cluster, because C knows only one primary."""
+a follower. In front of a sharded cluster, it also chooses each command's shard."""
+
+from collections.abc import Callable
 
 from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.native_core import ClientState
+from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.memory_budget import MemoryBudget
 from azimuth.cluster.node.clients.native_host import restore_session
 from azimuth.cluster.router.host import RouterHost
+from azimuth.cluster.router.returned_commands import resume
 
 
 class RouterNativeHost:
@@ -15,9 +20,12 @@ class RouterNativeHost:
     cluster_enabled = False
     engine_host = None
 
-    def __init__(self, host: RouterHost, memory_budget: MemoryBudget) -> None:
+    def __init__(
+        self, host: RouterHost, memory_budget: MemoryBudget, table: Callable[[], CommandTable]
+    ) -> None:
         self.now_us, self.call_soon = host.now_us, host.call_soon
         self._memory_budget = memory_budget
+        self._table = table
 
     def on_native_growth(self, session: object, held_bytes: int) -> None:
         if isinstance(session, Session):  # a refused connection has none
@@ -25,4 +33,7 @@ class RouterNativeHost:
 
     def restore_client(self, session: object, state: ClientState, connection: OpensLanes | None) -> None:
         assert isinstance(session, Session) and connection is None
-        restore_session(session, state, None)
+        if state.returned:
+            call_for(session, resume, session, state.returned, self._table())
+        else:
+            restore_session(session, state, None)

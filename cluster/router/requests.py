@@ -7,7 +7,7 @@ from typing import Final
 
 import hiredis
 
-from azimuth.cluster.errors import ClusterDown, Err
+from azimuth.cluster.errors import ClusterDown, Err, TryAgain
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
 from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import Queued, Receiver
@@ -32,6 +32,7 @@ from azimuth.cluster.router.splitting import (
 )
 from azimuth.cluster.types import ShardId, Slot
 
+OVERTAKEN: Final = TryAgain("Not executed, because a later command for its slot has already run").resp()
 # Whole texts, because a script that has written can return an error with any code.
 _NOT_EXECUTED: Final = (ClusterDown("The shard has no serving primary").resp(), lost_replies()[1])
 _AT_REPLICA: Final = b"-READONLY You can't write against a read only replica.\r\n"

@@ -31,7 +31,13 @@ from azimuth.cluster.node.clients.wait_queue import HeldClients
 from azimuth.cluster.router.cluster_view import RouterView
 from azimuth.cluster.router.command_filter import CommandFilter
 from azimuth.cluster.router.cross_slot import CrossSlotPolicy
-from azimuth.cluster.router.host import PipelineOrder, RouterHost, RouterSettings, format_address
+from azimuth.cluster.router.host import (
+    CrossSlotMode,
+    PipelineOrder,
+    RouterHost,
+    RouterSettings,
+    format_address,
+)
 from azimuth.cluster.router.known_scripts import KnownScripts
 from azimuth.cluster.router.logins import AcceptedLogins
 from azimuth.cluster.router.monitor import RelayedMonitors
@@ -132,6 +138,7 @@ class Router:
         self._command_bytes_max = settings.command_bytes_max
         self._primaries_found = Counter[ShardId]()
         self._sessions_opened = self._commands_of_closed = 0
+        self._native_layout = 0  # `layouts_seen` when the native path got the slots
         self._served_us = self._swept_us = host.now_us()  # the first: when a shard last had a primary
         host.call_soon(self._on_tick)
 
@@ -272,10 +279,7 @@ class Router:
         self._use_limits()
         if (native_path := self.native_path) is None:
             return
-        self.forwarder.upstreams = native_path.upstreams if is_plain else None
-        if not is_plain:
-            native_path.lose("")
-            return
+        self.forwarder.upstreams, self.forwarder.has_shards = native_path.upstreams, not is_plain
         native_path.learn(table)
 
     def _use_limits(self) -> None:
@@ -340,24 +344,34 @@ class Router:
 
     def attach_native_path(self, make: Callable[[NativePathHost], NativePath | None]) -> None:
         """Create the native path with `make`. The caller must call this before the router has contact."""
-        self.native_path = make(RouterNativeHost(self._host, self.memory_budget))
+        host = RouterNativeHost(self._host, self.memory_budget, lambda: cast(CommandTable, self.table))
+        self.native_path = make(host)
 
     def _update_native_path(self) -> None:
         """Copy the router's state to the native path, and open that path. The state changes only in a tick,
         with a node's report, and when the router stops."""
-        if self.native_path is None or not self._is_plain:
+        if (native_path := self.native_path) is None or self.table is None:
             return
         self.forwarder.update_native_path()
-        self.native_path.set_policy(
+        if self._native_layout != self.routes.layouts_seen:
+            self._native_layout = self.routes.layouts_seen
+            native_path.upstreams.set_slots(
+                self.routes.owners,
+                keeps_total_order=self._settings.pipeline_order is PipelineOrder.TOTAL,
+                splits=self._settings.cross_slot is not CrossSlotMode.REFUSE,
+            )
+        native_path.set_policy(
             Policy(
                 holds_commands=self._is_stopping,
                 holds_scripts=True,
                 is_unavailable=self._is_unavailable(),
-                checks_slots=False,
+                checks_slots=not self._is_plain,
+                reads_ahead=True,
             )
         )
-        if self.native_path.closed:
-            self.native_path.serve(NoConnection(), NativeRoute.LEADER)
+        route = NativeRoute.LEADER if self._is_plain else NativeRoute.SHARDS
+        if native_path.closed or native_path.route is not route:
+            native_path.serve(NoConnection(), route)
 
     def _learn_native_digest(self, primary: Primary, command: str, digest: bytes) -> None:
         """Let the native path forward calls of a script that needs no SCRIPT LOAD at the current primary."""

@@ -11,6 +11,9 @@
 
 A shard's lane settles the commands whose connection is lost, except that it leaves reads to this lane. If a
 write stays in doubt, this lane is lost too.
+
+While this lane is not busy, the native path may send commands on the same connections, in the same order
+(cluster/native/include/sharding.h).
 """
 
 from collections import deque
@@ -22,7 +25,7 @@ from operator import attrgetter
 from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.errors import ClusterDown, TryAgain
+from azimuth.cluster.errors import ClusterDown
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver, ReplyTo
@@ -34,7 +37,7 @@ from azimuth.cluster.node.clients.forwarder import Forwarder, Link
 from azimuth.cluster.router.host import PipelineOrder, RouterHost
 from azimuth.cluster.router.in_flight import InFlight
 from azimuth.cluster.router.poller import POLL_US
-from azimuth.cluster.router.requests import Request, RequestPlanner, Split
+from azimuth.cluster.router.requests import OVERTAKEN, Request, RequestPlanner, Split
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId, Slot
 
@@ -44,7 +47,6 @@ _REPEATABLE: Final = (RequestKind.READ, RequestKind.REPEATABLE)
 _UNWATCH: Final = encode_command([b"UNWATCH"])
 # Not LOADING, after which redis-py repeats a whole pipeline, including the commands that have run.
 _NO_PRIMARY: Final = ClusterDown("The shard has no serving primary").resp()
-_OVERTAKEN: Final = TryAgain("Not executed, because a later command for its slot has already run").resp()
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +138,7 @@ class RoutingLane(ClientLane):
 
     @property
     def busy(self) -> bool:
-        return bool(self._requests)
+        return bool(self._requests) or any(link.lane.busy for link in self._links.values())
 
     def submit(self, receiver: Receiver, raw: bytes) -> None:
         self.submit_block(receiver, raw, 0)
@@ -344,7 +346,7 @@ class RoutingLane(ClientLane):
         self._waiting_since_us.pop(link.shard, None)
         self._retry_us = RETRY_FIRST_US
         for earlier in self._refused_by_slot.pop(request.slot, ()):
-            self._fail(earlier, _OVERTAKEN)
+            self._fail(earlier, OVERTAKEN)
         if request.name == "watch":
             self._is_watch_lost |= reply != OK or self._watching not in (None, link)
             if self._watching is not None and self._watching is not link:

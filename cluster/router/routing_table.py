@@ -28,7 +28,7 @@ class RoutingTable:
         self._reached_at: dict[NodeId, Address] = {}
         self._commit_indexes: dict[ShardId, int] = {}
         self._epoch = -1  # of the slots
-        self._owners: list[ShardId] = []
+        self.owners: list[ShardId] = []  # by slot
 
     @property
     def lacks_primary(self) -> bool:
@@ -37,7 +37,7 @@ class RoutingTable:
 
     def owner(self, slot: Slot | None) -> ShardId:
         """Return the shard of `slot`, or the first shard for None. A node must have reported."""
-        return self.shards[0] if slot is None else self._owners[slot]
+        return self.shards[0] if slot is None else self.owners[slot]
 
     def commit_index(self, shard: ShardId) -> int:
         """Return a log index that the shard has committed, or 0."""
@@ -97,4 +97,4 @@ class RoutingTable:
         self.layouts_seen += 1
         self.shards_seen += len(self.shards)
         self.shards = sorted({shard for *_, shard in ranges})
-        self._owners = [shard for first, last, shard in ranges for _ in range(first, last + 1)]
+        self.owners = [shard for first, last, shard in ranges for _ in range(first, last + 1)]

@@ -17,8 +17,9 @@ class MultiplexingRouter(WorldRouter):
     """A router whose clients share one connection to each primary, if the nodes accept that."""
 
     def __init__(self, world: World, *, are_accepted: bool = True, **settings) -> None:
-        for member in world.members.values() if are_accepted else ():
-            accept_connections(member)
+        for member in world.members.values():
+            if are_accepted and member.id not in world.journal_only:
+                accept_connections(member)
         super().__init__(world, **settings)
         self.dialed: list[FrontLane] = []
         self.router.native_path.upstreams.enable_multiplexing(self._dial, self.router.routes.identity_of)

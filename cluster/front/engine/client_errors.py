@@ -64,6 +64,7 @@ CLIENT_MODULES: Final = (
     "router.monitor",
     "router.requests",
     "router.router",
+    "router.returned_commands",
     "router.routing_lane",
     "router.users",
     "runtime.info_fields",

@@ -6,7 +6,7 @@ stream for each upstream (cluster/native/include/multiplex.h), and the node trea
 connection from the forwarder's address.
 
 A follower presents its token. A router has none, so its connection is worth nothing by itself: each stream
-logs in. Such a connection cannot take the places of the followers, and is closed unless a stream soon logs in.
+logs in. Such a connection cannot take the places of the followers, and is closed if no stream logs in.
 
 A node that is too old, has no epoll, refuses the token or has too many such connections answers with an
 error. Each upstream then gets a connection of its own.

@@ -1,7 +1,7 @@
 """The interface between Python and the C code that handles client commands (`Front` in cluster/native), and
 the records that cross it. Clients and lanes are identified by integers."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import Enum, IntEnum, IntFlag
 from typing import NamedTuple, Protocol
 
@@ -18,7 +18,7 @@ Rule = Enum(
     "NONE SCRIPT LUA HDEL FIELDS FIELD_EXPIRY XREADGROUP XAUTOCLAIM XCLAIM SPOP SCAN KEY_SCAN JSON_PATH "
     "JSON_UPDATE JSON_READ VALKEY_JSON_STEP VALKEY_JSON_SET VALKEY_JSON_UPDATE NEW_FILTER RESTORE SPUBLISH",
 )
-NativeRoute = Enum("NativeRoute", "PRIMARY REPLICA LEADER")
+NativeRoute = Enum("NativeRoute", "PRIMARY REPLICA LEADER SHARDS")
 
 
 class Flag(IntFlag):
@@ -87,6 +87,7 @@ class Policy(NamedTuple):
     checks_slots: bool = True  # False in a plain cluster
     has_other_shards: bool = False  # C must look for keys of other shards that scripts write
     has_clients: bool = True  # otherwise a busy replica feeds its engine only at ticks, to save CPU time
+    reads_ahead: bool = False  # a client that sends commands without reading replies goes to Python
     slow_us: int = 1 << 62  # a batch that takes this long is reported for SLOWLOG
     cursor_mark: int = 0  # front/engine/cursors.py
 
@@ -132,6 +133,13 @@ class ClientStatus(NamedTuple):
     engine_client: int = 0  # the CLIENT ID of the dedicated lane, while the client is blocked
 
 
+class ReturnedCommand(NamedTuple):
+    """A command that C has sent to a shard, and whose reply it has not delivered (sharding.h)."""
+
+    raw: bytes
+    reply: bytes  # empty if it is lost, or if a part of a split read has failed
+
+
 class ClientState(NamedTuple):
     """The state that moves to Python with a client."""
 
@@ -143,6 +151,7 @@ class ClientState(NamedTuple):
     engine_client: int = 0
     unanswered: int = 0  # ROLE commands on that lane
     unread: bytes = b""  # its push messages that were not sent to the client, and an incomplete reply
+    returned: Sequence[ReturnedCommand] = ()  # they precede the client's unread input
 
 
 class LostReplies(NamedTuple):
@@ -195,6 +204,7 @@ class UpstreamKind(IntEnum):
 
     COMMANDS = 0
     SUBSCRIPTIONS = 1
+    SHARD = 2  # a router's commands for one shard of a sharded cluster
 
 
 class UpstreamEvent(NamedTuple):
@@ -210,7 +220,10 @@ class UpstreamCore(Protocol):
 
     def set_leader(self, leader: int, farewell: bytes, /) -> None: ...
     def forward_until(self, until_us: int, /) -> None: ...
-    def open(self, client: int, kind: UpstreamKind, leader: int, /) -> int | None: ...
+    def set_slots(self, owners: Sequence[int], keeps_total_order: bool, splits: bool, /) -> None: ...
+    def set_primaries(self, nodes: Mapping[int, int], farewell: bytes, /) -> None: ...
+    def set_shard_commit_index(self, shard: int, index: int, /) -> None: ...
+    def open(self, client: int, kind: UpstreamKind, leader: int, shard: int = 0, /) -> int | None: ...
     def write(self, upstream: int, data: bytes, /) -> None: ...
     def close(self, upstream: int, /) -> bool: ...
     def take_events(self) -> list[UpstreamEvent]: ...

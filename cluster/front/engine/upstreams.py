@@ -1,15 +1,16 @@
 """Upstreams: connections of one client that its session and the native path both use.
 
-A client has at most two. One carries its commands from a follower of a plain cluster to the leader. The other
-carries its subscriptions, to the local engine or to the leader. The session opens and closes an upstream like
-any lane. All its bytes pass through C (cluster/native/include/upstream.h), which forwards data commands and
-delivers published messages itself, and gives the rest to the session.
+One carries its commands from a forwarder to the leader of a plain cluster; at a router in front of a sharded
+cluster, there is one for each shard instead. Another carries its subscriptions, to the local engine or to the
+leader. The session opens and closes an upstream like any lane. All its bytes pass through C
+(cluster/native/include/upstream.h), which forwards data commands and delivers published messages itself, and
+gives the rest to the session.
 
 The data thread does an upstream's I/O if it has a socket, or a stream of a multiplexed connection
 (multiplexing.py). Otherwise Python does it, on an ordinary lane.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -19,7 +20,7 @@ from azimuth.cluster.front.engine.forwarded import Request
 from azimuth.cluster.front.engine.forwarding import Connect
 from azimuth.cluster.front.engine.native_core import UpstreamCore, UpstreamEvent, UpstreamKind
 from azimuth.cluster.front.engine.native_io import Dial, Dialed, NativeIo
-from azimuth.cluster.types import NodeId
+from azimuth.cluster.types import NodeId, ShardId
 
 OnData = Callable[[bytes], None]
 OpenLane = Callable[[OnData, Callable[[], None]], Lane]
@@ -145,8 +146,11 @@ class Upstreams:
         self._core = io.core.upstreams
         self._dial_socket: Dial | None = None
         self._open: dict[int, Upstream] = {}
+        self._leader: NodeId | None = None
         self._primaries: frozenset[NodeId] = frozenset()  # the nodes to which C forwards commands
         self._node_numbers: dict[NodeId, int] = {}  # how C knows the nodes
+        self._shard_indexes: dict[ShardId, int] = {}  # and the shards
+        self._shard_primaries: Mapping[ShardId, NodeId] = {}
 
     def enable_sockets(self, dial: Dial) -> None:
         """Give each upstream to a leader a socket of its own from now on, which `dial` connects."""
@@ -164,11 +168,15 @@ class Upstreams:
 
         return _Opener(open_lane)
 
-    def to_leader(self, client: UpstreamClient, kind: UpstreamKind, connect: Connect) -> Connect:
-        """Return a stand-in for `connect` that opens one of the client's upstreams to the leader."""
+    def to_leader(
+        self, client: UpstreamClient, kind: UpstreamKind, connect: Connect, shard: ShardId | None = None
+    ) -> Connect:
+        """Return a stand-in for `connect` that opens one of the client's upstreams to the leader. `shard`
+        must be given for the kind SHARD."""
+        index = self._index_of(shard) if shard is not None and kind is UpstreamKind.SHARD else 0
 
         def open_lane(node: NodeId, on_data: OnData, on_closed: Callable[[], None]) -> Lane:
-            upstream = self._create(client, kind, self._number_of(node), on_data, on_closed)
+            upstream = self._create(client, kind, self._number_of(node), on_data, on_closed, index)
             if upstream is None:
                 return connect(node, on_data, on_closed)
             self._connect_to_leader(upstream, node, partial(connect, node))
@@ -179,13 +187,30 @@ class Upstreams:
     def set_leader(self, leader: NodeId | None, farewell: bytes) -> None:
         """Let C forward new commands only to `leader`, or to no node. `farewell` is the leader's special
         reply that disconnects a client."""
-        if (primaries := frozenset(filter(None, [leader]))) != self._primaries:
-            self._primaries = primaries
+        if leader != self._leader:
+            self._leader, self._primaries = leader, frozenset(filter(None, [leader]))
             self._core.set_leader(0 if leader is None else self._number_of(leader), farewell)
             self._on_primaries_changed()
 
     def set_commit_index(self, index: int) -> None:
         self._core.set_commit_index(index)
+
+    def set_slots(self, owners: Sequence[ShardId], *, keeps_total_order: bool, splits: bool) -> None:
+        """Let C send each command to the shard that `owners` has for its slot. Unless `keeps_total_order`,
+        it uses several shards at once. If it `splits`, it also handles MGET with keys in several slots."""
+        self._core.set_slots(list(map(self._index_of, owners)), keeps_total_order, splits)
+
+    def set_primaries(
+        self, primaries: Mapping[ShardId, NodeId], commit_index: Callable[[ShardId], int], farewell: bytes
+    ) -> None:
+        """Do what `set_leader` and `set_commit_index` do, for all shards of a sharded cluster."""
+        for shard in primaries:
+            self._core.set_shard_commit_index(self._index_of(shard), commit_index(shard))
+        if primaries != self._shard_primaries:
+            self._shard_primaries, self._primaries = primaries, frozenset(primaries.values())
+            nodes = {self._index_of(shard): self._number_of(node) for shard, node in primaries.items()}
+            self._core.set_primaries(nodes, farewell)
+            self._on_primaries_changed()
 
     def forward_until(self, until_us: int) -> None:
         """Let C forward only input that it reads before the time `until_us`. With 0, it forwards nothing."""
@@ -204,6 +229,9 @@ class Upstreams:
     def _number_of(self, node: NodeId) -> int:
         return self._node_numbers.setdefault(node, len(self._node_numbers) + 1)
 
+    def _index_of(self, shard: ShardId) -> int:
+        return self._shard_indexes.setdefault(shard, len(self._shard_indexes))
+
     def _create(
         self,
         client: UpstreamClient,
@@ -211,9 +239,10 @@ class Upstreams:
         leader: int,
         on_data: OnData,
         on_closed: Callable[[], None],
+        shard: int = 0,
     ) -> Upstream | None:
         """Create an upstream without a connection. Returns None if C does not know the client."""
-        number = self._core.open(client.native.client_id, kind, leader)
+        number = self._core.open(client.native.client_id, kind, leader, shard)
         if number is None:
             return None
         upstream = self._open[number] = Upstream(self._core, number, client, on_data, on_closed)

@@ -365,8 +365,8 @@ class Session:
         """
         if self.lanes.is_at_primary and not self.lanes.has_settings:
             self.lanes.close_dedicated()
-        leader, lane = self.leader, self.lanes.dedicated if self.lanes.is_at_leader else None
-        forwards = leader is not None and leader.reached and lane is not None and not lane.busy
+        lane = self.lanes.dedicated if self.lanes.is_at_leader else None
+        forwards = lane is not None and not (self.lanes.awaits_leader or lane.busy)
         is_restricted = self.subscriber.is_restricted
         profile = ClientProfile(self._greeting, self.readonly, self.accepts_indoubt, is_restricted, forwards)
         binding = self.pipeline.binding

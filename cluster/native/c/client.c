@@ -1,6 +1,6 @@
 /* The table of clients, their output, and the handoff to Python. */
 
-#include "front.h"
+#include "forward.h"
 
 Client *client_find(const Front *front, uint64_t id) {
     uint32_t place = (uint32_t)id;
@@ -62,6 +62,8 @@ void client_close(Front *front, Client *client) {
     client->gone = true;
     if (client->dedicated != NULL)
         lane_abandon(front, client->dedicated, NULL);
+    sharding_drop_commands(front, client);
+    sharding_free_client(client);
     client->blocking.size = 0;
     buffer_free(&client->input);
     buffer_free(&client->out);

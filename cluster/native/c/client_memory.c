@@ -1,7 +1,7 @@
 /* Measures and limits the memory that C holds for each client. Python adds its own share, and decides which
    client to disconnect (cluster/node/clients/memory_budget.py). */
 
-#include "front.h"
+#include "forward.h"
 
 enum {
     GROWTH_BYTES_MIN = 16 << 10, /* as in cluster/front/engine/memory_meter.py */
@@ -24,8 +24,15 @@ static size_t upstream_memory(const Upstream *upstream) {
            buffer_size(&upstream->for_python) + wire_memory(&lane->wire);
 }
 
+static size_t sharded_memory(const ShardedClient *sharded) {
+    size_t size = buffer_size(&sharded->commands) + buffer_size(&sharded->returned);
+    for (uint32_t shard = 0; shard < sharded->links_count; shard++)
+        size += buffer_size(&sharded->links[shard].replies) + upstream_memory(sharded->links[shard].upstream);
+    return size;
+}
+
 size_t client_memory(const Client *client) {
-    return buffer_size(&client->input) + buffer_size(&client->out) + client->reply_bytes +
+    return sharded_memory(&client->sharded) + buffer_size(&client->input) + buffer_size(&client->out) + client->reply_bytes +
            buffer_size(&client->transaction.commands) + buffer_size(&client->watch.commands) +
            wire_memory(&client->wire) + upstream_memory(client->upstreams[UPSTREAM_COMMANDS]) +
            upstream_memory(client->upstreams[UPSTREAM_SUBSCRIPTIONS]);
@@ -113,11 +120,15 @@ static void shrink_client(Client *client) {
     shrink_wire(&client->wire);
     if (client->dedicated != NULL)
         shrink_lane(client->dedicated);
-    for (int kind = UPSTREAM_COMMANDS; kind <= UPSTREAM_SUBSCRIPTIONS; kind++)
-        if (client->upstreams[kind] != NULL) {
-            shrink_lane(&client->upstreams[kind]->lane);
-            shrink(&client->upstreams[kind]->for_python);
+    for (uint32_t place = 0; place < upstream_places(client); place++)
+        if (upstream_at(client, place) != NULL) {
+            shrink_lane(&upstream_at(client, place)->lane);
+            shrink(&upstream_at(client, place)->for_python);
         }
+    shrink(&client->sharded.commands);
+    shrink(&client->sharded.returned);
+    for (uint32_t shard = 0; shard < client->sharded.links_count; shard++)
+        shrink(&client->sharded.links[shard].replies);
 }
 
 void front_shrink_buffers(Front *front) {

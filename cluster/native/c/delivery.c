@@ -1,7 +1,7 @@
 /* Gives a client the reply to a command in flight: the engine's reply in the form that the client expects, or an error
    if the command was refused or its reply is lost. */
 
-#include "front.h"
+#include "forward.h"
 
 enum { HUGE_BYTES = 1 << 20 }; /* a reply of this size is passed on without copying */
 
@@ -181,6 +181,7 @@ void lane_lose_replies(Front *front, Lane *lane, const Client *only, const LostR
 }
 
 void client_lose_replies(Front *front, Client *client, const LostReplies *lost) {
+    sharding_drop_commands(front, client);
     if (client->dedicated != NULL)
         lane_abandon(front, client->dedicated, lost);
     if (client->inflight > 0)

@@ -36,7 +36,11 @@ HandoffReason classify_request(Front *front, const Client *client, Request *requ
     request->blocks = spec->flags & COMMAND_BLOCKS ||
                       (spec->flags & COMMAND_BLOCKS_WITH_OPTION && find_word(request->args, count, 1, "block") > 0);
     HandoffReason reason = find_slot(front, request);
-    if (reason == REASON_NONE && spec->rule != RULE_NONE && front->route != ROUTE_LEADER)
+    if (reason == REASON_SLOT && sharding_may_split(front, request)) {
+        request->slot = SEVERAL_SLOTS;
+        reason = REASON_NONE;
+    }
+    if (reason == REASON_NONE && spec->rule != RULE_NONE && !is_forwarder(front))
         reason = check_translation(front, request);
     return reason != REASON_NONE ? reason : route_request(front, client, request);
 }
@@ -47,6 +51,8 @@ static bool must_wait(const Front *front, const Client *client, const Request *r
     CommandKind kind = request->spec->kind;
     if (client->inflight == 0)
         return false;
+    if (front->route == ROUTE_SHARDS)
+        return sharding_must_wait(front, client, request);
     if (front->route == ROUTE_LEADER && forward_must_wait(front, client, request))
         return true;
     if (request->blocks && !client->transaction.is_open)
@@ -90,6 +96,8 @@ static HandoffReason dispatch(Front *front, Client *client, const Request *reque
         return REASON_WATCH_LOST;
     if (client->has_settings && request->blocks && !client->transaction.is_open)
         return REASON_COMMAND; /* push messages would wait behind it for ROLE */
+    if (front->route == ROUTE_SHARDS)
+        return sharding_dispatch(front, client, request);
     if (front->route == ROUTE_LEADER)
         return forward_dispatch(front, client, request);
     if (client->transaction.is_open || request->spec->kind != KIND_DATA)
@@ -151,10 +159,19 @@ static bool may_take_command(const Client *client) {
            !client->backpressured && !client->must_close;
 }
 
+/* Return whether a router's client writes a long pipeline before it reads any reply. It would time out if its input
+   were not read, and Python can buffer that input within the memory budget. */
+static bool must_read_ahead(const Front *front, const Client *client) {
+    return front->policy.reads_ahead && client->backpressured && client->holder == HERE && client->blocking.size == 0 &&
+           buffer_size(&client->input) > front->command_bytes_max;
+}
+
 void front_take_commands(Front *front, Client *client) {
     bool has_delivered = pubsub_deliver(front, client);
     while (has_delivered && may_take_command(client) && take_command(front, client))
         continue;
+    if (must_read_ahead(front, client))
+        client_hand_off(front, client, REASON_BACKLOG);
     if (client->inflight == 0)
         send_acknowledgements(front, client, &client->transaction.owed);
     client_report_growth(front, client);

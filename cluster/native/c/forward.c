@@ -25,7 +25,8 @@ bool may_forward(const Front *front, const Client *client) {
 
 bool forward_has_waited(const Client *client) {
     const Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
-    return client->inflight > 0 && upstream != NULL && client->lane == &upstream->lane &&
+    bool is_at_leader = client->inflight > 0 && upstream != NULL && client->lane == &upstream->lane;
+    return (is_at_leader || buffer_size(&client->sharded.records) > 0) &&
            (client->progress_us == 0 || now_us() - client->progress_us >= WAIT_US_MAX);
 }
 
@@ -44,32 +45,38 @@ static void send_number(Front *front, Upstream *upstream, uint64_t number) {
     append_bulk(&upstream->lane.out, (Slice){start, (size_t)(digits + sizeof digits - start)});
 }
 
-/* Send `commands` to the leader, keep a copy, and queue the record for their reply. */
+bool forward_has_unnumbered(const Upstream *upstream) { return has_unnumbered(&upstream->lane); }
+
+void forward_send(Front *front, Upstream *upstream, Reply *reply, Slice commands) {
+    Lane *lane = &upstream->lane;
+    bool writes = reply->request == REQUEST_WRITE || reply->request == REQUEST_WATCHED_EXEC;
+    bool follows_write = lane->replies.left < upstream->last_write && !has_unnumbered(lane);
+    size_t last_at = reply->kind == REPLY_EXEC ? commands.size - strlen(EXEC) : 0;
+    upstream_send(front, upstream, commands.data, last_at);
+    if (upstream->next_number > 0 && (writes || (reply->request == REQUEST_READ && follows_write))) {
+        reply->id.number = upstream->next_number;
+        upstream->next_number += 2;
+        send_number(front, upstream, reply->id.number);
+    }
+    upstream_send(front, upstream, commands.data + last_at, commands.size - last_at);
+    reply->command_size = commands.size;
+    reply->replies = reply->skipped + 1;
+    append_slice(&lane->gathered.commands, commands);
+    buffer_append(&lane->replies.queue, reply, sizeof *reply);
+    lane->replies.sent = ++lane->replies.queued;
+    upstream->last_write = writes ? lane->replies.queued : upstream->last_write;
+}
+
+/* Send `commands` to the leader as the client's next command in flight. */
 static void submit(Front *front, Reply reply, Slice commands) {
     Client *client = reply.client;
     Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
-    Lane *lane = &upstream->lane;
-    bool writes = reply.request == REQUEST_WRITE || reply.request == REQUEST_WATCHED_EXEC;
-    bool follows_write = lane->replies.left < upstream->last_write && !has_unnumbered(lane);
-    size_t last_at = reply.kind == REPLY_EXEC ? commands.size - strlen(EXEC) : 0;
-    upstream_send(front, upstream, commands.data, last_at);
-    if (upstream->next_number > 0 && (writes || (reply.request == REQUEST_READ && follows_write))) {
-        reply.id.number = upstream->next_number;
-        upstream->next_number += 2;
-        send_number(front, upstream, reply.id.number);
-    }
-    upstream_send(front, upstream, commands.data + last_at, commands.size - last_at);
-    reply.command_size = commands.size;
-    reply.replies = reply.skipped + 1;
     reply.since = front->upstreams.commit_index;
     reply.sequence = client->answered + client->inflight;
-    append_slice(&lane->gathered.commands, commands);
-    buffer_append(&lane->replies.queue, &reply, sizeof reply);
-    lane->replies.sent = ++lane->replies.queued;
-    upstream->last_write = writes ? lane->replies.queued : upstream->last_write;
+    forward_send(front, upstream, &reply, commands);
     if (client->inflight++ == 0)
         client->progress_us = now_us();
-    client->lane = lane;
+    client->lane = &upstream->lane;
 }
 
 /* Return whether a command of the client's open transaction may write. */
@@ -236,12 +243,13 @@ static size_t incomplete_special_size(const Front *front, Slice text) {
     return memcmp(text.data + text.size - size, farewell.data, size < farewell.size ? size : farewell.size) == 0 ? size : 0;
 }
 
-void forward_on_replies(Front *front, Upstream *upstream) {
+static void take_replies(Front *front, Upstream *upstream) {
     Lane *lane = &upstream->lane;
     Client *client = upstream->client;
     if (client->ended && forward_has_waited(client))
         buffer_clear(&client->input);
-    client->progress_us = upstream->has_ended ? 0 : now_us();
+    if (upstream->kind != UPSTREAM_SHARD) /* its replies may have to wait for another shard's */
+        client->progress_us = upstream->has_ended ? 0 : now_us();
     while (lane->replies.left < lane->replies.queued) {
         Reply *reply = reply_at(lane, lane->replies.left);
         Slice text = {buffer_start(&lane->received) + reply->size, buffer_size(&lane->received) - reply->size};
@@ -258,7 +266,11 @@ void forward_on_replies(Front *front, Upstream *upstream) {
             continue;
         }
         reply->position = lane->received_before;
-        bool is_removed = !reply->is_done && reply_deliver(front, lane, reply);
+        bool is_removed = false;
+        if (!reply->is_done && upstream->kind == UPSTREAM_SHARD)
+            sharding_add_reply(front, upstream, text);
+        else if (!reply->is_done)
+            is_removed = reply_deliver(front, lane, reply);
         buffer_take(&lane->received, is_removed ? 0 : reply->size);
         lane->received_before += reply->size;
         pop_reply(lane);
@@ -268,6 +280,12 @@ void forward_on_replies(Front *front, Upstream *upstream) {
     size_t size = buffer_size(&lane->received) - incomplete_special_size(front, buffer_slice(&lane->received));
     if (size > 0)
         upstream_pass_to_python(front, upstream, size);
+}
+
+void forward_on_replies(Front *front, Upstream *upstream) {
+    take_replies(front, upstream);
+    if (upstream->kind == UPSTREAM_SHARD)
+        sharding_deliver(front, upstream->client);
 }
 
 /* -- lost connections ------------------------------------------------------------------------------------ */
@@ -337,10 +355,20 @@ void forward_on_lost(Front *front, Upstream *upstream, const LostReplies *lost) 
         buffer_clear(&client->input);
 }
 
-void forward_on_hangup(Front *front, Client *client) {
-    Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
-    lane_lose_replies(front, &upstream->lane, NULL, NULL);
+static void end_at_once(Front *front, Upstream *upstream) {
     upstream_end(front, upstream);
     if (upstream->lane.wire.stream != NULL) /* now, before another client's command can push an element */
         stream_shutdown(upstream->lane.wire.stream);
+}
+
+void forward_on_hangup(Front *front, Client *client) {
+    Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
+    if (upstream != NULL) {
+        lane_lose_replies(front, &upstream->lane, NULL, NULL);
+        end_at_once(front, upstream);
+    }
+    sharding_drop_commands(front, client);
+    for (uint32_t place = UPSTREAM_SHARD; place < upstream_places(client); place++)
+        if ((upstream = upstream_at(client, place)) != NULL)
+            end_at_once(front, upstream);
 }

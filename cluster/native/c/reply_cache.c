@@ -44,7 +44,8 @@ bool maybe_answer_from_cache(Front *front, Client *client, Request *request) {
         (cached->sets_name && buffer_size(&client->name_commands) > NAME_COMMANDS_BYTES_MAX))
         return false;
     /* The leader must learn a new name. Forwarded reads may be sent again, which would reorder replies. */
-    if (client->upstreams[UPSTREAM_COMMANDS] != NULL && (cached->sets_name || client->inflight > 0))
+    bool has_upstream = client->upstreams[UPSTREAM_COMMANDS] != NULL || client->sharded.links_count > 0;
+    if (has_upstream && (cached->sets_name || client->inflight > 0))
         return false;
     if (cached->sets_name)
         append_slice(&client->name_commands, request->bytes);

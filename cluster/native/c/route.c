@@ -23,6 +23,8 @@ HandoffReason route_request(const Front *front, const Client *client, const Requ
         return REASON_COMMAND;
     if (front->route == ROUTE_LEADER)
         return may_forward(front, client) ? REASON_NONE : REASON_CONNECTING;
+    if (front->route == ROUTE_SHARDS)
+        return sharding_check(front, client, request);
     if (client->upstreams[UPSTREAM_COMMANDS] != NULL)
         return REASON_UNAVAILABLE; /* the former leader may still have the client's commands, or its WATCH */
     if (front->route == ROUTE_REPLICA && !runs_on_replica(client, request))

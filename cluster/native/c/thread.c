@@ -149,7 +149,8 @@ static void on_client(DataThread *thread, Client *client, uint32_t events) {
 static void serve_client(DataThread *thread, Client *client) {
     front_take_commands(&thread->front, client);
     send_replies(thread, client);
-    if (client->holder == HANDED_OFF && !client->python_notified && (buffer_size(&client->input) > 0 || client->ended))
+    bool has_input = buffer_size(&client->input) > 0 || buffer_size(&client->sharded.returned) > 0;
+    if (client->holder == HANDED_OFF && !client->python_notified && (has_input || client->ended))
         note(thread, client);
     update_interest(thread, client);
 }

@@ -2,21 +2,42 @@
 
 #include "forward.h"
 
-Upstream *upstream_open(Client *client, UpstreamKind kind, uint64_t leader) {
-    Upstream *upstream = client->upstreams[kind] = allocate_zeroed(sizeof *upstream);
-    upstream->id = client->id | (uint64_t)kind << UPSTREAM_KIND_SHIFT;
-    upstream->kind = kind;
+static const uint64_t PLACE_MASK = (uint64_t)(UPSTREAM_PLACES - 1) << UPSTREAM_PLACE_SHIFT;
+_Static_assert(UPSTREAM_PLACES == 1 << (31 - UPSTREAM_PLACE_SHIFT), "the places use all bits below the mark of proxy.c");
+
+uint32_t upstream_places(const Client *client) { return UPSTREAM_SHARD + client->sharded.links_count; }
+
+Upstream *upstream_at(const Client *client, uint32_t place) {
+    if (place < UPSTREAM_SHARD)
+        return client->upstreams[place];
+    return place < upstream_places(client) ? client->sharded.links[place - UPSTREAM_SHARD].upstream : NULL;
+}
+
+/* Return where the upstream is stored in its client. */
+static Upstream **storage_of(const Upstream *upstream) {
+    Client *client = upstream->client;
+    return upstream->kind == UPSTREAM_SHARD ? sharding_add_link(client, upstream->shard) : &client->upstreams[upstream->kind];
+}
+
+Upstream *upstream_open(Client *client, uint32_t place, uint64_t leader) {
+    Upstream *upstream = allocate_zeroed(sizeof *upstream);
+    INVARIANT((client->id & PLACE_MASK) == 0, "a client's id leaves room for the places of its upstreams");
+    upstream->id = client->id | (uint64_t)place << UPSTREAM_PLACE_SHIFT;
+    upstream->kind = place < UPSTREAM_SHARD ? (UpstreamKind)place : UPSTREAM_SHARD;
+    upstream->shard = place - upstream->kind;
     upstream->client = client;
     upstream->leader = leader;
     upstream->lane.wire.socket = -1;
-    return upstream;
+    return *storage_of(upstream) = upstream;
 }
 
 void upstream_close(Front *front, Upstream *upstream, const LostReplies *lost) {
     Lane *lane = &upstream->lane;
-    upstream->client->upstreams[upstream->kind] = NULL;
+    *storage_of(upstream) = NULL;
     if (upstream->kind == UPSTREAM_COMMANDS)
         forward_on_lost(front, upstream, lost);
+    else if (upstream->kind == UPSTREAM_SHARD)
+        sharding_on_lost(front, upstream);
     buffer_free(&lane->out);
     buffer_free(&lane->received);
     buffer_free(&lane->gathered.commands);
@@ -26,8 +47,8 @@ void upstream_close(Front *front, Upstream *upstream, const LostReplies *lost) {
 }
 
 Upstream *upstream_find(const Front *front, uint64_t id) {
-    Client *client = client_find(front, id & ~((uint64_t)1 << UPSTREAM_KIND_SHIFT));
-    return client != NULL ? client->upstreams[id >> UPSTREAM_KIND_SHIFT & 1] : NULL;
+    Client *client = client_find(front, id & ~PLACE_MASK);
+    return client != NULL ? upstream_at(client, (uint32_t)((id & PLACE_MASK) >> UPSTREAM_PLACE_SHIFT)) : NULL;
 }
 
 Upstream *upstream_next(const Front *front, Buffer *ids) {

@@ -9,6 +9,7 @@
 
 #include "commands.h"
 #include "ledger.h"
+#include "sharding.h"
 #include "tls.h"
 
 enum {
@@ -43,7 +44,6 @@ typedef enum {
 } HandoffReason;
 
 typedef struct Lane Lane;
-typedef struct Upstream Upstream;
 
 /* Replies that C gives by itself, and has not sent yet: OK to MULTI, and QUEUED to the commands after it. */
 typedef struct {
@@ -104,6 +104,7 @@ typedef struct {
     int64_t progress_us;     /* since when forwarded commands are in flight without a reply; 0 after a lost connection */
     bool has_lost_write;     /* the reply to a possible write was lost */
     Upstream *upstreams[2]; /* by `UpstreamKind`; NULL if there is none */
+    ShardedClient sharded;  /* at a router in front of a sharded cluster */
     /* Lanes have no order between them, so all commands in flight are on one. */
     Lane *lane;           /* valid only while `inflight` > 0 */
     Lane *dedicated;      /* for WATCH and blocking commands; NULL if there is none */

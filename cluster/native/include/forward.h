@@ -5,8 +5,10 @@
 #include "front.h"
 
 /* -- upstream.c -- */
-/* Create the client's upstream of this kind, which must not exist yet. */
-Upstream *upstream_open(Client *client, UpstreamKind kind, uint64_t leader);
+uint32_t upstream_places(const Client *client);              /* all of the client's upstreams are at lower places */
+Upstream *upstream_at(const Client *client, uint32_t place); /* returns NULL if there is none */
+/* Create the client's upstream at this place, which must be free. */
+Upstream *upstream_open(Client *client, uint32_t place, uint64_t leader);
 /* Retry or fail the commands in flight, and free the upstream. The caller must have closed its wire. */
 void upstream_close(Front *front, Upstream *upstream, const LostReplies *lost);
 Upstream *upstream_find(const Front *front, uint64_t id); /* returns NULL if the upstream is closed */
@@ -23,6 +25,9 @@ void upstream_pass_to_python(Front *front, Upstream *upstream, size_t size); /* 
 bool may_forward(const Front *front, const Client *client);
 /* Return whether the request is a write that must wait for a command in flight that has no number. */
 bool forward_must_wait(const Front *front, const Client *client, const Request *request);
+bool forward_has_unnumbered(const Upstream *upstream); /* whether the newest command in flight has no number */
+/* Send `commands` on the upstream, with a number if they need one. Keeps a copy, and queues the record `reply`. */
+void forward_send(Front *front, Upstream *upstream, Reply *reply, Slice commands);
 HandoffReason forward_dispatch(Front *front, Client *client, const Request *request);
 void forward_on_replies(Front *front, Upstream *upstream);
 bool forward_may_repeat(const Upstream *upstream); /* whether `forward_on_lost` would put them back */
@@ -35,6 +40,21 @@ bool forward_has_waited(const Client *client);
 /* End the upstream of a client that has disconnected while it was blocked or waiting, so that the leader pops no element
    for it. */
 void forward_on_hangup(Front *front, Client *client);
+
+/* -- sharding.c -- */
+bool sharding_may_split(const Front *front, const Request *request); /* for a request with keys in several slots */
+/* Return why the request cannot be sent to its shard now, or REASON_NONE. */
+HandoffReason sharding_check(const Front *front, const Client *client, const Request *request);
+/* Return whether the request must wait for the client's commands in flight, of which there must be some. */
+bool sharding_must_wait(const Front *front, const Client *client, const Request *request);
+HandoffReason sharding_dispatch(Front *front, Client *client, const Request *request);
+/* Keep the reply to the oldest part in flight on the upstream until `sharding_deliver`. An empty reply is lost. */
+void sharding_add_reply(Front *front, Upstream *upstream, Slice reply);
+void sharding_deliver(Front *front, Client *client);           /* delivers the replies that are next in order */
+void sharding_on_lost(Front *front, Upstream *upstream);       /* gives up the parts in flight on the upstream */
+Upstream **sharding_add_link(Client *client, uint32_t shard);  /* returns where the upstream to `shard` is stored */
+void sharding_drop_commands(Front *front, Client *client);     /* ends the commands in flight of a closing client */
+void sharding_free_client(Client *client);
 
 /* -- pubsub.c -- */
 /* Pass on what has arrived on the client's subscription upstream, if it has one. Returns false if messages wait for the

@@ -11,6 +11,7 @@
    5. gate.c releases the reply once nothing that it shows can be lost, and delivery.c gives it to the client.
 
    On a follower of a plain cluster, forward.c replaces steps 3 to 5. pubsub.c delivers messages (forward.h).
+   At a router in front of a sharded cluster, sharding.c chooses the connection for forward.c.
    reply_cache.c answers commands such as PING without the engine. completions.c and ledger.c record the replies to
    forwarded commands, so that they can be settled after a failover.
 
@@ -28,6 +29,7 @@
 enum {
     SLOT_BITMAP_BYTES = 16384 / 8,
     NO_SLOT = -1,
+    SEVERAL_SLOTS = -2, /* of a command that a router splits */
     CURSOR_MARK_DIGITS = 13,
     SLOW_BYTES_MAX = 64 << 10,
     BACKLOG_BYTES_MAX = 64 << 20 /* of unsent commands or unreleased replies; beyond it, commands go to Python */
@@ -36,7 +38,7 @@ enum {
 /* The node's state that C must follow. Python sets it; see `Policy` in native_core.py. */
 typedef struct {
     bool holds_commands, holds_scripts, holds_publishers, may_be_busy, has_memory_limit, checks_slots, has_other_shards;
-    bool holds_writes, has_clients, is_unavailable;
+    bool holds_writes, has_clients, is_unavailable, reads_ahead;
     int64_t slow_us;
     char cursor_mark[CURSOR_MARK_DIGITS + 1];
 } Policy;
@@ -87,6 +89,7 @@ typedef struct {
     size_t gathered_bytes, received_bytes;
     int64_t silent_since_us; /* since when a shared lane has waited for the engine; 0 if none waits */
     Upstreams upstreams;
+    Shards shards;
     uint64_t published_until; /* the end of the last PUBLISH in the effects that other shards must get */
     /* The gate */
     Uncommitted uncommitted;
@@ -117,6 +120,7 @@ typedef struct {
     bool writes, blocks;
 } Request;
 
+static inline bool is_forwarder(const Front *front) { return front->route == ROUTE_LEADER || front->route == ROUTE_SHARDS; }
 static inline bool has_slot(const uint8_t *bitmap, int slot) { return bitmap[slot / 8] >> (slot % 8) & 1; }
 
 /* -- client.c -- */

@@ -24,6 +24,7 @@ typedef enum {
     ROUTE_PRIMARY, /* replies pass the gate */
     ROUTE_REPLICA, /* the engine has only committed data, so replies are released as they arrive */
     ROUTE_LEADER,  /* commands are forwarded to the leader of a plain cluster (forward.c), and no lanes are used */
+    ROUTE_SHARDS,  /* likewise, to the primary of each key's shard (sharding.c) */
 } Route;
 
 typedef enum {

@@ -1,6 +1,6 @@
-/* An upstream: a connection that belongs to one client, and that Python and C both use. A client has at most two. One
+/* An upstream: a connection that belongs to one client, and that Python and C both use. One
    carries its commands from a follower of a plain cluster to the leader. The other carries its subscriptions, to the
-   local engine or to the leader.
+   local engine or to the leader. At a router in front of a sharded cluster, one upstream for each shard replaces the first.
 
    Python opens an upstream, logs in on it, and decides when to close it (cluster/front/engine/upstreams.py). C does the
    frequent work: forward.c sends data commands and delivers their replies, and pubsub.c delivers messages. All other
@@ -10,13 +10,15 @@
 
 #include "lane.h"
 
-typedef enum { UPSTREAM_COMMANDS, UPSTREAM_SUBSCRIPTIONS } UpstreamKind;
+typedef enum { UPSTREAM_COMMANDS, UPSTREAM_SUBSCRIPTIONS, UPSTREAM_SHARD } UpstreamKind;
 
-enum { UPSTREAM_KIND_SHIFT = 30, SEEN_SCRIPTS_MAX = 1024 };
+/* An upstream's place at its client is its kind, plus its shard. */
+enum { UPSTREAM_PLACE_SHIFT = 22, UPSTREAM_PLACES = UPSTREAM_SHARD + ROUTED_SHARDS_MAX, SEEN_SCRIPTS_MAX = 1024 };
 
 struct Upstream {
-    uint64_t id; /* the client's id, with the kind at UPSTREAM_KIND_SHIFT */
+    uint64_t id; /* the client's id, with the place at UPSTREAM_PLACE_SHIFT */
     UpstreamKind kind;
+    uint32_t shard; /* its index, for UPSTREAM_SHARD; otherwise 0 */
     Client *client;
     uint64_t leader;    /* identifies the node to which commands go */
     Lane lane;          /* the buffers, the wire and the queue of replies. It is not in the front's table of lanes */

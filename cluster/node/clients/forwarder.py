@@ -139,6 +139,7 @@ class Forwarder:
     ) -> None:
         self.upstreams: Upstreams | None = None  # set while the native path forwards commands too
         self.scripts: ScriptObserver | None = None  # a node needs none, because it replicates its own cache
+        self.has_shards = False  # a client has a lane to each shard, and the native path chooses by slot
         self.pause_detector = PauseDetector(host, self._set_native_deadline, self._drop_abandoned)
         self._host = host
         self._view = view
@@ -172,6 +173,10 @@ class Forwarder:
         if self.upstreams is None:
             return
         view, shard = self._view, self._view.first_shard
+        if self.has_shards:
+            nodes = {shard: primary.node for shard, primary in view.primaries.items()}
+            self.upstreams.set_primaries(nodes, view.commit_index, self._native_farewell)
+            return
         node = None if (primary := view.primaries.get(shard)) is None else primary.node
         is_native = node != view.own_node and view.token_for(node) == self._native_token
         self.upstreams.set_leader(node if is_native else None, self._native_farewell)
@@ -187,8 +192,9 @@ class Forwarder:
         """Open a lane for the client's commands to the primary of `shard`, which must have one. `guest`
         receives the events of the handshake."""
         primary = self._view.primaries[shard]
+        kind = UpstreamKind.SHARD if self.has_shards else UpstreamKind.COMMANDS
         lane = ForwardingLane(
-            self.front(session, primary.node, guest, UpstreamKind.COMMANDS),
+            self.front(session, primary.node, guest, kind, shard),
             self._settler(shard),
             protocol=session.protocol,
             on_lost=on_lost,
@@ -209,7 +215,12 @@ class Forwarder:
         return self.front(session, primary.node, session, UpstreamKind.SUBSCRIPTIONS)
 
     def front(
-        self, session: Session, node: NodeId, guest: Guest, kind: UpstreamKind | None = None
+        self,
+        session: Session,
+        node: NodeId,
+        guest: Guest,
+        kind: UpstreamKind | None = None,
+        shard: ShardId | None = None,
     ) -> LeaderFront:
         """Return the factory for the client's connections to `node`. With `kind`, the native path can use the
         connections too, unless the client is connected through another forwarder."""
@@ -219,7 +230,7 @@ class Forwarder:
             node,
             view.connect
             if upstreams is None or kind is None
-            else upstreams.to_leader(session, kind, view.connect),
+            else upstreams.to_leader(session, kind, view.connect, shard),
             guest,
             partial(greeting_commands, session, token),
             partial(self._on_unreached, node),

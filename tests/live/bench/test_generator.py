@@ -40,6 +40,8 @@ COUNTED = {
     "mixed-sizes": ["expire"],
     "ping-get": ["ping"],
     "connect-get": ["get"],
+    "reconnect-get": ["get"],
+    "mget": ["mget"],
     "tracking-get": ["get"],
 }
 

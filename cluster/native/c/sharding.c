@@ -1,0 +1,325 @@
+#include "forward.h"
+#include "system.h"
+
+/* -- splitting ----------------------------------------------------------------------------------------- */
+
+/* Group the `count` keys by slot in the scratch space, and return the number of parts. */
+static uint32_t group_keys(Shards *shards, const Slice *keys, int count) {
+    uint32_t parts = 0;
+    for (int key = 0; key < count; key++) {
+        uint16_t slot = (uint16_t)key_slot(keys[key].data, keys[key].size), part = shards->part_of_slot[slot];
+        if (part >= parts || shards->slot_of_part[part] != slot) {
+            part = shards->part_of_slot[slot] = (uint16_t)parts++;
+            shards->slot_of_part[part] = slot;
+            shards->keys_of_part[part] = 0;
+        }
+        shards->part_of_key[key] = part;
+        shards->keys_of_part[part]++;
+    }
+    return parts;
+}
+
+/* Link the keys of each part in the client's order, after `group_keys`. */
+static void link_keys(Shards *shards, int count) {
+    for (int key = count - 1; key >= 0; key--) {
+        uint16_t *first = &shards->first_key[shards->part_of_key[key]];
+        shards->next_key[key] = *first;
+        *first = (uint16_t)key;
+    }
+}
+
+bool sharding_may_split(const Front *front, const Request *request) {
+    return front->route == ROUTE_SHARDS && front->shards.splits && request->count <= 1 + PARTS_MAX &&
+           slice_is(request->args[0], "mget");
+}
+
+/* Append the merged reply of the MGET `command` to `out`. `part_replies` must hold an array for each part. */
+static void merge_parts(Front *front, Slice command, uint32_t parts, Buffer *out) {
+    Shards *shards = &front->shards;
+    int count;
+    command_length(command.data, command.size, front->args, ARGS_MAX, &count);
+    group_keys(shards, front->args + 1, count - 1);
+    for (Slice *rest = shards->part_replies; rest < shards->part_replies + parts; rest++) {
+        const char *elements = (const char *)memchr(rest->data, '\n', rest->size) + 1;
+        *rest = (Slice){elements, rest->size - (size_t)(elements - rest->data)};
+    }
+    append_header(out, '*', (size_t)count - 1);
+    for (int key = 0; key < count - 1; key++) {
+        Slice *rest = &shards->part_replies[shards->part_of_key[key]];
+        size_t size = (size_t)reply_length(&(ReplyScan){0}, rest->data, rest->size);
+        INVARIANT(size > 0, "the reply to MGET has an element for each key");
+        buffer_append(out, rest->data, size);
+        *rest = (Slice){rest->data + size, rest->size - size};
+    }
+}
+
+/* -- commands ------------------------------------------------------------------------------------------ */
+
+/* Return whether Python has bound the client's upstream to the current primary of `shard`. */
+static bool may_send_to(const Front *front, const Client *client, uint16_t shard) {
+    const Upstream *upstream =
+        shard < client->sharded.links_count ? client->sharded.links[shard].upstream : NULL;
+    return upstream != NULL && !upstream->has_ended && upstream->next_number > 0 &&
+           upstream->leader == front->shards.primaries[shard].node;
+}
+
+HandoffReason sharding_check(const Front *front, const Client *client, const Request *request) {
+    if (request->spec->kind != KIND_DATA || request->blocks || request->slot == NO_SLOT)
+        return REASON_COMMAND;
+    if (request->spec->rule == RULE_SCRIPT)
+        return REASON_SCRIPT; /* Python loads a script into the shards that lack it */
+    if (!client->forwards || client->received_us >= front->upstreams.forwards_until_us)
+        return REASON_CONNECTING;
+    if (request->slot == SEVERAL_SLOTS) /* its shards are checked when it is split */
+        return REASON_NONE;
+    return may_send_to(front, client, front->shards.owners[request->slot]) ? REASON_NONE : REASON_CONNECTING;
+}
+
+bool sharding_must_wait(const Front *front, const Client *client, const Request *request) {
+    const ShardedClient *sharded = &client->sharded;
+    if (sharded->layout != front->shards.layout) /* its slot may have commands in flight at another shard */
+        return true;
+    if (buffer_size(&sharded->parts) >= PARTS_MAX * sizeof(uint16_t))
+        return true;
+    if (request->slot == SEVERAL_SLOTS)
+        return front->shards.keeps_total_order || !client_may_send_read(client);
+    uint16_t shard = front->shards.owners[request->slot];
+    if (front->shards.keeps_total_order && (sharded->split > 0 || shard != sharded->last_shard))
+        return true;
+    if (!request->writes)
+        return !client_may_send_read(client);
+    /* Python repeats a split read as a whole, which must then not see a later write. */
+    return sharded->split > 0 || forward_has_unnumbered(sharded->links[shard].upstream);
+}
+
+static void send_part(Front *front, Client *client, int slot, bool writes, Slice command) {
+    ShardedClient *sharded = &client->sharded;
+    uint16_t shard = sharded->last_shard = front->shards.owners[slot];
+    Reply reply = {
+        .kind = REPLY_COMMAND,
+        .client = client,
+        .writes = writes,
+        .is_repeatable = !writes,
+        .request = writes ? REQUEST_WRITE : REQUEST_READ,
+        .since = front->shards.primaries[shard].commit_index,
+    };
+    forward_send(front, sharded->links[shard].upstream, &reply, command);
+    buffer_append(&sharded->parts, &shard, sizeof shard);
+    sharded->unanswered++;
+}
+
+/* Send one MGET for each slot, and return their number. Returns 0, and sends none, if a shard is missing. */
+static uint32_t send_parts(Front *front, Client *client, const Request *request) {
+    Shards *shards = &front->shards;
+    const Slice *keys = request->args + 1;
+    Buffer *command = &front->translated.commands;
+    uint32_t parts = group_keys(shards, keys, request->count - 1);
+    for (uint32_t part = 0; part < parts; part++)
+        if (!may_send_to(front, client, shards->owners[shards->slot_of_part[part]]))
+            return 0;
+    link_keys(shards, request->count - 1);
+    for (uint32_t part = 0; part < parts; part++) {
+        append_header(command, '*', 1 + (size_t)shards->keys_of_part[part]);
+        append_bulk(command, request->args[0]);
+        for (int key = shards->first_key[part], left = shards->keys_of_part[part]; left > 0; left--) {
+            append_bulk(command, keys[key]);
+            key = shards->next_key[key];
+        }
+        send_part(front, client, shards->slot_of_part[part], false, buffer_slice(command));
+        buffer_clear(command);
+    }
+    return parts;
+}
+
+HandoffReason sharding_dispatch(Front *front, Client *client, const Request *request) {
+    ShardedClient *sharded = &client->sharded;
+    RoutedCommand record = {(uint32_t)request->bytes.size, 1};
+    if (request->slot != SEVERAL_SLOTS)
+        send_part(front, client, request->slot, request->writes, request->bytes);
+    else if ((record.parts = send_parts(front, client, request)) == 0)
+        return REASON_CONNECTING;
+    append_slice(&sharded->commands, request->bytes);
+    buffer_append(&sharded->records, &record, sizeof record);
+    sharded->split += record.parts > 1;
+    sharded->layout = front->shards.layout;
+    if (client->inflight++ == 0)
+        client->progress_us = now_us();
+    return REASON_NONE;
+}
+
+/* -- replies ------------------------------------------------------------------------------------------- */
+
+static bool starts_with(Slice text, const char *start) {
+    return text.size >= strlen(start) && memcmp(text.data, start, strlen(start)) == 0;
+}
+
+/* Return whether a part's reply is lost, or may show that the part was not executed. Python decides that. */
+static bool may_be_refusal(Slice reply) {
+    return reply.size == 0 ||
+           (reply.data[0] == '-' && (starts_with(reply, "-MOVED ") || starts_with(reply, "-CLUSTERDOWN ") ||
+                                     starts_with(reply, "-TRYAGAIN ")));
+}
+
+static void stop_sending(Front *front, Client *client) {
+    client->progress_us = 0; /* the client's further commands have to wait */
+    if (client->holder == HERE)
+        client_hand_off(front, client, REASON_SLOT);
+}
+
+void sharding_add_reply(Front *front, Upstream *upstream, Slice reply) {
+    ShardedClient *sharded = &upstream->client->sharded;
+    Buffer *replies = &sharded->links[upstream->shard].replies;
+    INVARIANT(sharded->unanswered > 0, "each part gets one reply");
+    buffer_append(replies, &reply.size, sizeof reply.size);
+    append_slice(replies, reply);
+    sharded->unanswered--;
+    if (may_be_refusal(reply))
+        stop_sending(front, upstream->client);
+}
+
+static ShardLink *link_of_part(const ShardedClient *sharded, uint32_t part) {
+    return &sharded->links[((const uint16_t *)buffer_start(&sharded->parts))[part]];
+}
+
+static RoutedCommand oldest_command(const ShardedClient *sharded) {
+    return *(const RoutedCommand *)buffer_start(&sharded->records);
+}
+
+/* Find the replies to the oldest command's parts, for `part_replies`. Returns false if one has not arrived.
+ */
+static bool find_replies(Front *front, const ShardedClient *sharded) {
+    uint32_t parts = oldest_command(sharded).parts;
+    for (uint32_t part = 0; part < parts; part++)
+        link_of_part(sharded, part)->read = 0;
+    for (uint32_t part = 0; part < parts; part++) {
+        ShardLink *link = link_of_part(sharded, part);
+        Slice *reply = &front->shards.part_replies[part];
+        if (link->read == buffer_size(&link->replies))
+            return false;
+        memcpy(&reply->size, buffer_start(&link->replies) + link->read, sizeof reply->size);
+        reply->data = buffer_start(&link->replies) + link->read + sizeof reply->size;
+        link->read += sizeof reply->size + reply->size;
+    }
+    return true;
+}
+
+/* Return whether the oldest command's reply needs no decision of Python, after `find_replies`. */
+static bool has_final_reply(const Front *front, const ShardedClient *sharded) {
+    const Slice *replies = front->shards.part_replies;
+    uint32_t parts = oldest_command(sharded).parts;
+    if (parts == 1)
+        return !may_be_refusal(replies[0]);
+    for (uint32_t part = 0; part < parts; part++)
+        if (replies[part].size == 0 || replies[part].data[0] != '*')
+            return false;
+    return true;
+}
+
+/* Remove the oldest command after `find_replies`, and append its reply to `out` unless that is NULL. A split
+   command has a reply only if all its parts have succeeded. */
+static void take_oldest(Front *front, ShardedClient *sharded, Buffer *out) {
+    RoutedCommand command = oldest_command(sharded);
+    if (out != NULL && command.parts == 1)
+        append_slice(out, front->shards.part_replies[0]);
+    else if (out != NULL && has_final_reply(front, sharded))
+        merge_parts(front, (Slice){buffer_start(&sharded->commands), command.size}, command.parts, out);
+    for (uint32_t part = 0; part < command.parts; part++) {
+        ShardLink *link = link_of_part(sharded, part);
+        buffer_take(&link->replies, link->read);
+        link->read = 0;
+    }
+    buffer_take(&sharded->parts, command.parts * sizeof(uint16_t));
+    buffer_take(&sharded->commands, command.size);
+    buffer_take(&sharded->records, sizeof command);
+    sharded->split -= command.parts > 1;
+}
+
+/* Pass all commands in flight to Python, with their replies. The client must be leaving. */
+static void return_commands(Front *front, Client *client) {
+    ShardedClient *sharded = &client->sharded;
+    Buffer *returned = &sharded->returned;
+    while (client->inflight > 0) {
+        RoutedCommand command = oldest_command(sharded);
+        Buffer reply = {0};
+        bool has_replies = find_replies(front, sharded);
+        INVARIANT(has_replies, "commands are returned only when all their parts are answered");
+        append_bulk(returned, (Slice){buffer_start(&sharded->commands), command.size});
+        take_oldest(front, sharded, &reply);
+        append_bulk(returned, buffer_slice(&reply));
+        buffer_free(&reply);
+        client_answer(front, client, "", 0);
+    }
+}
+
+void sharding_deliver(Front *front, Client *client) {
+    ShardedClient *sharded = &client->sharded;
+    uint64_t answered = client->answered;
+    while (buffer_size(&sharded->records) > 0 && find_replies(front, sharded)) {
+        if (!has_final_reply(front, sharded)) {
+            stop_sending(front, client);
+            if (sharded->unanswered == 0)
+                return_commands(front, client);
+            break;
+        }
+        size_t before = buffer_size(&client->out);
+        take_oldest(front, sharded, client->must_close ? NULL : &client->out);
+        client_adapt_window(client, buffer_size(&client->out) - before);
+        client_answer(front, client, "", 0);
+    }
+    if (client->answered > answered && client->progress_us != 0)
+        client->progress_us = now_us();
+}
+
+/* -- upstreams and clients ----------------------------------------------------------------------------- */
+
+Upstream **sharding_add_link(Client *client, uint32_t shard) {
+    ShardedClient *sharded = &client->sharded;
+    INVARIANT(shard < ROUTED_SHARDS_MAX, "Python passes only the indexes that C has room for");
+    if (shard >= sharded->links_count) {
+        sharded->links = reallocate(sharded->links, (shard + 1) * sizeof *sharded->links);
+        while (sharded->links_count <= shard)
+            sharded->links[sharded->links_count++] = (ShardLink){0};
+    }
+    return &sharded->links[shard].upstream;
+}
+
+void sharding_on_lost(Front *front, Upstream *upstream) {
+    const Lane *lane = &upstream->lane;
+    for (uint64_t number = lane->replies.left; number < lane->replies.queued; number++)
+        if (!reply_at(lane, number)->is_done)
+            sharding_add_reply(front, upstream, (Slice){"", 0});
+    if (upstream->client->ended && forward_has_waited(upstream->client))
+        buffer_clear(&upstream->client->input);
+    sharding_deliver(front, upstream->client);
+}
+
+void sharding_drop_commands(Front *front, Client *client) {
+    ShardedClient *sharded = &client->sharded;
+    if (buffer_size(&sharded->records) == 0)
+        return;
+    for (ShardLink *link = sharded->links; link < sharded->links + sharded->links_count; link++) {
+        buffer_clear(&link->replies);
+        const Lane *lane = link->upstream != NULL ? &link->upstream->lane : NULL;
+        for (uint64_t number = lane ? lane->replies.left : 0; lane && number < lane->replies.queued; number++)
+            reply_at(lane, number)->is_done = true;
+    }
+    buffer_clear(&sharded->commands);
+    buffer_clear(&sharded->records);
+    buffer_clear(&sharded->parts);
+    sharded->unanswered = sharded->split = 0;
+    client->must_close = true;
+    while (client->inflight > 0)
+        client_answer(front, client, "", 0);
+}
+
+void sharding_free_client(Client *client) {
+    ShardedClient *sharded = &client->sharded;
+    for (uint32_t shard = 0; shard < sharded->links_count; shard++)
+        buffer_free(&sharded->links[shard].replies);
+    free(sharded->links);
+    buffer_free(&sharded->commands);
+    buffer_free(&sharded->records);
+    buffer_free(&sharded->parts);
+    buffer_free(&sharded->returned);
+    *sharded = (ShardedClient){0};
+}

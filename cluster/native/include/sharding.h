@@ -1,0 +1,68 @@
+/* Routing by slot at a router in front of a sharded cluster, without I/O. The C counterpart of
+   cluster/router/routing_lane.py, which explains the order of commands.
+
+   A client has an upstream to each shard that it uses. forward.c sends and numbers the commands on each, and
+   Python settles each when it is lost, as at a follower. This part chooses the upstream, splits MGET into one
+   part for each slot, and puts the replies into the client's order.
+
+   It never sends a command again. After a redirect or a lost reply it waits until no part is unanswered, and
+   then returns all undelivered commands to Python, with their replies (cluster/router/returned_commands.py).
+ */
+
+#pragma once
+
+#include "bytes.h"
+
+enum {
+    ROUTED_SHARDS_MAX = 510, /* C knows the shards by indexes below this; Python serves any others */
+    NO_SHARD = 0xFFFF,
+    PARTS_MAX = 1024, /* of one command; and no command is sent while a client has this many in flight */
+    SLOT_COUNT = 16384,
+};
+
+typedef struct Upstream Upstream;
+
+/* One client's upstream to one shard. */
+typedef struct {
+    Upstream *upstream; /* NULL if there is none */
+    Buffer replies;     /* those that wait for earlier ones, each after its size, which is 0 if it is lost */
+    size_t read;        /* a position in `replies`, while the parts of one command are looked up */
+} ShardLink;
+
+/* A client's commands in flight. They stay here until their replies are delivered. */
+typedef struct {
+    ShardLink *links; /* by the shard's index */
+    uint32_t links_count;
+    Buffer commands;     /* as the client sent them */
+    Buffer records;      /* a `RoutedCommand` for each */
+    Buffer parts;        /* the shard of each part, as `uint16_t` items; an unsplit command has one part */
+    uint32_t unanswered; /* parts */
+    uint32_t split;      /* commands with several parts */
+    uint16_t last_shard; /* of the newest part */
+    uint64_t layout;     /* the value of `Shards.layout` when the commands were sent */
+    Buffer returned;     /* for Python: each command and its reply, as RESP bulk strings */
+} ShardedClient;
+
+typedef struct {
+    uint32_t size; /* of the command */
+    uint32_t parts;
+} RoutedCommand;
+
+typedef struct {
+    uint64_t node;         /* as in `Upstream.leader`; 0 if the shard has no primary */
+    uint64_t commit_index; /* a log index that the shard is known to have committed */
+} ShardPrimary;
+
+/* A router's knowledge of the cluster. Python sets all but the scratch space. */
+typedef struct {
+    uint16_t owners[SLOT_COUNT]; /* a shard's index, or NO_SHARD */
+    uint64_t layout;             /* grows whenever `owners` changes */
+    ShardPrimary primaries[ROUTED_SHARDS_MAX];
+    bool keeps_total_order; /* otherwise only the order within each slot */
+    bool splits;            /* otherwise MGET with keys in several slots is left to Python */
+    /* Scratch space for one split command */
+    uint16_t part_of_slot[SLOT_COUNT]; /* valid only if `slot_of_part` points back */
+    uint16_t slot_of_part[PARTS_MAX], keys_of_part[PARTS_MAX], first_key[PARTS_MAX];
+    uint16_t part_of_key[PARTS_MAX], next_key[PARTS_MAX]; /* `next_key` links the keys of each part */
+    Slice part_replies[PARTS_MAX];
+} Shards;

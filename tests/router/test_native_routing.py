@@ -1,0 +1,230 @@
+"""Routing by slot in C: it gives the replies of the Python path, and keeps its rules across redirects and
+lost connections."""
+
+import random
+
+import hiredis
+import pytest
+
+from azimuth.cluster import native
+from azimuth.cluster.front.engine.native_core import ReturnedCommand
+from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder
+from azimuth.cluster.router.requests import OVERTAKEN
+from azimuth.cluster.router.returned_commands import Answered, decide
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import SLOT_COUNT
+from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
+from tests.router.multiplexed_world import MultiplexingRouter
+from tests.router.router_world import SECOND, WorldRouter, unreplicated_world
+from tests.router.test_pipeline_order import MOMENT, connected_client, paused
+from tests.support.node_world import text_code
+
+pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+
+TOTAL, SLOT = PipelineOrder.TOTAL, PipelineOrder.SLOT
+BOTH_ORDERS = pytest.mark.parametrize("order", [TOTAL, SLOT])
+
+
+@pytest.fixture
+def world():
+    return unreplicated_world()
+
+
+@pytest.fixture
+def keys(world):
+    """Return a key of each shard."""
+    return key_of(world, FIRST), key_of(world, SECOND_SHARD)
+
+
+def commands_in_c(router) -> int:
+    return router.router.native_path.core.counters()[0]
+
+
+def random_command(rng: random.Random) -> tuple:
+    def key() -> str:
+        return rng.choice(("k%d", "k%d", "{a}%d", "{b}%d")) % rng.randrange(6)
+
+    usual = [
+        ("GET", key()),
+        ("SET", key(), rng.choice(("", "7", "-MOVED 1 x", "x" * 20_000))),
+        ("INCR", key()),
+        ("RPUSH", key(), "x"),
+        ("DEL", key()),
+        ("mGet", *(key() for _ in range(rng.choice((1, 2, 30))))),
+    ]
+    rare = [("PING",), ("DBSIZE",), ("GET",), ("MSET", key(), 1, key(), 2), ("HELLO", rng.choice((2, 3)))]
+    return rng.choice(rare if rng.random() < 0.03 else usual)
+
+
+@pytest.mark.parametrize(
+    ("order", "mode"),
+    [(TOTAL, CrossSlotMode.SPLIT), (SLOT, CrossSlotMode.SPLIT), (SLOT, CrossSlotMode.REFUSE)],
+)
+def test_native_and_python_routers_send_the_same_bytes(order, mode):
+    outputs = []
+    for is_native in (True, False):
+        world, rng = unreplicated_world(), random.Random(f"{order} {mode}")
+        world.native = is_native  # only the router is created after this
+        router = (MultiplexingRouter if is_native else WorldRouter)(
+            world, pipeline_order=order, cross_slot=mode
+        )
+        client, sent = router.client(), 0
+        while sent < 300:
+            commands = [random_command(rng) for _ in range(rng.choice((1, 3, 20)))]
+            data, sent = b"".join(map(hiredis.pack_command, commands)), sent + len(commands)
+            for at in range(0, len(data), step := rng.choice((5_000, len(data)))):
+                client.connection.receive(data[at : at + step])
+            world.run_until(lambda: len(client.replies) == sent)  # noqa: B023
+        outputs.append(client.raw)
+        assert not is_native or commands_in_c(router) > 60
+    assert outputs[0] == outputs[1]
+
+
+@pytest.mark.parametrize(("order", "sent"), [(TOTAL, 1), (SLOT, 3)])
+def test_commands_for_several_shards_are_in_flight_together_only_in_slot_order(world, keys, order, sent):
+    a, b = keys
+    router = WorldRouter(world, pipeline_order=order)
+    client = connected_client(router, keys)
+    with paused(world, FIRST):
+        client.send_all(("INCR", a), ("INCR", b), ("MGET", b, a))
+        world.run(MOMENT)
+        assert (client.replies, commands_in_c(router)) == ([], sent)
+    world.run_until(lambda: client.replies == [1, 1, [b"1", b"1"]])
+    assert commands_in_c(router) == 3
+
+
+def test_write_waits_for_a_split_read_that_may_have_to_run_again(world, keys):
+    a, b = keys
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client = connected_client(router, keys)
+    with paused(world, FIRST):
+        client.send_all(("MGET", a, b), ("INCR", b))
+        world.run(MOMENT)
+        assert commands_in_c(router) == 1
+    world.run_until(lambda: client.replies == [[None, None], 1])
+
+
+def test_write_waits_for_a_read_without_a_number_at_its_shard(world, keys):
+    a, _ = keys
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client = connected_client(router, keys)
+    with paused(world, FIRST):
+        client.send_all(("GET", a), ("INCR", a))
+        world.run(MOMENT)
+        assert commands_in_c(router) == 1
+    world.run_until(lambda: client.replies == [None, 1])
+
+
+def test_command_waits_for_those_that_were_sent_before_slots_moved(world, keys):
+    a, _ = keys
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client = connected_client(router, keys)
+    with paused(world, FIRST):
+        client.send("INCR", a)
+        world.run(MOMENT)
+        upstreams = router.router.native_path.upstreams
+        upstreams.set_slots([SECOND_SHARD] * SLOT_COUNT, keeps_total_order=False, splits=True)
+        client.send("INCR", a)
+        world.run(MOMENT)
+        assert commands_in_c(router) == 1
+    world.run_until(lambda: client.replies == [1, 2])
+
+
+@BOTH_ORDERS
+def test_redirected_commands_run_once_and_in_order(world, keys, order, monkeypatch):
+    a, b = keys
+    stays = key_of(world, FIRST, "other")
+    router = WorldRouter(world, pipeline_order=order)
+    client = connected_client(router, keys)
+    monkeypatch.setattr(router.router.native_path.upstreams, "set_slots", lambda *_, **__: None)
+    move(world, a, FIRST, SECOND_SHARD)
+    writes = [("INCR", key) for key in (stays, a, b, a, stays, b)]
+    assert client.pipeline(*writes, ("GET", a), ("PING",)) == [1, 1, 1, 2, 2, 2, b"2", b"PONG"]
+    before = commands_in_c(router)
+    assert client.pipeline(("MGET", b, a, stays), ("GET", b)) == [[b"2"] * 3, b"2"]
+    assert 0 < before < commands_in_c(router)
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_writes_at_a_lost_primary_run_once_and_keep_their_place(is_committed):
+    world = with_shards(2)
+    a, b = keys = key_of(world, FIRST), key_of(world, SECOND_SHARD)
+    router = MultiplexingRouter(world, pipeline_order=SLOT)
+    client, primary = connected_client(router, keys), world.primary(FIRST)
+    if is_committed:
+        lane = next(lane for lane in router.dialed if lane._to is primary)
+        lane.deliver_reply = lane._session._transport.write = lambda data: None
+    else:
+        world.pause(primary.id)
+    client.send_all(("INCR", a), ("INCR", b), ("INCR", a), ("MGET", a, b), ("GET", b))
+    world.run(MOMENT)
+    assert (client.replies, commands_in_c(router)) == ([], 5)
+    world.crash(primary.id)
+    world.run_until(lambda: len(client.replies) == 5)
+    assert [*client.replies, client.call("GET", a)] == [1, 1, 2, [b"2", b"1"], b"1", b"2"]
+
+
+@pytest.mark.parametrize("accepts_indoubt", [False, True])
+def test_write_that_cannot_be_settled_is_never_sent_again(world, keys, accepts_indoubt):
+    a, b = keys
+    router = WorldRouter(world, pipeline_order=SLOT, primary_wait_us=SECOND // 2)
+    client = connected_client(router, keys)
+    client.session.accepts_indoubt = accepts_indoubt
+    world.pause(primary := world.primary(FIRST).id)
+    client.send_all(("INCR", b), ("INCR", a), ("INCR", b))
+    world.run(MOMENT)
+    assert commands_in_c(router) == 3
+    world.crash(primary)
+    world.run_until(lambda: client.closed or len(client.replies) == 3)
+    expected = ([1, "INDOUBT", 2], False) if accepts_indoubt else ([1], True)
+    assert ([text_code(reply) or reply for reply in client.replies], client.closed) == expected
+
+
+def test_client_that_disconnects_with_commands_in_flight_is_released(world, keys):
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client = connected_client(router, keys)
+    with paused(world, FIRST):
+        client.send_all(*(("INCR", key) for key in keys), ("MGET", *keys))
+        world.run(MOMENT)
+        client.hang_up()
+    world.run(MOMENT)
+    assert not (router.router.sessions or router.router.native_path.core._departed)
+
+
+def test_input_is_read_while_the_client_reads_no_replies(world, keys):
+    a, b = keys
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client = connected_client(router, keys)
+    client.call("SET", a, "x" * 60_000)
+    client.connection.set_backpressure(True)
+    client.send_all(*[("GET", a)] * 40)
+    world.run(MOMENT)
+    client.send_all(*[("SET", b, "y" * 50_000)] * 12)
+    world.run(MOMENT)
+    assert not client.paused
+    client.connection.set_backpressure(False)
+    world.run_until(lambda: len(client.replies) == 1 + 40 + 12)
+
+
+MOVED = b"-MOVED %d x:1\r\n" % key_slot(b"a")
+AGAIN = None
+
+
+@pytest.mark.parametrize(
+    "cases",
+    [
+        [("INCR a", MOVED, AGAIN), ("INCR b", b":1\r\n", b":1\r\n"), ("GET b", b"+1\r\n", b"+1\r\n")],
+        [("INCR a", MOVED, OVERTAKEN), ("GET a", b"+0\r\n", b"+0\r\n"), ("INCR a", b":1\r\n", b":1\r\n")],
+        [("INCR a", MOVED, AGAIN), ("MGET a b", b"*0\r\n", AGAIN), ("GET b", b"+1\r\n", AGAIN)],
+        [("GET a", b"", OVERTAKEN), ("GET b", b"", AGAIN), ("INCR a", b"", b"in doubt")],
+        [
+            ("INCR b", MOVED, MOVED),
+            ("INCR a", b"-TRYAGAIN by a function\r\n", b"-TRYAGAIN by a function\r\n"),
+        ],
+    ],
+    ids=["other slot", "overtaken", "later reads", "lost", "errors of commands that have run"],
+)
+def test_returned_command_runs_again_only_if_that_keeps_the_order_of_its_slots(world, cases):
+    returned = [ReturnedCommand(hiredis.pack_command(tuple(text.split())), reply) for text, reply, _ in cases]
+    decided = decide(returned, world.primary(FIRST).node.clients.table, b"in doubt")
+    assert [one.raw if isinstance(one, Answered) else AGAIN for one in decided] == [case[2] for case in cases]
