@@ -130,6 +130,18 @@ def test_command_waits_for_those_that_were_sent_before_slots_moved(world, keys):
     world.run_until(lambda: client.replies == [1, 2])
 
 
+def test_reply_to_a_copied_command_is_not_given_to_the_client(world, keys):
+    a, _ = keys
+    router = WorldRouter(world)
+    client = connected_client(router, keys)
+    with paused(world, FIRST):
+        assert client.call("CLIENT", "SETNAME", "copied") == b"OK"
+        client.send("INCR", a)
+        world.run(MOMENT)
+    world.run_until(lambda: len(client.replies) == 2)
+    assert client.replies == [b"OK", 1]
+
+
 @BOTH_ORDERS
 def test_redirected_commands_run_once_and_in_order(world, keys, order, monkeypatch):
     a, b = keys
