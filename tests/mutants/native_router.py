@@ -88,6 +88,20 @@ MUTANTS = (
         test=DECISION_TEST,
     ),
     Mutant(
+        why="a redirected write is sent again after its client has gone",
+        file=RETURNED,
+        old="session.on_outage()",
+        new="pass",
+        test=ROUTING_TESTS + "test_redirected_write_is_dropped_if_its_client_has_gone",
+    ),
+    Mutant(
+        why="C sends a command that has waited for another shard after its client has gone",
+        file="cluster/native/c/forward.c",
+        old=" || buffer_size(&client->sharded.records) > 0",
+        new="",
+        test="tests/router/test_abandoned.py::test_write_behind_a_slow_read_is_dropped_with_its_client",
+    ),
+    Mutant(
         why="a multiplexed connection stays open without any login",
         file=MULTIPLEXING,
         old="connection.seconds_without_login += 1",

@@ -157,6 +157,19 @@ def test_redirected_commands_run_once_and_in_order(world, keys, order, monkeypat
     assert 0 < before < commands_in_c(router)
 
 
+def test_redirected_write_is_dropped_if_its_client_has_gone(world, keys, monkeypatch):
+    a, _ = keys
+    router = WorldRouter(world)
+    client = connected_client(router, keys)
+    monkeypatch.setattr(router.router.native_path.upstreams, "set_slots", lambda *_, **__: None)
+    move(world, a, FIRST, SECOND_SHARD)
+    world.run(SECOND // 2)
+    client.send("SET", a, "old")
+    client.connection.end_of_input()
+    world.run_until(lambda: client.closed)
+    assert (commands_in_c(router), router.client().call("GET", a)) == (1, None)
+
+
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_writes_at_a_lost_primary_run_once_and_keep_their_place(is_committed):
     world = with_shards(2)
