@@ -99,7 +99,7 @@ MUTANTS = (
         file="cluster/native/c/forward.c",
         old=" || buffer_size(&client->sharded.records) > 0",
         new="",
-        test="tests/router/test_abandoned.py::test_write_behind_a_slow_read_is_dropped_with_its_client",
+        test="tests/router/test_abandoned_commands.py",
     ),
     Mutant(
         why="a multiplexed connection stays open without any login",
