@@ -366,7 +366,7 @@ class Router:
                 holds_scripts=True,
                 is_unavailable=self._is_unavailable(),
                 checks_slots=not self._is_plain,
-                reads_ahead=True,
+                reads_ahead=self._may_read_ahead(),
             )
         )
         route = NativeRoute.LEADER if self._is_plain else NativeRoute.SHARDS

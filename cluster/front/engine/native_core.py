@@ -87,7 +87,7 @@ class Policy(NamedTuple):
     checks_slots: bool = True  # False in a plain cluster
     has_other_shards: bool = False  # C must look for keys of other shards that scripts write
     has_clients: bool = True  # otherwise a busy replica feeds its engine only at ticks, to save CPU time
-    reads_ahead: bool = False  # a client that sends commands without reading replies goes to Python
+    reads_ahead: bool = False  # the memory budget has room for input that cannot be handled yet
     slow_us: int = 1 << 62  # a batch that takes this long is reported for SLOWLOG
     cursor_mark: int = 0  # front/engine/cursors.py
 

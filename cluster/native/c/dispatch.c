@@ -159,19 +159,10 @@ static bool may_take_command(const Client *client) {
            !client->backpressured && !client->must_close;
 }
 
-/* Return whether a router's client writes a long pipeline before it reads any reply. It would time out if its input
-   were not read, and Python can buffer that input within the memory budget. */
-static bool must_read_ahead(const Front *front, const Client *client) {
-    return front->policy.reads_ahead && client->backpressured && client->holder == HERE && client->blocking.size == 0 &&
-           buffer_size(&client->input) > front->command_bytes_max;
-}
-
 void front_take_commands(Front *front, Client *client) {
     bool has_delivered = pubsub_deliver(front, client);
     while (has_delivered && may_take_command(client) && take_command(front, client))
         continue;
-    if (must_read_ahead(front, client))
-        client_hand_off(front, client, REASON_BACKLOG);
     if (client->inflight == 0)
         send_acknowledgements(front, client, &client->transaction.owed);
     client_report_growth(front, client);

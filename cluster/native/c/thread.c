@@ -76,11 +76,12 @@ static void lose_client(DataThread *thread, Client *client) {
 }
 
 /* Return whether to read from the client. Reading pauses while Python processes its input, or too much input is
-   waiting. */
-static bool may_read(const Client *client) {
+   waiting. A router reads ahead, because a client that sends a whole pipeline before it reads would time out. */
+static bool may_read(const DataThread *thread, const Client *client) {
     if (client->ended || client->closing)
         return false;
     size_t bytes_max = client->blocking.waits ? BLOCKED_BYTES_MAX : UNTAKEN_BYTES_MAX;
+    bytes_max = thread->front.policy.reads_ahead ? SIZE_MAX : bytes_max;
     return client->holder == HANDED_OFF ? !client->python_notified : buffer_size(&client->input) < bytes_max;
 }
 
@@ -88,7 +89,7 @@ static bool has_unsent(const Client *client) { return wire_has_unsent(&client->w
 
 static void update_interest(DataThread *thread, Client *client) {
     /* A blocked client's disconnect must be noticed even while its input is not read. */
-    uint32_t reads = may_read(client) ? EPOLLIN : client->blocking.waits ? EPOLLRDHUP : 0;
+    uint32_t reads = may_read(thread, client) ? EPOLLIN : client->blocking.waits ? EPOLLRDHUP : 0;
     uint32_t wanted = reads | (has_unsent(client) ? EPOLLOUT : 0);
     if (!client->lost && client->wire.stream != NULL) {
         proxy_watch_stream(client->wire.stream, wanted);
@@ -131,7 +132,7 @@ static void receive(DataThread *thread, Client *client) {
 static void on_client(DataThread *thread, Client *client, uint32_t events) {
     if (client->lost)
         return;
-    if (events & EPOLLIN && may_read(client))
+    if (events & EPOLLIN && may_read(thread, client))
         receive(thread, client);
     else if (events & (EPOLLHUP | EPOLLERR) || (events & EPOLLRDHUP && client->blocking.waits))
         lose_client(thread, client);
