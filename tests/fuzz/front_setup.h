@@ -15,6 +15,9 @@
 
 static Front front;
 
+/* Replaces system.c. The time stands still, so a client has had to wait only after a lost connection. */
+int64_t now_us(void) { return 1; }
+
 static CommandSpec *add_command(const char *name, int arity, CommandKind kind, CommandRule rule, int flags) {
     CommandSpec *spec = &front.table.places[table_place(&front.table, name, strlen(name))];
     *spec = (CommandSpec){.name_size = (int)strlen(name), .arity = arity, .kind = kind, .rule = rule, .flags = flags};
