@@ -13,6 +13,19 @@ def end_input(client: RouterClient) -> None:
         client.hang_up()
 
 
+def delay_new_connections(monkeypatch, world, delay_us: int) -> None:
+    """Delay the primary's replies on the connections that are opened from now on."""
+    clients = world.primary().clients
+    open_session = clients.open_session
+
+    def open_slow_session(transport, address):
+        write = transport.write
+        transport.write = lambda data: world.at(world.now + delay_us, lambda: write(data))
+        return open_session(transport, address)
+
+    monkeypatch.setattr(clients, "open_session", open_slow_session)
+
+
 @every_forwarder
 def test_write_behind_a_slow_read_is_dropped_with_its_client(kind, monkeypatch):
     setup = Forwarding(kind, monkeypatch)
@@ -47,21 +60,31 @@ def test_end_is_noticed_behind_input_that_waits_for_the_native_path(kind, monkey
 @every_forwarder
 def test_command_that_waits_for_its_connection_is_dropped_with_its_client(kind, monkeypatch):
     setup = Forwarding(kind, monkeypatch)
-    world, primary = setup.world, setup.world.primary()
-    open_session = primary.clients.open_session
-
-    def open_slow_session(transport, address):
-        write = transport.write
-        transport.write = lambda data: world.at(world.now + 2 * WAIT_US_MAX, lambda: write(data))
-        return open_session(transport, address)
-
+    world = setup.world
     with monkeypatch.context() as slow:
-        slow.setattr(primary.clients, "open_session", open_slow_session)
+        delay_new_connections(slow, world, 2 * WAIT_US_MAX)
         client = RouterClient(world, setup.acceptor)
         client.send("SET", setup.key, "old")
         end_input(client)
         world.run(SECOND)
     assert client.closed and setup.client().call("GET", setup.key) is None
+
+
+@every_forwarder
+def test_retried_read_and_its_write_are_dropped_if_the_client_goes_while_connecting(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, key, client, primary = setup.world, setup.key, setup.client(), setup.world.primary()
+    setup.delay_replies(10 * SECOND)
+    client.send_all(("GET", key), ("SET", key, "old"))
+    world.run(10_000)
+    with monkeypatch.context() as slow:
+        delay_new_connections(slow, world, 50_000)
+        for session in [one for one in primary.node.clients.sessions.values() if one.farewell]:
+            session.disconnect()
+        world.run(25_000)
+        end_input(client)
+        world.run(SECOND)
+    assert setup.client().call("GET", key) is None
 
 
 @every_forwarder

@@ -38,6 +38,7 @@ class UpstreamClient(Protocol):
     @property
     def native(self) -> NativeIdentity: ...
     def return_to_native_path(self) -> None: ...
+    def on_commands_requeued(self) -> None: ...
     def disconnect(self) -> None: ...
 
 
@@ -71,7 +72,11 @@ class Upstream:
         if self.is_closed:
             return
         self.is_closed = True
+        client_id = self._client.native.client_id
+        had_forwarded = self._core.has_forwarded(client_id)
         must_disconnect = self._core.close(self.number)
+        if had_forwarded and not self._core.has_forwarded(client_id):
+            self._client.on_commands_requeued()
         if self._lane is not None:
             self._lane.close()
         for callback in self.on_release:

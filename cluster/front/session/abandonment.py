@@ -23,7 +23,7 @@ class Abandonment:
         self._host = host
         self._commands = commands
         self._output = output
-        self._has_waited = False
+        self._has_waited = self._has_requeued = False
         self._progress_us: int | None = None  # None while the client's commands are not forwarded
 
     @property
@@ -41,8 +41,19 @@ class Abandonment:
         waited_us = 0 if self._progress_us is None else self._host.now_us() - self._progress_us
         return self._has_waited or waited_us >= WAIT_US_MAX // 2
 
+    def on_new_command(self) -> None:
+        """Begin the wait of a client that has nothing in flight, unless the command has already waited."""
+        if not self._has_requeued:
+            self.on_progress()
+
+    def on_commands_requeued(self) -> None:
+        """Record that the native path has put the commands of a lost connection back into the input, where
+        they look like new ones."""
+        self._has_waited = self._has_requeued = True
+
     def on_progress(self) -> None:
         """End the client's current wait, unless its commands are already abandoned."""
+        self._has_requeued = False
         self._has_waited = self.is_abandoned
         self._progress_us = self._host.now_us() if self._host.is_forwarding else None
 

@@ -98,7 +98,7 @@ class Pipeline:
         """Add input from the client, and dispatch its commands unless the pipeline is stalled."""
         self._has_input_timed_out &= bool(self.commands.buffered)
         if not (self.replies or self.stall):
-            self.abandonment.on_progress()
+            self.abandonment.on_new_command()
         self.commands.feed(data)
         if self.stall is None:
             self.run()
@@ -160,7 +160,7 @@ class Pipeline:
             return None
         if command is not None:
             if not self.replies:
-                self.abandonment.on_progress()
+                self.abandonment.on_new_command()
             self.handler.on_parsed(command)
         elif self.commands.has_more_to_parse:
             self._host.turns.spend(WINDOW_WORK)

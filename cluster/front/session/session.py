@@ -429,6 +429,9 @@ class Session:
     def with_time_left(self, raw: bytes) -> bytes:
         return self._blocking_timeout.with_time_left(raw)
 
+    def on_commands_requeued(self) -> None:
+        self.pipeline.abandonment.on_commands_requeued()
+
     def on_outage(self) -> None:
         self.pipeline.abandonment.on_outage()
 
