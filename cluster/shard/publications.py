@@ -54,14 +54,11 @@ def messages_in(payload: bytes) -> Iterator[LoggedMessage]:
     """Yield the message of each PUBLISH and SPUBLISH in a log entry's payload."""
     if _ANY_PUBLISH.search(payload) is None:
         return
-    start, at = decode_header(payload)[0], HEADER_BYTES
+    end: int = decode_header(payload)[0]
     for command in _commands_in(payload):
-        at = payload.index(b"*", at)  # blank lines may precede a command
-        at += len(b"*%d\r\n" % len(command)) + sum(len(str(len(word))) + len(word) + 5 for word in command)
+        end += len(b"*%d\r\n" % len(command)) + sum(len(str(len(word))) + len(word) + 5 for word in command)
         if len(command) == 3 and (name := command[0].upper()) in (b"PUBLISH", b"SPUBLISH"):
-            yield LoggedMessage(
-                command[1], command[2], name == b"SPUBLISH", Offset(start + at - HEADER_BYTES)
-            )
+            yield LoggedMessage(command[1], command[2], name == b"SPUBLISH", Offset(end))
 
 
 def _commands_in(payload: bytes) -> Iterator[list[bytes]]:

@@ -1,6 +1,8 @@
 """Tests that PUBLISH commands, and nothing else, are extracted from the effects."""
 
-from azimuth.cluster.shard.publications import publications_in
+from itertools import accumulate
+
+from azimuth.cluster.shard.publications import COPY, has_own_publication, messages_in, publications_in
 from azimuth.cluster.shard.stream import encode_effects
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.types import Offset
@@ -23,3 +25,20 @@ def test_publish_is_found_anywhere_in_an_entry() -> None:
 def test_value_that_looks_like_a_publish_is_ignored() -> None:
     disguised = pack([b"PUBLISH", b"secret", b"forged"])
     assert list(publications_in(entry([b"SET", b"k", disguised], [b"SPUBLISH", b"c", b"m"]))) == []
+
+
+def test_each_message_has_the_offset_at_which_its_command_ends() -> None:
+    commands = [
+        [b"SET", b"k", pack([b"PUBLISH", b"secret", b"forged"])], [b"publish", b"a", b"*" * 20_000],
+        [b"MULTI"], [b"SPUBLISH", b"b", b""], [b"EXEC"], [COPY, b"c", b"3"],
+    ]  # fmt: skip
+    ends = list(accumulate(len(pack(command)) for command in commands))
+    payload = encode_effects(Offset(100), 0, b"".join(map(pack, commands)))
+    assert [(one.channel, one.is_sharded, one.end - 100) for one in messages_in(payload)] == [
+        (b"a", False, ends[1]), (b"b", True, ends[3]), (b"c", False, ends[5]),
+    ]  # fmt: skip
+
+
+def test_copy_of_another_nodes_message_is_not_the_shards_own() -> None:
+    assert not has_own_publication(entry([COPY, b"a", b"1"], [b"SPUBLISH", b"a", b"1"]))
+    assert has_own_publication(entry([COPY, b"a", b"1"], [b"publish", b"a", b"1"]))
