@@ -116,6 +116,7 @@ def test_replayed_messages_equal_those_of_the_engine(plain, protocol, monkeypatc
 
 
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.nightly
 def test_stream_of_messages_arrives_once_and_in_order(setup, fault):
     world = setup.world
     subscriber, publisher = setup.subscriber("SUBSCRIBE news"), setup.client()
@@ -216,6 +217,7 @@ def test_subscriber_that_can_miss_keyspace_notifications_is_closed(plain, events
 
 
 @pytest.mark.parametrize("change", [(0, b"0002"), (1, b"999999"), (2, b"77"), (3, b"999999"), (3, b"x")])
+@pytest.mark.nightly
 def test_position_from_another_log_is_refused(plain, change):
     subscriber = plain.subscriber("SUBSCRIBE news")
     subscriptions = subscriber.session.subscriptions
@@ -226,10 +228,10 @@ def test_position_from_another_log_is_refused(plain, change):
     plain.world.run_until(lambda: subscriber.closed)
 
 
-@pytest.mark.parametrize("command", ["- 2 0 a", "- -1 1 a", "- x 0", "- 0"])
-def test_invalid_resumption_is_an_error(plain, command):
+def test_invalid_resumption_is_an_error(plain):
     client = plain.world.client(plain.world.primary())
-    assert text_code(client.call("AZIMUTH.SUBSCRIBE", *command.split())) == "ERR"
+    for arguments in ["- 2 0 a", "- -1 1 a", "- x 0", "- 0"]:
+        assert text_code(client.call("AZIMUTH.SUBSCRIBE", *arguments.split())) == "ERR"
     assert client.call("PING") == b"PONG"
 
 
@@ -250,6 +252,7 @@ def test_subscriber_is_closed_if_the_next_primary_is_of_an_older_release(sharded
     sharded.world.run_until(lambda: subscriber.closed)
 
 
+@pytest.mark.nightly
 def test_subscriber_is_not_resumed_while_another_shard_has_a_node_of_an_older_release(sharded):
     subscriber, old = sharded.subscriber("SUBSCRIBE news"), sharded.followers("0002")[0]
     for member in sharded.followers():
@@ -267,7 +270,8 @@ def lose_publications(monkeypatch, world: World) -> None:
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-@pytest.mark.parametrize("shard", [pytest.param("0001", marks=pytest.mark.nightly), "0002"])
+@pytest.mark.parametrize("shard", ["0001", "0002"])
+@pytest.mark.nightly
 def test_subscriber_stays_through_any_failover_if_all_messages_have_arrived(sharded, shard, fault):
     world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
     world.client(world.primary("0002")).call("PUBLISH", "news", "other shard")
