@@ -30,6 +30,9 @@ def counting_reclaim(self: LogHandoff) -> None:
 
 
 LogHandoff.on_quiescent, LogHandoff.reclaim = on_quiescent, counting_reclaim
-runs = {seed: run_config(replace(draw_config(int(seed)), native=True)) for seed in sys.argv[1:]}
+runs = {
+    seed: run_config(replace(draw_config(int(seed), draws_routers=False), native=True))
+    for seed in sys.argv[1:]
+}
 broken = {seed: str(run.violations[0]) for seed, run in runs.items() if run.violations}
 print(json.dumps({"broken": broken, **times}))

@@ -11,9 +11,10 @@ from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
 
-SNAPSHOTS = [seed for seed in range(300) if 0 < swarm.draw_config(seed).snapshot_bytes <= 1_000][:60]
+CONFIGS = [swarm.draw_config(seed, draws_routers=False) for seed in range(300)]
+SNAPSHOTS = [config.seed for config in CONFIGS if 0 < config.snapshot_bytes <= 1_000][:60]
 # Pipelines select databases themselves. Forcing their two databases into one would show each value twice.
-SNAPSHOTS = [seed for seed in SNAPSHOTS if swarm.draw_config(seed).plot != "pipelines"]
+SNAPSHOTS = [seed for seed in SNAPSHOTS if CONFIGS[seed].plot != "pipelines"]
 
 
 @pytest.mark.apart
@@ -35,6 +36,6 @@ def test_writes_stay_in_their_database(seed: int, monkeypatch: pytest.MonkeyPatc
         "azimuth.cluster.front.session.session.greeting",
         lambda protocol, user, database: greeting(protocol, user, 3),
     )
-    outcome = Simulation(swarm.draw_config(seed)).run()
+    outcome = Simulation(CONFIGS[seed]).run()
     assert outcome.violations == []
     assert outcome.acked > 0, "a run without acknowledged operations proves nothing"

@@ -149,7 +149,7 @@ def test_slots_move_over_the_longest_round_trip():
 
 @pytest.mark.parametrize("seed", seeds(0, 24))
 def test_random_faults_lose_nothing_when_each_zone_is_a_distant_region(seed):
-    drawn = draw_config(seed)
+    drawn = draw_config(seed, draws_routers=False)
     derived = RaftConfig.for_round_trip(40)
     timing = ("election_timeout_min_ms", "election_timeout_max_ms", "heartbeat_ms", "lease_ms")
     raft = replace(

@@ -32,10 +32,11 @@ REPLACING_SHARE = 0.2
 KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", "effects")
 
 
-def draw_config(seed: int) -> SimConfig:
-    """Return the run configuration that `seed` generates."""
+def draw_config(seed: int, *, draws_routers: bool = True) -> SimConfig:
+    """Return the run configuration that `seed` generates. Without `draws_routers`, it omits the changes of
+    routers.py, for a caller that adds features of its own."""
     config = draw_archive(draw_migration(draw_first_start(profiles.apply_profile(_draw_mix(seed)))))
-    return draw_value_sizes(draw_timeouts(draw_router(config)))
+    return draw_value_sizes(draw_timeouts(draw_router(config) if draws_routers else config))
 
 
 def _draw_mix(seed: int) -> SimConfig:
