@@ -117,6 +117,7 @@ class Router:
             settings.primary_wait_us,
             self._poll_urgently,
             settings.pipeline_order,
+            self.explain,
         )
         self.server_state = SharedServerState(
             lane_queue=LaneQueue(host.now_us, host.call_later),
@@ -171,6 +172,8 @@ class Router:
             clients_evicted=self.memory_budget.evicted + self.open_sessions.pending_logins.evicted,
             commands=commands + (0 if native_path is None else native_path.core.counters()[0]),
             errors=self.errors,
+            settlements_complete=self.forwarder.count_settlements(are_complete=True),
+            settlements_incomplete=self.forwarder.count_settlements(are_complete=False),
         )
 
     def _why_not_ready(self) -> str:

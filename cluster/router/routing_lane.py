@@ -25,7 +25,7 @@ from operator import attrgetter
 from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.errors import ClusterDown
+from azimuth.cluster.errors import ClusterDown, ReplyError
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver, ReplyTo
@@ -46,7 +46,8 @@ PART_BYTES: Final = 1 << 10  # the memory of one part of a split command, beside
 _REPEATABLE: Final = (RequestKind.READ, RequestKind.REPEATABLE)
 _UNWATCH: Final = encode_command([b"UNWATCH"])
 # Not LOADING, after which redis-py repeats a whole pipeline, including the commands that have run.
-_NO_PRIMARY: Final = ClusterDown("The shard has no serving primary").resp()
+_OUTAGE: Final = ClusterDown("The shard has no serving primary")
+_NO_PRIMARY: Final = _OUTAGE.resp()
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,7 @@ class RoutingServices:
     primary_wait_us: int
     on_waiting: Callable[[], None]  # makes the router poll the nodes more often for a moment
     order: PipelineOrder
+    explain: Callable[[ReplyError], ReplyError]  # adds the cause of an outage, if it lies at the router
 
 
 class NoConnection:
@@ -291,7 +293,7 @@ class RoutingLane(ClientLane):
         if not has_timed_out:
             self._schedule_retry()
             return False
-        self._fail(request, _NO_PRIMARY)
+        self._fail(request, self._services.explain(_OUTAGE).resp())
         return True
 
     def _has_timed_out(self, request: Request, shard: ShardId) -> bool:
@@ -382,7 +384,7 @@ class RoutingLane(ClientLane):
             if request.reply is not None:
                 continue
             if self._has_timed_out(request, refused[request]):
-                self._fail(request, _NO_PRIMARY)
+                self._fail(request, self._services.explain(_OUTAGE).resp())
             else:
                 self._unsent.appendleft(request)
                 self._is_backing_off = True

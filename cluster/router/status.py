@@ -20,3 +20,5 @@ class RouterStatus(NamedTuple):
     clients_evicted: int
     commands: int
     errors: Mapping[str, int]  # the router's own error replies, by their first word
+    settlements_complete: int
+    settlements_incomplete: int  # a command stayed in doubt, or its client had gone

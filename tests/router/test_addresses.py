@@ -90,6 +90,8 @@ def test_writes_count_once_if_every_connection_goes_through_a_load_balancer(rele
     world.crash(primary.id)
     world.run_until(lambda: all(client.replies or client.closed for client in clients))
     assert [client.replies for client in clients] == [[2]] * len(clients)
+    status = router.router.status()
+    assert (status.settlements_complete, status.settlements_incomplete) == (len(clients), 0)
 
 
 def test_load_balancer_is_used_only_while_a_node_does_not_answer_at_its_own_address():

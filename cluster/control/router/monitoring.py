@@ -33,10 +33,12 @@ def families(status: RouterStatus) -> Iterator[Metric]:
         ("commands", "Commands of clients.", status.commands),
     ):
         yield CounterMetricFamily(_PREFIX + name, text, value)
+    settlements = {"complete": status.settlements_complete, "incomplete": status.settlements_incomplete}
     gauge, counter = GaugeMetricFamily, CounterMetricFamily
     yield _labelled(gauge, "shard_has_primary", "Whether the router knows it.", "shard", status.has_primary)
     yield _labelled(counter, "primaries_found", "Primaries, by shard.", "shard", status.primaries_found)
     yield _labelled(counter, "errors", "The router's own error replies.", "error", status.errors)
+    yield _labelled(counter, "settlements", "Lost connections that had commands.", "result", settlements)
 
 
 def _labelled(

@@ -1,6 +1,7 @@
 """Runs the resumptions of one forwarder for one shard: waits for a primary, and limits their connections."""
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable
 from itertools import count
 from typing import Final, Protocol
@@ -44,6 +45,7 @@ class Settler:
         """Start without resumptions. `connect` opens a connection to a node's client port. `secret` must be
         random for each process and shard, because the keys of connections are derived from it."""
         self.known_commit_index = host.known_commit_index
+        self.results = Counter[bool]()  # of the finished resumptions: whether all requests were answered
         self._host = host
         self._connect = connect
         self._secret = secret
@@ -61,7 +63,12 @@ class Settler:
 
     def settle(self, loss: Loss) -> Resumption:
         """Begin to settle the requests of a lost connection. No callback runs before this method returns."""
-        resumption = Resumption(loss, self, self._host.now_us())
+
+        def on_done(is_complete: bool) -> None:
+            self.results[is_complete] += 1
+            loss.on_done(is_complete)
+
+        resumption = Resumption(loss._replace(on_done=on_done), self, self._host.now_us())
         self._host.call_soon(lambda: self._begin(resumption))
         return resumption
 

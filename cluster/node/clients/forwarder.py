@@ -242,6 +242,10 @@ class Forwarder:
     def _on_unreached(self, node: NodeId) -> None:
         self._paused_until_us[node] = self._host.now_us() + UNREACHABLE_PAUSE_US
 
+    def count_settlements(self, *, are_complete: bool) -> int:
+        """Return how many lost connections were settled with all their requests answered, or without."""
+        return sum(settler.results[are_complete] for settler in self._settlers.values())
+
     def _settler(self, shard: ShardId) -> Settler:
         if shard not in self._settlers:
             host = _ShardView(self._host, self._view, shard, partial(self._current_primary, shard))
