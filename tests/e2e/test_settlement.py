@@ -13,9 +13,9 @@ from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 
-PATHS = [pytest.param("python", marks=pytest.mark.feature("use/plain"))]
+PATHS = [pytest.param("python", marks=pytest.mark.feature("use/failovers"))]
 if native.core is not None:
-    PATHS = [pytest.param("native", marks=pytest.mark.feature("use/plain")), "python"]
+    PATHS = [pytest.param("native", marks=pytest.mark.feature("use/failovers")), "python"]
 
 
 @pytest.fixture(params=PATHS)
