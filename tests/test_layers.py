@@ -49,6 +49,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "cluster.front",
         "cluster.engine.protocol",
         "cluster.shard.acl",
+        "cluster.shard.routing.slots",
         "cluster.node.clients",
     ),
     "cluster.native": ("cluster.front", "cluster.engine.protocol", "cluster.shard.ledger"),

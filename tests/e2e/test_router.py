@@ -56,6 +56,7 @@ def metric(router: TemporaryRouter, name: str) -> float:
 
 
 @pytest.mark.feature("use/router")
+@pytest.mark.feature("use/failovers")
 @pytest.mark.skipif(
     importlib.util.find_spec("flask_caching") is None, reason=needs_tool("the caches' libraries")
 )

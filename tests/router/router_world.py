@@ -1,5 +1,6 @@
 """A router in front of the nodes of a `World`, on virtual time."""
 
+import hashlib
 import random
 from functools import partial
 from types import SimpleNamespace
@@ -8,10 +9,12 @@ import hiredis
 
 from azimuth.cluster.router.host import RouterSettings
 from azimuth.cluster.router.router import Router
+from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.types import Log, NullLog
 from tests.support.node_world import Client, FrontLane, World, behind_native_path, inline_path
 
 SECOND = 1_000_000
+FAULTS = {"crash": "start", "pause": "resume", "isolate": None}
 
 
 def unreplicated_world() -> World:
@@ -20,6 +23,29 @@ def unreplicated_world() -> World:
     for shard in world.topology.shards:
         world.primary(shard.id)
     return world
+
+
+def set_passwords(world, **passwords):
+    node, rules = world.primary().node, {"app": "~* &* +@all", "reader": "~* +get", "caller": "~* +evalsha"}
+    users = {
+        name: User(name, rules[name], (hashlib.sha256(password.encode()).hexdigest(),))
+        for name, password in passwords.items()
+    }
+    node.propose_access(Access(node.users.access.version + 1, users))
+    world.run(SECOND)
+
+
+def fail_primary(world, fault):
+    """Apply `fault` to the first shard's primary, and repair it once that has a successor."""
+    old = world.primary().id
+    getattr(world, fault)(old)
+    world.primary(but=old)
+    world.run(SECOND // 2)
+    if FAULTS[fault] is None:
+        world.heal()
+    else:
+        getattr(world, FAULTS[fault])(old)
+    world.run(SECOND)
 
 
 class WorldRouter:

@@ -4,10 +4,8 @@ import pytest
 
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
-from tests.router.router_world import SECOND, WorldRouter
+from tests.router.router_world import FAULTS, SECOND, WorldRouter, fail_primary
 from tests.support.node_world import text_code, transport_of
-
-FAULTS = {"crash": "start", "pause": "resume", "isolate": None}
 
 
 @pytest.fixture(params=["plain", "sharded"])
@@ -16,19 +14,6 @@ def world(request):
     world.primary()
     world.run(SECOND)
     return world
-
-
-def fail_primary(world, fault):
-    """Apply `fault` to the first shard's primary, and repair it once that has a successor."""
-    old = world.primary().id
-    getattr(world, fault)(old)
-    world.primary(but=old)
-    world.run(SECOND // 2)
-    if FAULTS[fault] is None:
-        world.heal()
-    else:
-        getattr(world, FAULTS[fault])(old)
-    world.run(SECOND)
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -4,22 +4,11 @@ import hashlib
 
 import pytest
 
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
-from tests.router.router_world import SECOND, WorldRouter
+from tests.router.router_world import SECOND, WorldRouter, set_passwords
 from tests.support.node_world import text_code
-
-
-def set_passwords(world, **passwords):
-    node, rules = world.primary().node, {"app": "~* &* +@all", "reader": "~* +get", "caller": "~* +evalsha"}
-    users = {
-        name: User(name, rules[name], (hashlib.sha256(password.encode()).hexdigest(),))
-        for name, password in passwords.items()
-    }
-    node.propose_access(Access(node.users.access.version + 1, users))
-    world.run(SECOND)
 
 
 @pytest.fixture(params=["plain", "sharded"])

@@ -11,8 +11,7 @@ from azimuth.cluster.front.engine.multiplexing import FIRST_LOGIN_S, ROUTER, pre
 from azimuth.cluster.front.protocol.resp import OK
 from tests.node.plain_world import PlainWorld
 from tests.router.multiplexed_world import MultiplexingRouter, accept_connections
-from tests.router.router_world import SECOND
-from tests.router.test_logins import set_passwords
+from tests.router.router_world import SECOND, set_passwords
 from tests.support.node_world import Client, text_code
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")

@@ -13,8 +13,7 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NullLog
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
-from tests.router.router_world import SECOND, WorldRouter, unreplicated_world
-from tests.router.test_failovers import fail_primary
+from tests.router.router_world import SECOND, WorldRouter, fail_primary, unreplicated_world
 from tests.support.node_world import World, text, text_code
 
 TRANSACTIONS = CrossSlotMode.SPLIT_TRANSACTIONS
