@@ -2,6 +2,7 @@
 
 import hashlib
 import random
+from contextlib import contextmanager
 from functools import partial
 from types import SimpleNamespace
 
@@ -14,6 +15,7 @@ from azimuth.cluster.types import Log, NullLog
 from tests.support.node_world import Client, FrontLane, World, behind_native_path, inline_path
 
 SECOND = 1_000_000
+MOMENT = SECOND // 20
 FAULTS = {"crash": "start", "pause": "resume", "isolate": None}
 
 
@@ -46,6 +48,22 @@ def fail_primary(world, fault):
     else:
         getattr(world, FAULTS[fault])(old)
     world.run(SECOND)
+
+
+@contextmanager
+def paused(world, shard):
+    """Keep the only node of `shard` from answering."""
+    node = world.primary(shard).id
+    world.pause(node)
+    yield
+    world.resume(node)
+
+
+def connected_client(router, keys):
+    client = router.client()
+    client.call("MGET", *keys)
+    client.replies.clear()
+    return client
 
 
 class WorldRouter:

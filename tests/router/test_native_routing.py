@@ -15,8 +15,14 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
 from tests.router.multiplexed_world import MultiplexingRouter
-from tests.router.router_world import SECOND, WorldRouter, unreplicated_world
-from tests.router.test_pipeline_order import MOMENT, connected_client, paused
+from tests.router.router_world import (
+    MOMENT,
+    SECOND,
+    WorldRouter,
+    connected_client,
+    paused,
+    unreplicated_world,
+)
 from tests.support.node_world import text_code
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")

@@ -1,7 +1,6 @@
 """The order in which a router runs one client's commands for several shards, and large pipelines."""
 
 import hashlib
-from contextlib import contextmanager
 
 import pytest
 
@@ -10,12 +9,18 @@ from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.router.host import PipelineOrder
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move
-from tests.router.router_world import SECOND, WorldRouter, unreplicated_world
+from tests.router.router_world import (
+    MOMENT,
+    SECOND,
+    WorldRouter,
+    connected_client,
+    paused,
+    unreplicated_world,
+)
 from tests.support.logs import EventLog
 from tests.support.node_world import World
 
 TOTAL, SLOT = PipelineOrder.TOTAL, PipelineOrder.SLOT
-MOMENT = SECOND // 20
 
 
 @pytest.fixture
@@ -27,22 +32,6 @@ def world():
 def keys(world):
     """Return a key of each shard."""
     return key_of(world, FIRST), key_of(world, SECOND_SHARD)
-
-
-@contextmanager
-def paused(world, shard):
-    """Keep the only node of `shard` from answering."""
-    node = world.primary(shard).id
-    world.pause(node)
-    yield
-    world.resume(node)
-
-
-def connected_client(router, keys):
-    client = router.client()
-    client.call("MGET", *keys)
-    client.replies.clear()
-    return client
 
 
 @pytest.mark.parametrize(("order", "seen"), [(TOTAL, None), (SLOT, b"1")])
