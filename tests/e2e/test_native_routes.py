@@ -168,7 +168,7 @@ def test_clients_that_block_or_do_not_read_delay_no_other_client_of_the_follower
     assert client.rpush("queue", "job") == client.llen("queue") == 1, "nothing is popped for a closed client"
 
 
-def test_only_a_node_of_the_cluster_can_open_a_multiplexed_connection(make_cluster) -> None:
+def test_unknown_token_opens_no_multiplexed_connection(make_cluster) -> None:
     cluster = make_cluster(plain=True)
     with socket.create_connection(cluster.address(cluster.primary()), DEADLINE_S) as connection:
         connection.sendall(preface(b"0" * 64))

@@ -80,7 +80,7 @@ def measure_routing(name: str, run: Run) -> list[Result]:
                 found = run.compare(f"{name}.{work_name}", description, work.load, [routed, *peers])
                 if proxy is None:
                     found = replace(found, note="; ".join(filter(None, [found.note, NO_TWEMPROXY])))
-                results.append(found.result(ops_per_s, "ops/s", proxy and target, at_least=True))
+                results.append(found.result(ops_per_s, "ops/s", target if proxy else None, at_least=True))
     return results
 
 
