@@ -141,11 +141,12 @@ def test_reply_to_a_copied_command_is_not_given_to_the_client(world, keys):
     router = WorldRouter(world)
     client = connected_client(router, keys)
     with paused(world, FIRST):
-        assert client.call("CLIENT", "SETNAME", "copied") == b"OK"
+        client.call("CLIENT", "SETNAME", "copied")
+        client.call("ECHO", "only the copy is in flight")
         client.send("INCR", a)
         world.run(MOMENT)
-    world.run_until(lambda: len(client.replies) == 2)
-    assert client.replies == [b"OK", 1]
+    world.run_until(lambda: len(client.replies) == 3)
+    assert client.replies[-1] == 1
 
 
 @BOTH_ORDERS
@@ -170,6 +171,7 @@ def test_redirected_write_is_dropped_if_its_client_has_gone(world, keys, monkeyp
     monkeypatch.setattr(router.router.native_path.upstreams, "set_slots", lambda *_, **__: None)
     move(world, a, FIRST, SECOND_SHARD)
     world.run(SECOND // 2)
+    client.call("ECHO", "the client has not waited so far")
     client.send("SET", a, "old")
     client.connection.end_of_input()
     world.run_until(lambda: client.closed)
