@@ -4,7 +4,7 @@ import pytest
 
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 from tests.node.sharded_world import SECOND_SHARD, key_of
-from tests.router.forwarders import ROUTERS, Forwarding, every_forwarder
+from tests.router.forwarders import PATHS, Forwarding, every_forwarder
 from tests.router.router_world import SECOND, RouterClient
 
 
@@ -103,7 +103,7 @@ def test_commands_of_a_client_that_has_gone_do_not_reach_the_next_primary(kind, 
     assert client.closed and setup.client().call("GET", key) is None
 
 
-@pytest.mark.parametrize("kind", ROUTERS[-1:])
+@pytest.mark.parametrize("kind", [f"sharded_router-{path}" for path in PATHS])
 def test_write_for_a_healthy_shard_is_dropped_behind_a_read_for_a_hung_one(kind, monkeypatch):
     setup = Forwarding(kind, monkeypatch)
     world, state = setup.world, key_of(setup.world, SECOND_SHARD)

@@ -23,6 +23,12 @@ from tests.support.node_world import World
 TOTAL, SLOT = PipelineOrder.TOTAL, PipelineOrder.SLOT
 
 
+@pytest.fixture(autouse=True)
+def default_command_path(monkeypatch):
+    """Use the Python path. test_native_routing.py tests the same rules in C."""
+    monkeypatch.setattr(World, "native", False)
+
+
 @pytest.fixture
 def world():
     return unreplicated_world()
@@ -134,7 +140,6 @@ def test_refused_commands_are_sent_again_in_their_order(world, keys, monkeypatch
 def test_invalidation_does_not_overtake_a_reply_that_waits_for_another_shard(
     keys, is_split, event, monkeypatch
 ):
-    monkeypatch.setattr(World, "native", False)  # the test writes to the node's session
     world, (a, b) = unreplicated_world(), keys
     client = WorldRouter(world, pipeline_order=SLOT).client()
     client.pipeline(("HELLO", 3), ("MSET", a, 1, b, "cached"))
@@ -164,8 +169,7 @@ def test_router_of_several_shards_mentions_slot_order_at_its_start(world, order,
 
 
 @pytest.mark.parametrize("order", PipelineOrder)
-def test_slow_pipeline_is_read_up_to_half_of_the_memory_budget(keys, order, monkeypatch):
-    monkeypatch.setattr(World, "native", False)  # so that the client sees at once when it is not read
+def test_slow_pipeline_is_read_up_to_half_of_the_memory_budget(keys, order):
     world, budget = unreplicated_world(), 16 * BUFFERED_BYTES_MAX
     client = WorldRouter(world, pipeline_order=order, client_memory_bytes_max=budget).client()
     client.call("MGET", *keys)
