@@ -171,7 +171,9 @@ def test_router_of_several_shards_mentions_slot_order_at_its_start(world, order,
 @pytest.mark.parametrize("order", PipelineOrder)
 def test_slow_pipeline_is_read_up_to_half_of_the_memory_budget(keys, order):
     world, budget = unreplicated_world(), 16 * BUFFERED_BYTES_MAX
-    client = WorldRouter(world, pipeline_order=order, client_memory_bytes_max=budget).client()
+    client = WorldRouter(
+        world, pipeline_order=order, client_memory_bytes_max=budget, keeps_memory_limit=True
+    ).client()
     client.call("MGET", *keys)
     world.pause(world.primary().id)
     sent = 0
