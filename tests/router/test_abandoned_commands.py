@@ -91,16 +91,18 @@ def test_retried_read_and_its_write_are_dropped_if_the_client_goes_while_connect
 def test_commands_of_a_client_that_has_gone_do_not_reach_the_next_primary(kind, monkeypatch):
     monkeypatch.setattr("azimuth.cluster.front.session.abandonment.WAIT_US_MAX", 60 * SECOND)
     setup = Forwarding(kind, monkeypatch)
-    world, key, client = setup.world, setup.key, setup.client()
+    world, key, client, held = setup.world, setup.key, setup.client(), setup.client()
     old = world.primary().id
     world.pause(old)
     client.send_all(("GET", key), ("SET", key, "old"))
+    held.send_all(("GET", key), ("HELLO", 2), ("SET", key, "held"))  # only the read is in flight
     end_input(client)
+    end_input(held)
     world.run(1_000)
     world.crash(old)
     world.primary(but=old)
     world.run(SECOND)
-    assert client.closed and setup.client().call("GET", key) is None
+    assert client.closed and held.closed and setup.client().call("GET", key) is None
 
 
 @pytest.mark.parametrize("kind", [f"sharded_router-{path}" for path in PATHS])

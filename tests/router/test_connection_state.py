@@ -198,6 +198,7 @@ def test_write_is_settled_while_tracking_is_being_restored(kind, engine_saw, mon
     while len(engine_saw) == restored:
         world.run(20)
     setup.delay_replies(60 * SECOND)
+    world.run(10_000)  # the handshake ends, and the write is queued behind the setting
     crash_primary(setup)
     world.run_until(lambda: 1 in client.replies or client.closed)
     assert not client.closed and setup.client().call("GET", setup.key) == b"1"

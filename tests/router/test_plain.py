@@ -83,7 +83,7 @@ def test_clients_beyond_the_limit_are_refused(world):
 
 
 def test_client_that_exceeds_the_memory_budget_is_disconnected(world):
-    router = WorldRouter(world, client_memory_bytes_max=1 << 20)
+    router = WorldRouter(world, client_memory_bytes_max=1 << 20, keeps_memory_limit=True)
     small, large = router.client(), router.client()
     large.connection.receive(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$4000000\r\n" + bytes(2 << 20))
     world.run_until(lambda: large.closed)
