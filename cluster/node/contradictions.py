@@ -17,6 +17,7 @@ A member that forges plausible votes or entries cannot be recognized at once. On
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from azimuth.cluster.errors import NewerFormat
@@ -93,7 +94,8 @@ class Contradictions(Part):
 
     def _check_entries(self, sender: NodeId, message: AppendEntries, now_us: int) -> None:
         raft = self._context.raft
-        self._validate(sender, lambda: [validate_entry(entry) for entry in message.entries])
+        for received in message.entries:
+            self._validate(sender, partial(validate_entry, received))
         raft.reclaim_log()
         entry = find_discontinuity(message, raft, self._context.replica.stream)
         if entry is None:

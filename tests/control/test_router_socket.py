@@ -34,7 +34,7 @@ def test_socket_of_a_running_router_is_left_alone():
 
 
 def test_other_file_is_left_alone():
-    PATH.write_text("data")
+    PATH.write_text("data", encoding="utf-8")
     with pytest.raises(ConfigError, match=r"cannot listen on router\.sock"), bind_unix(PATH, 0o600):
         pass
-    assert PATH.read_text() == "data"
+    assert PATH.read_text(encoding="utf-8") == "data"
