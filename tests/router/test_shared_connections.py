@@ -144,3 +144,12 @@ def test_random_frames_before_a_login_change_nothing_and_leave_no_session(world)
     world.run(SECOND)
     assert not clients.sessions
     assert Multiplexed(world).on_stream(1, LOGIN, ("GET", "a")) == [b"OK", None]
+
+
+def test_connection_from_a_host_that_a_new_network_rule_refuses_is_closed(world):
+    connection, clients = Multiplexed(world), world.primary().node.clients
+    clients.disconnect_hosts(lambda host: host == "198.51.100.1")
+    assert connection.on_stream(1, LOGIN) == [b"OK"]
+    clients.disconnect_hosts(lambda host: host == "192.0.2.1")
+    assert connection.on_stream(2, LOGIN, ("SET", "a", 1)) == []
+    assert connection.closed

@@ -41,6 +41,8 @@ def preface(token: bytes) -> bytes:
 class StreamAcceptor(Protocol):
     """The creator of the sessions for the streams of one multiplexed connection."""
 
+    address: str  # from which the connection comes
+
     def accept_streams(self, connection: int) -> None: ...
     def has_seen_login(self) -> bool: ...
 
@@ -152,6 +154,13 @@ class MultiplexedUpstreams(Upstreams):
                 connection.seconds_without_login += 1
                 if connection.seconds_without_login > FIRST_LOGIN_S:
                     self._close_incoming(index)
+
+    def disconnect_addresses(self, may_not_stay: Callable[[str], bool]) -> None:
+        """Close the connections from the addresses that `may_not_stay`. Their new streams would otherwise
+        avoid the listener's network rules."""
+        for index, connection in list(self._incoming.items()):
+            if may_not_stay(connection.acceptor.address):
+                self._close_incoming(index)
 
     def _close_incoming(self, index: int) -> None:
         del self._incoming[index]

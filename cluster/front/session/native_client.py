@@ -64,7 +64,7 @@ class _StreamSessions:
     """The `StreamAcceptor` of a forwarder's multiplexed connection from `address`."""
 
     def __init__(self, native_path: NativePath, owner: SessionOwner, address: str) -> None:
-        self._native_path, self._owner, self._address = native_path, owner, address
+        self._native_path, self._owner, self.address = native_path, owner, address
         self._sessions: list[Session] | None = []  # None once one of them has logged in
 
     def accept_streams(self, connection: int) -> None:
@@ -75,7 +75,7 @@ class _StreamSessions:
             if not core.upstreams.accept_stream(connection, number):
                 core.close(number)
                 return
-            client = ThreadClient(self._native_path, number, self._owner, self._address)
+            client = ThreadClient(self._native_path, number, self._owner, self.address)
             client.begin(b"")
             if self._sessions is not None and client.session is not None:
                 self._sessions.append(client.session)

@@ -263,10 +263,17 @@ class Clients(Part):
         self.lanes.keep_only(users.engine_names())
 
     def disconnect_hosts(self, may_not_stay: Callable[[str], bool]) -> None:
+        """Disconnect the clients, and close the multiplexed connections, of the hosts that `may_not_stay`."""
+
+        def is_refused(address: str) -> bool:
+            return may_not_stay(address.rpartition(":")[0])
+
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
-            if may_not_stay(session.address.rpartition(":")[0]):
+            if is_refused(session.address):
                 session.disconnect()
+        if self.native_path is not None:
+            self.native_path.upstreams.disconnect_addresses(is_refused)
 
     def dismiss_all(self) -> None:
         """Close each client's connection after its next reply, because this node is about to stop serving.
