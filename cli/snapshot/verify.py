@@ -111,4 +111,5 @@ def _print_shards(
         return
     for each in checked:
         digest = each.digest if each.digest_compared else f"{each.digest} (not compared: none was recorded)"
-        click.echo(f"shard {each.shard}: {each.keys:,} keys, {size_text(each.size)}, digest {digest}")
+        keys = "1 key" if each.keys == 1 else f"{each.keys:,} keys"
+        click.echo(f"shard {each.shard}: {keys}, {size_text(each.size)}, digest {digest}")

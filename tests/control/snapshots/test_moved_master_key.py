@@ -31,6 +31,10 @@ def test_verify_takes_the_key_from_its_option(run):
     assert "snapshot it is whole" in run("verify", "--key", "file:moved.keys").output
 
 
+def test_verify_counts_a_single_key_in_the_singular(run):
+    assert "shard 0001: 1 key, " in run("verify", "--key", "file:moved.keys").output
+
+
 def test_restore_takes_the_key_from_the_option_of_the_new_cluster(run):
     words = ["restore", "--dir", "new", "--dry-run"]
     assert "name its master key with --encrypt" in output_of(run(*words))
