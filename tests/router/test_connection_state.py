@@ -193,12 +193,18 @@ def test_write_is_settled_while_tracking_is_being_restored(kind, engine_saw, mon
     client.pipeline(("HELLO", 3), ("CLIENT", "TRACKING", "ON"))
     setup.fail_over()
     client.replies.clear()
-    restored = len(engine_saw)
-    client.send("INCR", setup.key)
-    while len(engine_saw) == restored:
-        world.run(20)
-    setup.delay_replies(60 * SECOND)
-    world.run(10_000)  # the handshake ends, and the write is queued behind the setting
+    handle = connection_commands.HANDLERS[b"client"]
+
+    def lose_reply_to_setting(engine, lane, argv):
+        if argv[1].lower() == b"tracking":
+            setup.delay_replies(60 * SECOND)
+        return handle(engine, lane, argv)
+
+    with monkeypatch.context() as lossy:
+        lossy.setitem(connection_commands.HANDLERS, b"client", lose_reply_to_setting)
+        client.send("INCR", setup.key)
+        world.run(20_000)
+    assert not client.replies
     crash_primary(setup)
     world.run_until(lambda: 1 in client.replies or client.closed)
     assert not client.closed and setup.client().call("GET", setup.key) == b"1"
