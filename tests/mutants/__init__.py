@@ -25,7 +25,7 @@ import importlib
 import pkgutil
 from dataclasses import dataclass
 
-_REGRESSION_TEST = "tests/sim/test_regressions.py::test_regression["
+REGRESSION_TEST = "tests/sim/test_regressions.py::test_regression["
 DATA_LOOP_TESTS = "tests/sim/test_data_loop.py::"
 RARE_PATH_TESTS = "tests/sim/test_rare_paths.py::"
 ROUTER_TESTS = "tests/sim/test_routers.py::"
@@ -33,7 +33,7 @@ ROUTER_TESTS = "tests/sim/test_routers.py::"
 
 def regression(number: int) -> str:
     """Returns the pytest node id of a scenario in tests/sim/regressions."""
-    return f"{_REGRESSION_TEST}{number}]"
+    return f"{REGRESSION_TEST}{number}]"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +49,7 @@ class Mutant:
 
     @property
     def is_simulated(self) -> bool:
-        return self.test.startswith((_REGRESSION_TEST, DATA_LOOP_TESTS, RARE_PATH_TESTS, ROUTER_TESTS))
+        return self.test.startswith((REGRESSION_TEST, DATA_LOOP_TESTS, RARE_PATH_TESTS, ROUTER_TESTS))
 
     @property
     def changes_c(self) -> bool:

@@ -41,7 +41,5 @@ def test_referenced_process_tests_exist() -> None:
 def test_every_script_has_a_mutant() -> None:
     areas = mutants.mutants_by_area().values()
     tested = {mutant.test for area in areas for mutant in area if mutant.is_simulated}
-    scripts = {
-        test for test in tested if not test.startswith((mutants.DATA_LOOP_TESTS, mutants.RARE_PATH_TESTS))
-    }
+    scripts = {test for test in tested if test.startswith(mutants.REGRESSION_TEST)}
     assert scripts == {mutants.regression(number) for number in REGRESSIONS}
