@@ -21,7 +21,7 @@ from azimuth.cluster.router.host import RouterHost, open_control_lane
 
 Login = tuple[bytes, bytes]  # user and password
 LOGINS_KEPT_MAX: Final = 64
-ANSWER_US: Final = 500_000  # then another node is asked
+ANSWER_US: Final = 500_000  # then another node is asked, unless the nodes have been slower lately
 NODES_ASKED_MAX: Final = 3  # before a login is refused, unless a node that knows all users refuses it
 _WRONG: Final = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 
@@ -81,7 +81,7 @@ class LoginChecker:
         the position of the one to begin with. A check fails with LOADING if none has answered within
         `wait_us`."""
         self._host = host
-        self._wait_us = wait_us
+        self._wait_us = max(wait_us, ANSWER_US)
         self._candidates = candidates
         self._rank = rank
         # Checks the logins that a node has refused although it may be behind
@@ -91,6 +91,7 @@ class LoginChecker:
         self._asked: Candidate | None = None
         self._failures = 0  # of the connections since the last answer
         self._progress_us = 0  # when the oldest check began to wait on the current connection
+        self._timeout_us = ANSWER_US  # for an answer, which on a new connection includes the TLS handshake
 
     def check(self, arguments: Sequence[bytes], on_done: Callable[[bytes], None]) -> None:
         """Send AUTH with `arguments` to a node, and later pass its reply to `on_done`."""
@@ -110,16 +111,13 @@ class LoginChecker:
         if self._lane is None:
             self._connect()
         else:
-            self._lane.submit(ReplyTo(partial(self._on_reply, self._lane)), check.raw)
+            self._send(self._lane, check)
 
     def on_tick(self, now_us: int) -> None:
-        if (
-            self._checks
-            and self._lane is not None
-            and now_us - self._progress_us >= ANSWER_US << self._failures
-        ):
+        if self._checks and self._lane is not None and now_us - self._progress_us >= self._timeout_us:
+            self._allow_twice(self._timeout_us)
             self._on_lost()
-        while self._lane is None and self._checks and now_us >= self._checks[0].deadline_us:
+        while self._checks and now_us >= self._checks[0].deadline_us:
             self._checks.popleft().on_done(Loading("No node answers, so the login cannot be checked").resp())
         if self._lane is None and self._checks:
             self._connect()
@@ -137,16 +135,27 @@ class LoginChecker:
         lane = self._lane = open_control_lane(self._host, asked.address, self._on_lost)
         lane.submit_and_discard(asked.expected.command)  # another node closes the connection
         for check in self._checks:
-            lane.submit(ReplyTo(partial(self._on_reply, lane)), check.raw)
+            self._send(lane, check)
 
-    def _on_reply(self, lane: ClientLane, reply: bytes) -> None:
+    def _send(self, lane: ClientLane, check: _Check) -> None:
+        lane.submit(ReplyTo(partial(self._on_reply, lane, check)), check.raw)
+
+    def _allow_twice(self, waited_us: int) -> None:
+        """Let the next answer take twice as long as the last wait, so that slow nodes can answer at all."""
+        self._timeout_us = max(ANSWER_US, min(2 * waited_us, self._wait_us // 2))
+
+    def _on_reply(self, lane: ClientLane, check: _Check, reply: bytes) -> None:
         if lane is not self._lane or self._asked is None:  # an earlier reply of the same read has closed it
             return
         if is_transient(reply):
             self._on_lost()
             return
+        self._allow_twice(self._host.now_us() - self._progress_us)
         self._failures, self._progress_us = 0, self._host.now_us()
-        check, may_be_behind = self._checks.popleft(), is_refusal(reply) and not self._asked.knows_all_users
+        if not self._checks or self._checks[0] is not check:  # it has timed out
+            return
+        self._checks.popleft()
+        may_be_behind = is_refusal(reply) and not self._asked.knows_all_users
         if may_be_behind and not self._checks and not self._asked.expected.node:
             self._close()  # the next connection to a load balancer may reach another node
         if may_be_behind and self._next is not None:

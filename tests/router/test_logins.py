@@ -1,9 +1,14 @@
 """A router passes on each client's login, and has none of its own."""
 
 import hashlib
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
+from azimuth.cluster.front.engine.identity import NodeIdentity
+from azimuth.cluster.front.protocol.resp import OK
+from azimuth.cluster.router.logins import Candidate, LoginChecker
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
@@ -134,3 +139,53 @@ def test_router_takes_the_size_limits_of_the_cluster(world):
     replies = router.client().pipeline(("AUTH", "app", "secret"), ("MULTI",), ("SET", "b", value), ("EXEC",))
     assert replies == [b"OK", b"OK", b"QUEUED", [b"OK"]]
     assert router.router.memory_budget.bytes_max == world.primary().node.settings.client_memory_bytes_max
+
+
+class DistantNodes:
+    """A `RouterHost` whose nodes accept any login, but answer a new connection only after `handshake_us`."""
+
+    def __init__(self, handshake_us: int, wait_us: int) -> None:
+        self.now, self.connections = 0, 0
+        self._handshake_us, self._due = handshake_us, []
+        nodes = [Candidate(("node", port), NodeIdentity("c"), knows_all_users=True) for port in (1, 2, 3)]
+        self._checker = LoginChecker(self, wait_us, lambda: nodes)
+
+    def now_us(self) -> int:
+        return self.now
+
+    def call_soon(self, callback) -> None:
+        self._due.append((self.now, callback))
+
+    def connect(self, address, on_data, on_closed):
+        self.connections += 1
+        ready_us = self.now + self._handshake_us
+
+        def write(data: bytes) -> None:
+            self._due.append((ready_us, partial(on_data, OK * data.count(b"*"))))
+
+        return SimpleNamespace(write=write, close=lambda: None)
+
+    def log_in(self) -> bytes:
+        replies = []
+        self._checker.check([b"app", b"secret"], replies.append)
+        while not replies:
+            self.now += SECOND // 100
+            due, self._due = self._due, []
+            for at_us, callback in due:
+                callback() if at_us <= self.now else self._due.append((at_us, callback))
+            self._checker.on_tick(self.now)
+        return replies[0]
+
+
+@pytest.mark.parametrize("handshake_us", [SECOND * 6 // 10, 3 * SECOND])
+def test_logins_are_checked_on_one_connection_although_its_handshake_is_slow(handshake_us):
+    nodes = DistantNodes(handshake_us, wait_us=30 * SECOND)
+    assert [nodes.log_in(), nodes.log_in()] == [OK, OK]
+    connections = nodes.connections
+    assert (nodes.log_in(), nodes.connections) == (OK, connections)
+
+
+def test_login_fails_after_the_wait_if_no_node_answers():
+    nodes = DistantNodes(handshake_us=100 * SECOND, wait_us=4 * SECOND)
+    for count in (1, 2):
+        assert (nodes.log_in()[:8], nodes.now) == (b"-LOADING", count * 4 * SECOND)
