@@ -48,11 +48,18 @@ def program_lines(run: Result) -> list[Text]:
             pause = f"longest pause {program['longest_pause_ms']:,} ms"
             closed = f"idle connections lost: {program['disconnects']:,}"
             lines.append(Text(f"  {pause}; failovers of its shards: {program['failovers']:,}; {closed}"))
+            lines += [Text(f"  {text}") for text in _what_was_tested(run)]
         output = program["output"].splitlines()
         if len(output) > LINES_SHOWN:
             lines.append(Text("  | … (--report and --json keep more)", style="dim"))
         lines += [Text(f"  | {line[:LINE_CHARS_MAX]}", style="dim") for line in output[-LINES_SHOWN:]]
     return [*lines, Text()] if lines else []
+
+
+def _what_was_tested(run: Result) -> list[str]:
+    """Return what the check `app_traffic` has found, if it held. The summary lists unmet checks anyway."""
+    checks = run.get("expectations") or ()
+    return [check["found"] for check in checks if check["name"] == "app_traffic" and check["met"]]
 
 
 def program_sections(run: Result) -> Html:

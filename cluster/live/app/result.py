@@ -203,6 +203,8 @@ def _why_retry_untested(traffic: Traffic, run: Observations, done_us: int | None
 
 
 def _dropped_replies_text(traffic: Traffic) -> str:
+    if any(place.node is None for place in traffic.places("answered")):
+        return "no reply is dropped through a router, so the program's timeouts and retries are untested"
     names = sorted({write.name for write in traffic.writes if write.is_reply_dropped})
     return f"the reply to {' and '.join(names)} was dropped" if names else "no reply to a write was dropped"
 

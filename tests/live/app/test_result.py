@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.live.app.program import ProgramExit
+from azimuth.cluster.live.app.report import program_lines
 from azimuth.cluster.live.app.result import (
     Period,
     ProgramRun,
@@ -166,6 +167,18 @@ def test_a_silent_fault_must_drop_the_reply_to_the_riskiest_write(writes, droppe
     fault.step = replace(fault.step, options=replace(fault.step.options, silent=True))
     check = exposure_check(ProgramRun(ending(), meter.take()), observed(fault), done_us=12 * SECOND)
     assert check.verdict is verdict and found in check.found
+
+
+def test_the_summary_of_a_run_through_a_router_names_what_was_not_tested():
+    fault = kill(3, 5)
+    fault.step = replace(fault.step, options=replace(fault.step.options, silent=True))
+    other_shard = run_of([1, 4, 8], place=Place("0002", None)).traffic
+    app = run_of([1, 4, 8], place=Place("0001", None), traffic=other_shard)
+    check = exposure_check(app, observed(fault))
+    assert check.verdict is Verdict.HELD
+    run = {"application": {**app.as_json(), "failovers": 1}, "expectations": [check.as_json()]}
+    shown = "\n".join(line.plain for line in program_lines(run))
+    assert "timeouts and retries are untested" in shown and "no fault in shard 0002" in shown
 
 
 def test_a_run_without_faults_is_not_verified():
