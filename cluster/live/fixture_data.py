@@ -4,7 +4,8 @@ The data are keys, function libraries, cached scripts and index definitions. A f
 fixtures of a wider scope have loaded, so only what differs is deleted or written.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -56,6 +57,9 @@ class SavedData:
         self._settings = read_settings(Launcher(cluster.directory)).values
         self._shards: dict[str, SavedShard] = {}
         self._on_each_primary(self._save, "saved")
+
+    def matches(self, other: "SavedData") -> bool:
+        return (self._settings, self._shards) == (other._settings, other._shards)
 
     def restore(self) -> None:
         """Undo all changes since the data was saved. Raises AzimuthError if the cluster refuses that."""
@@ -117,6 +121,40 @@ class SavedData:
         with launcher.admin() as admin:
             for shard in self._cluster.shards:
                 wait_until(partial(attempt, shard), f"the data of shard {shard} is {outcome}")
+
+
+class Rollback:
+    """The undoing of all changes that one test makes after this object was created."""
+
+    def __init__(self, cluster: AzimuthCluster) -> None:
+        self._cluster = cluster
+        self._saved: SavedData | None = SavedData(cluster)  # None if the test's changes must stay
+
+    @contextmanager
+    def keeping_changes(self) -> Iterator[None]:
+        """Exempt the changes of the `with` block from the rollback. If they cannot be separated from earlier
+        changes of the test, cancel the rollback."""
+        saved, before = self._saved, self._current_data()
+        yield
+        after = self._current_data()
+        if saved is None or before is None or after is None:
+            self._saved = None
+        elif not after.matches(before):
+            self._saved = after if before.matches(saved) else None
+
+    def _current_data(self) -> SavedData | None:
+        """Return the cluster's data, or None during a fault, when a shard may have no primary."""
+        return SavedData(self._cluster) if is_whole(self._cluster) else None
+
+    def run(self) -> None:
+        if self._saved is not None:
+            self._saved.restore()
+
+
+def is_whole(cluster: AzimuthCluster) -> bool:
+    """Return whether every node runs and none is paused."""
+    launcher = Launcher(cluster.directory)
+    return launcher.running().keys() - launcher.paused() == set(launcher.node_ids())
 
 
 def restore_indexes(client: Any, found: Definitions, wanted: Definitions) -> None:

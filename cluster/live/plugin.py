@@ -13,20 +13,21 @@ until a test asks for a cluster, and without `--azimuth` the fixtures skip.
 import argparse
 import warnings
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, TypeVar
 
 import pytest
 
 if TYPE_CHECKING:
     from azimuth.cluster.live.fixture_cluster import AzimuthCluster
+    from azimuth.cluster.live.fixture_data import Rollback
 
 AzFailure = Callable[..., AbstractContextManager[str]]
 Fault = Callable[..., AbstractContextManager[list[str]]]
 
 SHARDS = 3
 SKIPPED = "needs a real cluster: run pytest --azimuth"
-KEEPS_DATA = pytest.StashKey[bool]()  # whether the changes of the current test must stay
+ROLLBACK: "pytest.StashKey[Rollback | None]" = pytest.StashKey()  # of the current test
 
 Target = TypeVar("Target", bound=Collection[str])
 
@@ -158,11 +159,13 @@ def azimuth_cluster(request: pytest.FixtureRequest) -> "Iterator[AzimuthCluster]
         cluster.close()
 
 
-def pytest_fixture_setup(request: pytest.FixtureRequest) -> None:
-    """Keep the data of a fixture of a wider scope that a running test requests with `getfixturevalue`. Other
-    such fixtures are set up before the data is saved."""
-    if request.scope != "function":
-        request.config.stash[KEEPS_DATA] = True
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep the data of a fixture of a wider scope that is set up during a test, as with `getfixturevalue`.
+    Other such fixtures are set up before the data is saved."""
+    rollback = request.config.stash.get(ROLLBACK, None)
+    with nullcontext() if rollback is None or request.scope == "function" else rollback.keeping_changes():
+        yield
 
 
 @pytest.fixture(autouse=True)
@@ -171,26 +174,21 @@ def _azimuth_reset(request: pytest.FixtureRequest) -> Iterator[None]:
     if not is_enabled(request.config) or "azimuth_cluster" not in request.fixturenames:
         yield
         return
-    from azimuth.cluster.control.local.launcher import Launcher
-    from azimuth.cluster.live.fixture_data import SavedData
+    from azimuth.cluster.live.fixture_data import Rollback, is_whole
 
     cluster = request.getfixturevalue("azimuth_cluster")
-
-    def is_whole() -> bool:
-        launcher = Launcher(cluster.directory)
-        return launcher.running().keys() - launcher.paused() == set(launcher.node_ids())
-
-    if not is_whole():  # a fixture of a wider scope keeps a fault in place
+    if not is_whole(cluster):  # a fixture of a wider scope keeps a fault in place
         yield
         return
     cluster.reset()
-    saved = None if request.config.getoption("azimuth_keep_data") else SavedData(cluster)
-    request.config.stash[KEEPS_DATA] = False
+    rollback = None if request.config.getoption("azimuth_keep_data") else Rollback(cluster)
+    request.config.stash[ROLLBACK] = rollback
     yield
-    if not is_whole():
+    request.config.stash[ROLLBACK] = None
+    if not is_whole(cluster):
         cluster.repair()
-    if saved is not None and not request.config.stash[KEEPS_DATA]:
-        saved.restore()
+    if rollback is not None:
+        rollback.run()
 
 
 @pytest.fixture

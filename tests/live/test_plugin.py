@@ -179,7 +179,7 @@ class TestWithACluster:
         pytester.makepyfile(CHANGES_DATA)
         error = "error::azimuth.cluster.live.plugin.FaultNotVerified"
         result = run(pytester, "--azimuth", option, f"--azimuth-module={SEARCH}", "-W", error)
-        result.assert_outcomes(passed=9, errors=1)
+        result.assert_outcomes(passed=13, errors=1)
         result.stdout.fnmatch_lines(['E *FaultNotVerified: not verified: *; aim it with of="KEY"*'])
 
     def test_data_stays_on_request(self, pytester: pytest.Pytester) -> None:
@@ -445,7 +445,26 @@ def test_changes(azimuth_cluster, db, az_failure, ending):
 @pytest.mark.parametrize("turn", range(2))
 def test_fixture_that_is_requested_late(request, db, turn):
     request.getfixturevalue("late")
-    assert db.get("late") == "loaded"
+    assert db.get("late") == "loaded" and db.incr("new") == 1
+
+@pytest.fixture(scope="module")
+def unrelated():
+    pass
+
+@pytest.mark.parametrize("turn", range(2))
+def test_fixture_without_data_that_is_requested_after_a_change(request, db, turn):
+    assert db.incr("new") == 1
+    request.getfixturevalue("unrelated")
+
+@pytest.fixture(scope="module")
+def later(db):
+    db.set("later", "loaded")
+
+@pytest.mark.parametrize("turn", range(2))
+def test_fixture_with_data_that_is_requested_after_a_change(request, db, turn):
+    db.incr("new")
+    request.getfixturevalue("later")
+    assert db.get("later") == "loaded"
 """
 
 ENDLESS = """
