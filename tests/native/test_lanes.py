@@ -179,7 +179,8 @@ def test_transaction_and_watch_move_to_python_with_the_client(front):
     front.answer(lane, OK + role())
     assert front.replies(client) == OK * 2 + QUEUED and front.unread[client] == encode("PING; EXEC")
     socket = front.core.socket_of(lane)
-    assert front.core.take_state(client) == ([[b"SET", b"a", b"1"]], {b"a"}, False, lane, socket, 77, 0, b"")
+    state = front.core.take_state(client)
+    assert state == ([[b"SET", b"a", b"1"]], {b"a"}, False, lane, socket, 77, 0, b"", ())
     assert front.core.take_state(client) is None and front.core.dedicated_lanes() == 0
 
 

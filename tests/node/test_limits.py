@@ -148,14 +148,15 @@ def test_connections_to_the_engine_are_limited_too() -> None:
     world = World()
     primary = world.primary()
     node = primary.node
-    clients = [world.client(primary) for _ in range(4)]
+    clients = [world.client(primary) for _ in range(5)]
     node.settings = replace(node.settings, sessions_max=3)
     for client in clients[:3]:
         assert client.call("WATCH", "k") == b"OK"
     for words in (("WATCH", "k"), ("SUBSCRIBE", "ch")):
         assert "max number of clients with a connection of their own" in text(clients[3].call(*words))
+    world.run_until(lambda: clients[3].closed)  # a client may take no notice of an error to SUBSCRIBE
     clients[0].hang_up()
-    assert clients[3].call("WATCH", "k") == b"OK"
+    assert clients[4].call("WATCH", "k") == b"OK"
 
 
 def test_no_more_commands_are_executed_while_too_many_replies_wait_for_their_commit(
