@@ -73,6 +73,7 @@ class ConsistencyChecker:
         self._logs_keys = logs_keys
         self._known: dict[Place, Mismatch] = {}
         self._lock = asyncio.Lock()
+        self._is_background_pass_outdated = False  # it may have read a key before that was repaired
 
     def _reported(self) -> list[Mismatch]:
         """Return the keys that are known to differ between primary and replicas. Returns [] unless this node
@@ -115,6 +116,7 @@ class ConsistencyChecker:
             if not self.enabled or replica.serving is not Serving.PRIMARY or is_idle:
                 continue
             result, offset, started = PassResult(), replica.commit_offset, time.monotonic()
+            self._is_background_pass_outdated = False
             try:
                 await self._run_pass(result, self._throttle, BACKGROUND_RETRY_S, on_demand=False)
             except CheckInterrupted:
@@ -127,6 +129,8 @@ class ConsistencyChecker:
         await asyncio.sleep(min(THROTTLE_S_MAX, THROTTLE_FACTOR * read_s))
         if not self.enabled:
             raise CheckInterrupted("the background check has been switched off")
+        if self._is_background_pass_outdated:
+            raise CheckInterrupted("another pass has found a mismatch repaired")
 
     async def run_now(self, result: PassResult) -> None:
         """Compare all keys with the replicas once, at full speed, and record progress and differences in
@@ -180,7 +184,7 @@ class ConsistencyChecker:
         (keyspace,) = await members.read_primary(0, [(b"INFO", b"keyspace")])
         result.keys_total = sum(map(int, re.findall(rb":keys=(\d+)", keyspace)))
         with suppress(_EndPass):
-            await self._recheck_known(comparison, definitions, members, result)
+            await self._recheck_known(comparison, definitions, members, result, on_demand)
             await comparison.compare_databases(range(1 if self._node.clients.cluster_enabled else DATABASES))
             for mismatch in await _compare_libraries(members):
                 on_mismatch(mismatch)
@@ -194,6 +198,7 @@ class ConsistencyChecker:
         definitions: DefinitionComparison,
         members: ShardMembers,
         result: PassResult,
+        on_demand: bool,
     ) -> None:
         """Recheck the keys that an earlier consistency check reported as mismatched. Keys that now match are
         removed from the list of known mismatches."""
@@ -208,6 +213,7 @@ class ConsistencyChecker:
                 self._known[place] = result.mismatches[place] = mismatch
             elif place in self._known and members.skipped.keys().isdisjoint([known.primary, *known.replicas]):
                 del self._known[place]
+                self._is_background_pass_outdated |= on_demand
                 self._log.info("mismatch_repaired", **self._fields(known))
             self._update_diverged()
 

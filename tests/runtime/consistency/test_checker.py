@@ -9,6 +9,7 @@ import pytest
 from azimuth.cluster.runtime.consistency import checker as checker_module
 from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker, PassResult, to_messages
 from azimuth.cluster.runtime.consistency.compare import Mismatch
+from azimuth.cluster.runtime.consistency.members import CheckInterrupted
 from azimuth.cluster.types import NullLog
 from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -68,6 +69,18 @@ def test_replica_counts_as_diverged_until_its_last_mismatch_is_repaired(members,
     assert diverged_after("", "MSET a 2 b 2") == {"replica"}
     assert diverged_after("", "SET a 1") == {"replica"}
     assert diverged_after("", "SET b 1") == set()
+
+
+@pytest.mark.process
+def test_background_pass_ends_when_another_pass_finds_a_mismatch_repaired(members, checker):
+    """Otherwise it would report the values that it has read before the repair."""
+    members.fill("SET a 1", "SET a 2")
+    asyncio.run(checker.run_now(PassResult()))
+    asyncio.run(checker._throttle(0))
+    members.fill("", "SET a 1")
+    asyncio.run(checker.run_now(PassResult()))
+    with pytest.raises(CheckInterrupted, match="repaired"):
+        asyncio.run(checker._throttle(0))
 
 
 def test_next_leader_learns_the_diverged_replicas_from_the_primary(node, checker):
