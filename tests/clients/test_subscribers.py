@@ -70,9 +70,7 @@ def output_across_failovers(cluster: RunningCluster, command: list[str], output:
     return output.read_text(encoding="utf-8").splitlines()
 
 
-@pytest.mark.parametrize(
-    "plain", [pytest.param(True, marks=pytest.mark.feature("use/router")), False], ids=["plain", "sharded"]
-)
+@KINDS
 def test_celery_gets_every_result(make_cluster: MakeCluster, tmp_path: Path, plain: bool) -> None:
     """With shards, results are published on the second shard, so a failover may disconnect the client."""
     cluster = make_cluster(plain=True) if plain else make_cluster(shards=2)
