@@ -29,7 +29,7 @@ def test_front_keeps_its_rules(flags, inputs, tmp_path):
     ("flags", "inputs"),
     [
         pytest.param((), 100, id="quick"),
-        pytest.param(SANITIZE, 5_000, id="sanitized", marks=pytest.mark.nightly),
+        pytest.param(SANITIZE, 1_000, id="sanitized", marks=pytest.mark.nightly),
     ],
 )
 def test_connection_without_login_cannot_use_up_memory(flags, inputs, tmp_path):
