@@ -29,8 +29,8 @@ MUTANTS = (
     Mutant(
         why="a snapshot may take the last free space",
         file="cluster/shard/snapshot/manager.py",
-        old="        return self._host.free_bytes() - size >= reserve_bytes",
-        new="        return True",
+        old="        if headroom_bytes is None:\n            return self._policy.reserve_bytes",
+        new="        if True:\n            return -(1 << 62)",
         test=regression(10),
     ),
     Mutant(
