@@ -32,9 +32,10 @@ static size_t sharded_memory(const ShardedClient *sharded) {
 }
 
 size_t client_memory(const Client *client) {
-    return sharded_memory(&client->sharded) + buffer_size(&client->input) + buffer_size(&client->out) + client->reply_bytes +
-           buffer_size(&client->transaction.commands) + buffer_size(&client->watch.commands) +
-           wire_memory(&client->wire) + upstream_memory(client->upstreams[UPSTREAM_COMMANDS]) +
+    return sharded_memory(&client->sharded) + buffer_size(&client->input) + buffer_size(&client->out) +
+           client->reply_bytes + buffer_size(&client->transaction.commands) +
+           buffer_size(&client->watch.commands) + wire_memory(&client->wire) +
+           upstream_memory(client->upstreams[UPSTREAM_COMMANDS]) +
            upstream_memory(client->upstreams[UPSTREAM_SUBSCRIPTIONS]);
 }
 
