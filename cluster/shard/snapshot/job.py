@@ -219,9 +219,11 @@ class SnapshotJob(ABC):
 
     def _fail(self, reason: str) -> None:
         if not self.over:
+            if NO_SPACE in reason:  # usually the writer has stopped at the reserve, and the disk is not full
+                self.outgrew_space = True
+                reason = reason.replace(NO_SPACE, "It does not fit on the disk beside the log")
             self._log.warning("snapshot_failed", phase=self.phase.value, reason=reason)
             self.failed_in = self.phase
-            self.outgrew_space |= NO_SPACE in reason
             self._give_up(reason)
 
     def _give_up(self, reason: str) -> None:
