@@ -224,6 +224,7 @@ class SimDisk:
         self._changes: list[_NameChange] = []
         self.full = False
         self.capacity_bytes = PLENTY_BYTES
+        self.files_refused = 0  # because they did not fit
         self.fail_syncs = 0
         self.stall_until = 0
         self.slow_us = 0  # extra time of each sync
@@ -307,6 +308,7 @@ class SimDisk:
 
     def create(self, name: str, size: int) -> SimFile:
         if size > self.free_bytes:
+            self.files_refused += 1
             raise OSError(errno.ENOSPC, "No space left on device")
         file = SimFile(self, bytes(size))
         self.add(name, file)

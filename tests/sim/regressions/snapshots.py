@@ -443,8 +443,7 @@ def no_space_for_a_snapshot() -> list[str]:
                 stage.acked(stage.rpush(primary))
                 stage.go(4 * MS)
             failures = snapshots_of(stage, primary).failures
-            reason = snapshots_of(stage, primary).last_failure
-            stage.expect(not failures or "the log" in reason, f"a snapshot filled the disk: {reason}")
+            stage.expect(primary.disk.files_refused == 0, "a snapshot was written although it did not fit")
             primary.disk.capacity_bytes = 1 << 40
             stage.go(400 * MS)
         stage.expect(primary.incarnations == 1, "a snapshot took what the log needed, and the node ended")
