@@ -203,17 +203,17 @@ class WalWriter:
 
     @property
     def file(self) -> File:
-        """The file of the active segment."""
+        """Return the file of the active segment."""
         return self._file
 
     @property
     def position(self) -> int:
-        """The offset at which the log ends in the active segment."""
+        """Return the offset at which the log ends in the active segment."""
         return self._position
 
     @property
     def ends_with_sync_marker(self) -> bool:
-        """Whether the log ends with a sync marker, the record that proves all earlier records to be
+        """Return whether the log ends with a sync marker, the record that proves all earlier records to be
         durable."""
         return self._ends_with_sync_marker
 

@@ -127,18 +127,19 @@ class SimConfig:
 
     @property
     def has_extension(self) -> bool:
-        """Whether the C extension is both enabled in this configuration and built."""
+        """Return whether the C extension is both enabled in this configuration and built."""
         return self.native and native.core is not None
 
     @property
     def uses_native_path(self) -> bool:
-        """Whether the simulated nodes execute commands in the C extension, which reads only with leases."""
+        """Return whether the simulated nodes execute commands in the C extension, which reads only with
+        leases."""
         return self.has_extension and self.read_mode == "lease"
 
     @property
     def wall_clocks_apart_us(self) -> int:
-        """The most by which the machines' wall clocks differ at the start, beyond what the session checker
-        tolerates. They are far apart unless that checker needs them close."""
+        """Return the most by which the machines' wall clocks differ at the start, beyond what the session
+        checker tolerates. They are far apart unless that checker needs them close."""
         return 0 if any(work.kind == "session" for work in self.workloads) else BOOT_CLOCK_START_US_MAX
 
     def summary(self) -> dict[str, object]:

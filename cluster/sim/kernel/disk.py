@@ -240,7 +240,7 @@ class SimDisk:
 
     @property
     def has_one_flip_in_log(self) -> bool:
-        """Whether a single flipped bit is the only damage that may have reached the log."""
+        """Return whether a single flipped bit is the only damage that may have reached the log."""
         return self.flips == self.damages - self.snapshot_flips == 1
 
     def now(self) -> int:

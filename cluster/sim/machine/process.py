@@ -137,7 +137,8 @@ class Machine:
 
     @property
     def recovering(self) -> bool:
-        """Whether the disk has the marker `recovering` or no log. Only faults and checkers may read this."""
+        """Return whether the disk has the marker `recovering` or no log. Only faults and checkers may read
+        this."""
         return self.data.exists(RECOVERING_NAME) or not has_log(self.data)
 
     def log_paths(self) -> list[str]:
@@ -204,7 +205,7 @@ class Machine:
 
 
 class SimProcess:
-    """One simulated process of a node, from its start to its exit. It provides the `Node` with timers,
+    """A simulated process of a node, from its start to its exit. It provides the `Node` with timers,
     network and disk (the `Host` interface)."""
 
     def __init__(self, machine: Machine) -> None:

@@ -350,7 +350,7 @@ class ModelEngine:
 
     @property
     def _has_offset(self) -> bool:
-        """Whether the engine's replication offset is valid.
+        """Return whether the engine's replication offset is valid.
 
         A primary's offset is always valid. A replica's offset is valid once the replica has processed the
         reply to its PSYNC request.

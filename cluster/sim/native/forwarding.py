@@ -16,7 +16,7 @@ _OPEN, _DATA, _CREDIT, _CLOSE = 1, 2, 3, 4
 
 
 class SimDial:
-    """One attempt to open a connection to a node for the data thread.
+    """An attempt to open a connection to a node for the data thread.
 
     The attempt opens a simulated TCP connection (`FrontLink`). If there is a `request`, it sends that request
     and waits for a reply of one line. It then attaches the connection to a socket in memory, and calls

@@ -193,12 +193,12 @@ class AzimuthNode:
 
     @property
     def may_lack_users(self) -> bool:
-        """Whether the node has not applied its leader's log since it started."""
+        """Return whether the node has not applied its leader's log since it started."""
         return not self.inner.users.has_caught_up
 
     @property
     def lacks_handshakes(self) -> bool:
-        """Whether the handshake of a member has not arrived since this node started."""
+        """Return whether the handshake of a member has not arrived since this node started."""
         return any(
             member not in (*self._greeted, self.raft.node_id) for member in self.raft.membership.members
         )
@@ -212,7 +212,8 @@ class AzimuthNode:
 
     @property
     def current_indexes(self) -> tuple[int, int]:
-        """The last index and the commit index, including the progress in C that Python has not fetched."""
+        """Return the last index and the commit index, including the progress in C that Python has not
+        fetched."""
         last, _, committed = (0, 0, 0) if self.data_loop is None else self.data_loop.core.log_indexes
         return max(last, self.raft.last_index), max(committed, self.raft.commit_index)
 
@@ -235,7 +236,7 @@ class AzimuthNode:
 
     @property
     def installing(self) -> bool:
-        """Whether the node is receiving a snapshot, or is waiting to retry after a corrupt one."""
+        """Return whether the node is receiving a snapshot, or is waiting to retry after a corrupt one."""
         if self.inner.snapshots is None:
             return False
         receiver = self.inner.snapshots.receiver
@@ -244,7 +245,7 @@ class AzimuthNode:
 
     @property
     def outdated(self) -> bool:
-        """Whether the node's engine is too old for data that other nodes wrote."""
+        """Return whether the node's engine is too old for data that other nodes wrote."""
         return bool(self.replica.outdated)
 
     @property

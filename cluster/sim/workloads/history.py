@@ -33,7 +33,7 @@ class Result(Enum):
 
 @dataclass(slots=True, eq=False)
 class Op:
-    """One operation of one client on one key (or, for a transaction, on several).
+    """An operation of one client on one key (or, for a transaction, on several).
 
     | workload | command | argument | reply when OK |
     |---|---|---|---|
