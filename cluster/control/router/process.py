@@ -38,6 +38,7 @@ from azimuth.cluster.types import Log, NodeId, Subscribers
 DRAIN_S: Final = 5.0  # after SIGTERM, for the commands in flight
 POLL_S: Final = 0.01
 FAILURE_CHECK_S: Final = 1.0
+_NAME_MISMATCHES: Final = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and IP_ADDRESS_MISMATCH
 HANDSHAKE_S: Final = 5.0
 OWN_DESCRIPTORS: Final = 256  # for polling, and for the interpreter
 SHARDS_EXPECTED: Final = 8  # a client has a connection to each shard that it uses
@@ -176,9 +177,16 @@ class LoopHost:
                 self._tls_errors[address] = str(error)
                 self._log.error("tls_handshake_failed", address=format_address(address), reason=str(error))
             if isinstance(error, ssl.SSLError):
-                cause = getattr(error, "verify_message", "") or error.reason or "no reason given"
-                self.on_connect_error.notify(address, f"the TLS handshake failed: {cause}")
+                self.on_connect_error.notify(address, _explain_handshake_failure(error))
             link.end()
+
+
+def _explain_handshake_failure(error: ssl.SSLError) -> str:
+    """Return why a TLS handshake with a node has failed, and the remedy if its certificate lacks a name."""
+    cause = getattr(error, "verify_message", "").rstrip(".") or error.reason or "no reason given"
+    if getattr(error, "verify_code", None) in _NAME_MISMATCHES:
+        cause += "; give the router the nodes' own addresses, or add this name to the nodes' certificates"
+    return f"the TLS handshake failed: {cause}"
 
 
 async def _serve(
