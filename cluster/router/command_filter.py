@@ -16,7 +16,7 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.keyless import check_covers_all_shards
-from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
+from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker, is_refusal
 from azimuth.cluster.router.returned_commands import Answered
 from azimuth.cluster.router.routing_table import RoutingTable
 
@@ -63,7 +63,7 @@ class CommandFilter:
             command.answer(self._session)
             return
         table, login = self._router.table, _login_arguments(command.args)
-        if login and not self._is_login_accepted(command, login):
+        if login and not self._is_login_checked(command, login):
             return
         if table is None:
             if not (self._session.user or login):  # the table needs a login too
@@ -79,11 +79,16 @@ class CommandFilter:
             self._router.cross_slot.on_refused(self._session, self._router.table.name_of(command.args))
         self._dispatcher.reject(self._router.explain(error), command)
 
-    def _is_login_accepted(self, command: Command, arguments: list[bytes]) -> bool:
-        """Return True if a node has just accepted the login. Otherwise hold or answer `command`."""
+    def _is_login_checked(self, command: Command, arguments: list[bytes]) -> bool:
+        """Return True if a node has just checked the login, and the session must now answer `command`.
+        Otherwise hold or answer it."""
         reply, self._login_reply = self._login_reply, None
+        login = (arguments[0] if arguments[1:] else DEFAULT.encode(), arguments[-1])
+        if reply is not None and is_refusal(reply) and self._session.transactions.current is not None:
+            self._router.logins.remove(login)  # as at a node, the command is queued, and fails inside EXEC
+            return True
         if reply == OK:
-            self._router.logins.add((arguments[0] if arguments[1:] else DEFAULT.encode(), arguments[-1]))
+            self._router.logins.add(login)
             if self._router.table is not None:
                 return True
             self._pipeline.wait_for_primary(command)

@@ -50,7 +50,7 @@ class AcceptedLogins:
             del self._logins[next(iter(self._logins))]
 
     def remove(self, login: Login) -> None:
-        del self._logins[login]
+        self._logins.pop(login, None)
 
     def newest(self, count: int) -> list[Login]:
         """Return at most `count` logins, the newest first."""

@@ -12,7 +12,7 @@ from azimuth.cluster.router.logins import Candidate, LoginChecker
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
-from tests.router.router_world import SECOND, WorldRouter, set_passwords
+from tests.router.router_world import SECOND, RouterClient, WorldRouter, set_passwords
 from tests.support.node_world import text_code
 
 
@@ -46,6 +46,26 @@ def test_password_that_was_accepted_before_is_checked_again(world):
     set_passwords(world, app="new")
     client = router.client()
     assert codes(client.pipeline(("AUTH", "app", "secret"), ("AUTH", "app", "new"))) == ["WRONGPASS", b"OK"]
+
+
+@pytest.mark.parametrize("password", ["other", "wrong", "former"])
+@pytest.mark.parametrize("command", [("AUTH",), ("HELLO", 2, "AUTH")], ids=["auth", "hello"])
+def test_login_inside_a_transaction_is_answered_as_at_a_node(command, password):
+    world = PlainWorld(seed=2)
+    set_passwords(world, app="secret", reader="former")
+    router = WorldRouter(world)
+    assert router.client().call("AUTH", "reader", "former") == b"OK"
+    set_passwords(world, app="secret", reader="other")
+    for client in (RouterClient(world, world.primary()), router.client()):
+        client.pipeline(("AUTH", "app", "secret"), ("DEL", "a"))
+        *queued, (count, login), after = client.pipeline(
+            ("MULTI",), ("INCR", "a"), (*command, "reader", password), ("EXEC",), ("INCR", "a")
+        )
+        assert (queued, count) == ([b"OK", b"QUEUED", b"QUEUED"], 1)
+        if password == "other":
+            assert not text_code(login) and text_code(after) == "NOPERM"
+        else:
+            assert (text_code(login), after) == ("WRONGPASS", 2)
 
 
 def test_login_is_repeated_at_the_next_primary(world):
