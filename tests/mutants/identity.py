@@ -21,6 +21,13 @@ MUTANTS = (
         test=BALANCED,
     ),
     Mutant(
+        why="a follower does not check the identity of its leader",
+        file="cluster/node/clients/follower_view.py",
+        old="self.identity_of = context.identity_of",
+        new='self.identity_of = lambda node: context.identity_of(node)._replace(cluster_id="", node="")',
+        test="tests/router/test_follower_addresses.py",
+    ),
+    Mutant(
         why="a node runs the commands behind a refused AZIMUTH.EXPECT",
         file="cluster/front/session/dispatcher.py",
         old="WrongNode(mismatch).resp())\n            self._pipeline.close_when_drained()",
