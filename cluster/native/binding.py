@@ -471,7 +471,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         client = self._clients[number]
         client.readonly, client.accepts_indoubt = profile.readonly, profile.accepts_indoubt
         client.is_restricted, client.forwards = profile.is_restricted, profile.forwards
-        client.may_not_transact = profile.may_not_transact
+        client.may_not_transact, client.is_forwarded = profile.may_not_transact, profile.is_forwarded
         client.is_bound, client.id_of_command.key = bool(profile.session_key), profile.session_key
         if take(client.greeting) != profile.greeting:
             client.shared_lane = 0

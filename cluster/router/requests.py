@@ -7,17 +7,17 @@ from typing import Final
 
 import hiredis
 
-from azimuth.cluster.errors import ClusterDown, Err, TryAgain
+from azimuth.cluster.errors import Err, TryAgain
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
 from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import Queued, Receiver
-from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.engine.reply_rewriting import Rewritten
 from azimuth.cluster.front.protocol.command_sets import HAS_SIDE_EFFECTS
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
+from azimuth.cluster.front.settlement.refusals import AT_REPLICA, MOVED, NOT_SERVING
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.router.host import CrossSlotMode
 from azimuth.cluster.router.keyless import ON_ALL_SHARDS, ScanStep
@@ -33,9 +33,6 @@ from azimuth.cluster.router.splitting import (
 from azimuth.cluster.types import ShardId, Slot
 
 OVERTAKEN: Final = TryAgain("Not executed, because a later command for its slot has already run").resp()
-# Whole texts, because a script that has written can return an error with any code.
-_NOT_EXECUTED: Final = (ClusterDown("The shard has no serving primary").resp(), lost_replies()[1])
-_AT_REPLICA: Final = b"-READONLY You can't write against a read only replica.\r\n"
 _PING: Final = encode_command([b"PING"])
 _ONLY_SOME_SHARDS: Final = "The command ran on only some shards; another replied"
 
@@ -90,8 +87,8 @@ class Request:
     def may_be_resent_after(self, error: bytes) -> bool:
         """Return whether `error` shows that the request had no effect, and went to the wrong node."""
         if self.slot is None:
-            return error in _NOT_EXECUTED or error == _AT_REPLICA
-        return error in _NOT_EXECUTED or error.startswith(b"-MOVED %d " % self.slot)
+            return error in NOT_SERVING or error == AT_REPLICA
+        return error in NOT_SERVING or error.startswith(b"%b%d " % (MOVED, self.slot))
 
 
 class _Merger:

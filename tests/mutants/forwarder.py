@@ -10,6 +10,8 @@ STATE = "tests/router/test_connection_state.py::"
 SLOW_READ_TEST = ABANDONED + "test_write_behind_a_slow_read_is_dropped_with_its_client"
 TIMEOUT_TEST = STATE + "test_blocking_command_keeps_its_timeout_through_failovers"
 SCRIPTS_TEST = STATE + "test_scripts_outlive_a_restart_of_all_nodes"
+REFUSAL_TEST = STATE + "test_script_that_returns_a_refusal_runs_once_behind_a_router_with_shards"
+BUSY_TEST = STATE + "test_script_that_returns_busy_runs_once_although_the_engine_then_is_busy"
 
 MUTANTS = (
     Mutant(
@@ -110,5 +112,33 @@ MUTANTS = (
         new="if (reply->is_done) {",
         test="tests/node/test_settlement.py::"
         "test_write_is_settled_if_its_connection_breaks_while_a_script_keeps_the_engine_busy",
+    ),
+    Mutant(
+        why="a script's own CLUSTERDOWN makes a router run it again",
+        file="cluster/front/settlement/refusals.py",
+        old=" or reply in NOT_SERVING",
+        new="",
+        test=REFUSAL_TEST,
+    ),
+    Mutant(
+        why="C passes a script's own refusal on an unbound connection",
+        file="cluster/native/c/delivery.c",
+        old=" || reply->client->is_forwarded",
+        new="",
+        test=REFUSAL_TEST,
+    ),
+    Mutant(
+        why="a script's own BUSY leaves no record",
+        file=SENDER,
+        old="completion.is_script = spec.name in command_sets.SCRIPTS",
+        new="pass",
+        test=BUSY_TEST,
+    ),
+    Mutant(
+        why="C leaves no record of a script's own BUSY",
+        file="cluster/native/c/replies.c",
+        old="(is_wanted && reply->runs_script && reply->kind != REPLY_EXEC)",
+        new="false",
+        test=BUSY_TEST,
     ),
 )

@@ -3,6 +3,7 @@
 import pytest
 
 from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.front.settlement.refusals import AT_REPLICA, NOT_SERVING
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.model import connection_commands
 from azimuth.cluster.sim.model import data as model_data
@@ -10,7 +11,7 @@ from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.replies import OK, Refused
 from azimuth.cluster.sim.model.scripts import NUMBERED, NUMBERED_DIGEST, SCRIPTS
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of
-from tests.router.forwarders import PATHS, ROUTERS, Forwarding, every_forwarder, every_router
+from tests.router.forwarders import FOLLOWERS, PATHS, ROUTERS, Forwarding, every_forwarder, every_router
 from tests.router.router_world import SECOND, RouterClient
 from tests.support.node_world import text_code
 
@@ -159,20 +160,76 @@ def test_flushed_script_does_not_come_back(kind, monkeypatch):
     )
 
 
-@pytest.mark.parametrize("path", PATHS)
-def test_script_that_returns_a_redirect_runs_once(path, monkeypatch):
-    def count_and_redirect(call, keys, args):
-        call([b"INCR", keys[0]])
-        return Refused(f"MOVED {key_slot(keys[0])} 127.0.0.1:7001")
+@pytest.fixture
+def failing_script(monkeypatch):
+    """Return a script that increments its key, if it has one, and then returns its argument as an error."""
 
-    text = b"redis.call('INCR', KEYS[1]) return redis.error_reply(ARGV[1])"
-    monkeypatch.setitem(SCRIPTS, text, count_and_redirect)
+    def count_and_fail(call, keys, args):
+        for key in keys:
+            call([b"INCR", key])
+        return Refused(args[0].decode())
+
+    text = b"if KEYS[1] then redis.call('INCR', KEYS[1]) end return redis.error_reply(ARGV[1])"
+    monkeypatch.setitem(SCRIPTS, text, count_and_fail)
     monkeypatch.setattr("azimuth.cluster.front.commands.scripts.guarded", lambda text, *_, **__: text)
+    return text
+
+
+def refusals_for(key: str) -> list[str]:
+    """Return the texts of all errors after which a router sends a command for `key` again."""
+    whole = [error[1:-2].decode() for error in (*NOT_SERVING, AT_REPLICA)]
+    return [f"MOVED {key_slot(key.encode())} 127.0.0.1:7001", *whole]
+
+
+OTHER_ERRORS = ["LOADING The shard has no serving primary", "TRYAGAIN later", "CLUSTERDOWN of my own"]
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("is_bound", [True, False], ids=["bound", "unbound"])
+def test_script_that_returns_a_refusal_runs_once_behind_a_router_with_shards(
+    path, is_bound, failing_script, monkeypatch
+):
+    if not is_bound:  # as in a shard with a member of release 0.3.0
+        monkeypatch.setattr("azimuth.cluster.node.settlement.service.SettlementService.can_bind", False)
     setup = Forwarding(f"sharded_router-{path}", monkeypatch)
-    client = setup.client()
-    for _ in range(3):  # the later calls take the node's native path
-        assert str(client.call("EVAL", text, 1, setup.key)).startswith("ERR MOVED ")
-    assert client.call("GET", setup.key) == b"3"
+    client, direct, refusals = (
+        setup.client(),
+        setup.world.client(setup.world.primary()),
+        refusals_for(setup.key),
+    )
+    for error in [*refusals, *OTHER_ERRORS]:
+        expected = f"ERR {error}" if error in refusals else error
+        for _ in range(3):  # the later calls take the node's native path
+            assert str(client.call("EVAL", failing_script, 1, setup.key, error)) == expected
+        assert str(direct.call("EVAL", failing_script, 1, setup.key, error)) == error
+        assert (client.call("GET", setup.key), client.call("DEL", setup.key)) == (b"4", 1)
+
+
+@pytest.mark.parametrize("kind", [*FOLLOWERS, *ROUTERS[:-1]])
+def test_script_that_returns_a_refusal_runs_once_in_a_plain_cluster(kind, failing_script, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    client, errors = setup.client(), [*refusals_for(setup.key), *OTHER_ERRORS] * 2
+    assert [str(client.call("EVAL", failing_script, 1, setup.key, error)) for error in errors] == errors
+    assert client.call("GET", setup.key) == b"%d" % len(errors)
+
+
+@pytest.mark.parametrize("kind", FOLLOWERS)
+def test_script_that_returns_busy_runs_once_although_the_engine_then_is_busy(
+    kind, failing_script, monkeypatch
+):
+    setup, busy = Forwarding(kind, monkeypatch), "BUSY Valkey is busy running a script."
+    world, client, call = setup.world, setup.client(), ("EVAL", failing_script, 1, setup.key, busy)
+    assert [str(client.call(*call)) for _ in range(2)] == [busy] * 2
+    client.replies.clear()
+    setup.delay_replies(60 * SECOND)
+    with monkeypatch.context() as during_other_script:
+        during_other_script.setattr(world.primary().engine, "role", lambda: Refused(busy))
+        client.send(*call)
+        world.run(20_000)
+    assert world.client(world.primary()).call("GET", setup.key) == b"3" and not client.replies
+    crash_primary(setup)
+    world.run_until(lambda: bool(client.replies) or client.closed)
+    assert (list(map(str, client.replies)), client.call("GET", setup.key)) == ([busy], b"3")
 
 
 @every_forwarder

@@ -27,7 +27,9 @@ class Completion:
     """A numbered command, and the receiver of its reply. The reply is rewritten as soon as it arrives,
     because the record must have the form that the client gets."""
 
-    __slots__ = ("_engine_reply", "_rewrite", "command", "may_block", "outcome", "progress", "receiver")
+    __slots__ = (
+        "_engine_reply", "_rewrite", "command", "is_script", "may_block", "outcome", "progress", "receiver",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -40,6 +42,7 @@ class Completion:
         self.receiver = receiver
         self.command = command
         self.may_block = may_block
+        self.is_script = False
         self.progress = _Progress.UNSENT
         self.outcome: bytes | Marker | None = Marker.IN_DOUBT  # None: it was not executed
         self._rewrite = rewrite
@@ -154,9 +157,14 @@ class LaneCompletions:
 
     def on_refused(self, receiver: object) -> None:
         """End the command of `receiver` without an offset, because a busy engine has not executed it. The
-        lane's next ROLE may be behind a blocking command."""
+        lane's next ROLE may be behind a blocking command.
+
+        The reply of a script is recorded, because the script may itself have returned that error after a
+        write, and must then not be sent again.
+        """
         if self._answered and receiver is self._answered[0][0]:
-            self._finish(self._answered.popleft()[1], None, Offset(0))
+            _, completion = self._answered.popleft()
+            self._finish(completion, completion.outcome if completion.is_script else None, Offset(0))
 
     def drop_unsent(self) -> None:
         unsent, self._unsent, self._held_until = self._unsent, [], 0

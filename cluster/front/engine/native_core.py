@@ -101,6 +101,7 @@ class ClientProfile(NamedTuple):
     is_restricted: bool = False  # a subscriber in RESP2, which may run no data command
     forwards: bool = False  # the client's upstream to the leader is logged in and idle
     may_not_transact: bool = False  # its user lacks MULTI, EXEC or UNWATCH
+    is_forwarded: bool = False  # the connection comes from a router or another node
     session_key: bytes = b""  # of a bound connection (front/settlement/binding.py)
 
 

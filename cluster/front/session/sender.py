@@ -15,6 +15,7 @@ from azimuth.cluster.front.engine.forwarded import RequestKind, kind_of
 from azimuth.cluster.front.engine.forwarding import returned_reply
 from azimuth.cluster.front.engine.lane import ClientLane, LoneRead, Receiver, ReplyTo, ShowsNoData
 from azimuth.cluster.front.engine.lane_completions import Completion
+from azimuth.cluster.front.engine.native_path import SCRIPTED
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, Rewritten
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
@@ -31,6 +32,7 @@ from azimuth.cluster.front.session.stream_positions import StreamPositions
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.session.translation import at_this_port, translated
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
+from azimuth.cluster.front.settlement.refusals import as_script_reply
 
 
 class Sender:
@@ -135,12 +137,13 @@ class Sender:
         if spec.name == "pfcount" and (route is Route.REPLICA or refusal):
             # With a single key the engine would cache the result in it, and diverge from the other members.
             raw = encode_command([*command.args, command.args[1]])
-        if command_id is not None and spec.name in command_sets.SCRIPTS and self._host.cluster_enabled:
-            rewrite = partial(_without_redirect, rewrite or bytes)
+        if self._client.farewell and spec.name in SCRIPTED and self._host.cluster_enabled:
+            rewrite = partial(_without_refusal, rewrite or bytes)
         if command_id is None or self._omits_record(spec):
             receiver = self._receiver(command, spec, rewrite)
         else:
             completion = Completion(self._client, command_id, rewrite or bytes, may_block=_may_block(spec))
+            completion.is_script = spec.name in command_sets.SCRIPTS
             receiver = self._with_script_tracking(completion, spec)
             assert lane.completions is not None, "a bound connection ends with its primary"
             lane.completions.add(receiver, completion)
@@ -339,11 +342,9 @@ def _has_timeout(spec: CommandSpec) -> bool:
     return _may_block(spec) or spec.name in command_sets.WAITS
 
 
-def _without_redirect(rewrite: Rewrite, reply: bytes) -> bytes:
-    """Rewrite a script's reply, and give it the code ERR if it is a MOVED error. A router would take that for
-    a redirect, and run the script again."""
-    reply = rewrite(reply)
-    return b"-ERR " + reply[1:] if reply.startswith(b"-MOVED ") else reply
+def _without_refusal(rewrite: Rewrite, reply: bytes) -> bytes:
+    """Rewrite a script's reply, and make sure that a router does not take it for this node's refusal."""
+    return as_script_reply(rewrite(reply))
 
 
 def _flush_cache(cache: ScriptCache, timestamp: int, reply: bytes) -> bytes:

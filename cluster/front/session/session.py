@@ -369,8 +369,8 @@ class Session:
         forwards = lane is not None and not (self.lanes.awaits_leader or lane.busy)
         is_restricted = self.subscriber.is_restricted
         profile = ClientProfile(self._greeting, self.readonly, self.accepts_indoubt, is_restricted, forwards)
-        binding = self.pipeline.binding
-        self.native.set_profile(profile if binding is None else profile._replace(session_key=binding.key))
+        key = b"" if (binding := self.pipeline.binding) is None else binding.key
+        self.native.set_profile(profile._replace(is_forwarded=bool(self.farewell), session_key=key))
         if self.lanes.has_settings:
             self.native.adopt_lane(*self.lanes.detach())
 

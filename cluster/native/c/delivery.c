@@ -78,12 +78,28 @@ static void check_release(const Front *front, const Lane *lane, const Reply *rep
               "a reply shows only committed data");
 }
 
+/* Return whether a router would take the engine's reply for this node's refusal, and send the command again. Only a
+   script returns such a reply. The texts are those of cluster/front/settlement/refusals.py. */
+static bool is_like_refusal(Slice text) {
+    static const char *const STARTS[] = {
+        "-MOVED ",
+        "-CLUSTERDOWN The shard has no serving primary\r",
+        "-TRYAGAIN The primary lost its role before this read could be answered\r",
+        "-READONLY You can't write against a read only replica.\r",
+    };
+    for (size_t i = 0; i < sizeof STARTS / sizeof *STARTS && is_error(text, "-"); i++)
+        if (is_error(text, STARTS[i]))
+            return true;
+    return false;
+}
+
 Slice reply_translate(const Front *front, const Lane *lane, const Reply *reply, Buffer *out) {
     Slice text = {lane_text(lane, reply->position) + reply->skipped_size, reply->size - reply->skipped_size};
     if (reply->kind == REPLY_EXEC)
         return translate_exec_reply(reply, text, out);
-    if (reply->runs_script && reply->id.number > 0 && front->policy.checks_slots && is_error(text, "-MOVED ")) {
-        append_text(out, "-ERR "); /* or the router would take the script's own error for a redirect */
+    /* A numbered reply is also translated for its record, when its client may have gone. */
+    if (front->policy.checks_slots && is_like_refusal(text) && (reply->id.number > 0 || reply->client->is_forwarded)) {
+        append_text(out, "-ERR ");
         return (Slice){text.data + 1, text.size - 1};
     }
     return reply->kind == REPLY_SCAN ? translate_scan_reply(front, text, out) : text;

@@ -61,7 +61,8 @@ static void stamp_replies(Front *front, Lane *lane, uint64_t offset, bool has_of
         reply->stamp = front->stamps;
         reply->stamped_us = now_us;
         reply_executed(front, reply);
-        if (has_offset)
+        /* A script may itself have returned BUSY after a write, and must then not be sent again. */
+        if (has_offset || (is_wanted && reply->runs_script && reply->kind != REPLY_EXEC))
             reply_finish_recorded(front, lane, reply);
         else if (!is_wanted)
             reply_finish_in_doubt(front, reply);

@@ -99,6 +99,7 @@ typedef struct {
     bool may_not_transact; /* its user lacks MULTI, EXEC or UNWATCH, so Python checks these commands */
     bool forwards;      /* Python has logged in on the upstream to the leader, and awaits no reply there */
     bool has_settings;  /* CLIENT TRACKING or NO-TOUCH is on, so all commands need the lane that Python has passed */
+    bool is_forwarded;  /* the connection comes from a router or another node */
     bool is_bound;      /* a forwarder's connection, which may number its commands (cluster/front/settlement/) */
     CommandId id_of_command; /* the key of such a connection, and the number of the command that is being dispatched */
     int64_t progress_us;     /* since when forwarded commands are in flight without a reply; 0 after a lost connection */
