@@ -6,8 +6,8 @@ has a bug, runs on the wrong data, or is no node at all.
 
 1. A refused message changes nothing. It is logged, and `azimuth status` reports it while such messages keep
    coming.
-2. An entry of a newer format ends the node before it is stored, but only if its sender has announced a
-   feature of a newer release. From any other sender, such an entry is malformed.
+2. An entry of a newer format is refused too, because anybody can claim a newer release. If its sender has
+   announced a feature of a newer release, `azimuth status` advises an upgrade.
 3. If the leader keeps sending an entry that does not continue the log, an earlier entry of this node may be
    forged. The node then stops its engine, and asks the leader for a snapshot that covers the refused entry.
    The node serves again once it has that snapshot or the entry, or when the refusals have ended.
@@ -25,7 +25,7 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.stored_formats import validate_entry, validate_snapshot
 from azimuth.cluster.raft import AppendEntries, Contradiction, Message
-from azimuth.cluster.shard.continuity import find_discontinuity, position_after
+from azimuth.cluster.shard.continuity import PieceHasher, StillHashing, find_discontinuity, position_after
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.types import Index, NodeId
@@ -46,6 +46,10 @@ class _Discontinuity:
     last_us: int
 
 
+class _NewerRelease(Contradiction):
+    """The refusal of data in an unknown format, from a sender that claims to run a newer release."""
+
+
 class Contradictions(Part):
     """The filter in front of a node's Raft core, with its last refusal."""
 
@@ -56,10 +60,11 @@ class Contradictions(Part):
         self._problem = ""
         self._until_us = 0
         self._discontinuity: _Discontinuity | None = None
+        self._hasher = PieceHasher()
 
     def step(self, sender: NodeId, message: Message, now_us: int) -> None:
         """Pass `message` to Raft, or refuse it. A node that contains no errors, as in the simulator, raises
-        Contradiction instead. Raises NewerFormat for an entry of a newer release."""
+        Contradiction instead."""
         context = self._context
         try:
             if shard_of(sender) != shard_of(context.node_id):
@@ -69,6 +74,8 @@ class Contradictions(Part):
             if isinstance(message, AppendEntries) and message.entries:
                 self._check_entries(sender, message, now_us)
             context.raft.step(sender, message, now_us)
+        except StillHashing:
+            pass  # the leader repeats the message, as if the network had lost it
         except Contradiction as error:
             self._refuse(sender, error, now_us)
 
@@ -97,7 +104,7 @@ class Contradictions(Part):
         for received in message.entries:
             self._validate(sender, partial(validate_entry, received))
         raft.reclaim_log()
-        entry = find_discontinuity(message, raft, self._context.replica.stream)
+        entry = find_discontinuity(message, raft, self._context.replica.stream, self._hasher)
         if entry is None:
             return
         if (sender, message.term) == (raft.leader, raft.term):
@@ -107,12 +114,12 @@ class Contradictions(Part):
         raise Contradiction(f"entry {entry.index} does not continue the log")
 
     def _validate(self, sender: NodeId, validate: Callable[[], object]) -> None:
-        """Call `validate`, and convert its error to Contradiction unless `sender` runs a newer release."""
+        """Call `validate`, and convert its error to Contradiction."""
         try:
             validate()
         except NewerFormat as error:
             if self._context.features.is_newer(sender):
-                raise
+                raise _NewerRelease("it sends data of a newer release") from error
             raise Contradiction("it holds data of an unknown format") from error
         except ValueError as error:
             raise Contradiction(str(error)) from error
@@ -125,6 +132,8 @@ class Contradictions(Part):
             context.log.error("peer_broke_protocol", peer=sender, reason=str(error))
             # After a discontinuity the sender is the leader, whose snapshot this node may need.
             remedy = "stop that node" if self._discontinuity is None else "keep all members running"
+            if isinstance(error, _NewerRelease):
+                remedy = "upgrade this node, or stop that node if you have not upgraded it"
             self._problem = f"it refuses the Raft messages of {sender} ({error}): {remedy}"
             self._until_us = now_us + REPORTED_US
 

@@ -215,6 +215,8 @@ def check_messages(rng: random.Random, *, changes_entries: bool = False) -> list
         changed = None if is_frequent and rng.randrange(10) else change(rng, messages[0])
         if changed is not None and (changes_raft or changes_entries or not isinstance(changed, RaftMessage)):
             claimed = sender if changes_entries else rng.choice([sender, sender, *STRANGERS])
+            if changes_entries:  # anybody can claim a newer release
+                node.features.set(claimed, [*node.features.of(claimed), "later"])
             last[:] = claimed, str(changed)[:300]
             receive(node, claimed, [changed])
         receive(node, sender, messages)

@@ -6,11 +6,11 @@ from dataclasses import replace
 import msgpack
 import pytest
 
-from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.node.contradictions import DIVERGED, REPORTED_US
 from azimuth.cluster.node.features import Handshake
 from azimuth.cluster.node.migration import record as migration
 from azimuth.cluster.raft import AppendEntries, Entry, EntryKind
+from azimuth.cluster.shard import continuity
 from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.messages import SnapshotOffer
 from azimuth.cluster.shard.replica_host import Serving
@@ -93,12 +93,21 @@ def test_effects_must_continue_the_checksum_also_inside_a_message() -> None:
 
 
 @pytest.mark.parametrize("content", NEWER.values(), ids=NEWER)
-def test_entry_of_a_newer_release_ends_the_node_before_it_is_stored(content) -> None:
+def test_entry_of_a_newer_release_is_refused_with_the_advice_to_upgrade(content) -> None:
     follower = following()
     follower.node.on_handshake(LEADER, Handshake(("later",)))
-    with pytest.raises(NewerFormat):
-        send(follower, content)
-    assert follower.node.raft.last_index == follower.told
+    send(follower, content)
+    assert "upgrade this node" in follower.node.contradictions.problems()[0]
+    assert_refused(follower)
+
+
+def test_snapshot_of_a_newer_release_is_refused_with_the_advice_to_upgrade() -> None:
+    follower = following()
+    follower.node.on_handshake(LEADER, Handshake(("later",)))
+    newer = manifest(b"file", access=msgpack.packb([9]).hex())
+    follower.node.on_peer_messages(LEADER, [SnapshotOffer(1, newer.encode())])
+    assert "upgrade this node" in follower.node.contradictions.problems()[0]
+    assert_refused(follower)
 
 
 @pytest.mark.parametrize(
@@ -116,6 +125,49 @@ def test_load_must_follow_the_pieces_of_its_file(first, fields) -> None:
     load = first.to_bytes(8, "little") + manifest(b"file", **fields).encode()
     send(follower, (EntryKind.PIECE, b"file"), (EntryKind.LOAD, load))
     assert_refused(follower)
+
+
+def append(follower: Follower, index: int, content, *, term: int = 1) -> bool:
+    """Send one uncommitted entry with the (kind, payload) pair `content`. Returns whether it was stored."""
+    raft = follower.node.raft
+    message = AppendEntries(term, index - 1, raft.term_at(index - 1), (Entry(index, term, *content),), 10, 1)
+    follower.node.on_peer_messages(LEADER, [message])
+    follower.run_for(1_000)
+    return raft.last_index == index
+
+
+def load_of(data: bytes, first: int, index: int, **fields):
+    return EntryKind.LOAD, first.to_bytes(8, "little") + manifest(data, index=index, **fields).encode()
+
+
+def test_load_of_a_large_file_with_a_wrong_hash_is_refused() -> None:
+    follower, piece = following(), bytes(continuity.HASHED_BYTES_MAX // 2 + 1)
+    assert all(append(follower, index, (EntryKind.PIECE, piece)) for index in (11, 12, 13))
+    follower.told = 13
+    send(follower, load_of(piece * 3, 11, 14, sha256="0" * 64))
+    follower.run_for(SECOND)
+    assert follower.node.raft.last_index == 13 and follower.node.contradictions.problems()
+    assert append(follower, 14, load_of(piece * 3, 11, 14))
+
+
+@pytest.mark.parametrize("is_intact", [True, False])
+def test_load_after_an_abandoned_upload_is_decided_once_its_pieces_are_hashed(monkeypatch, is_intact) -> None:
+    monkeypatch.setattr(continuity, "HASHED_BYTES_MAX", 8)
+    follower = following()
+    assert all(append(follower, index, (EntryKind.PIECE, b"four")) for index in range(11, 18))
+    load = load_of(b"four" * 5 + (b"four" if is_intact else b"five"), 12, 18)
+    for _ in range(2):
+        assert not append(follower, 18, load) and not follower.node.contradictions.problems()
+    assert append(follower, 18, load) == is_intact
+    assert bool(follower.node.contradictions.problems()) != is_intact
+
+
+def test_pieces_that_a_new_leader_has_replaced_are_hashed_again() -> None:
+    follower = following()
+    assert all(append(follower, index, (EntryKind.PIECE, b"old")) for index in (11, 12, 13))
+    assert all(append(follower, index, (EntryKind.PIECE, b"new"), term=2) for index in (12, 13))
+    assert not append(follower, 14, load_of(b"oldoldnew", 11, 14, term=2), term=2)
+    assert append(follower, 14, load_of(b"oldnewnew", 11, 14, term=2), term=2)
 
 
 @pytest.mark.parametrize("fields", [{"members": "00"}, {"moves": "00"}, {"term": 2}, {"index": 1 << 64}])
