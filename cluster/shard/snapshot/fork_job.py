@@ -147,7 +147,7 @@ class ForkJob(SnapshotJob):
         if error == ENDED_BY_COMMAND:
             self._interrupt(error)
         elif error:
-            self._fail(f"the engine could not write it: {error}")
+            self._fail_to_write(error)
         else:
             self._is_dumped = True
             self.on_committed()

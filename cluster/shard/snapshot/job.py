@@ -11,6 +11,7 @@
 Left out: resuming a job after a restart of the node. It starts over.
 """
 
+import errno
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -25,7 +26,8 @@ from azimuth.cluster.shard.snapshot.store import Checksums, DumpValidation, Snap
 from azimuth.cluster.types import Index, Log
 from azimuth.cluster.wal.format import Directory
 
-NO_SPACE = "No space left on device"  # in the reason of a failure, if a write has got ENOSPC
+NO_SPACE = "No space left on device"  # an engine reports ENOSPC only as this text
+_DOES_NOT_FIT = "It does not fit on the disk beside the log"
 FREE_SPACE_POLL_US = 50_000
 STALL_US = 30_000_000
 WORK_US_MAX = 1_800_000_000
@@ -184,7 +186,7 @@ class SnapshotJob(ABC):
             elif isinstance(result, CheckIncomplete):
                 self._on_incomplete(result)
             elif isinstance(result, Exception):
-                self._fail(f"it could not be made durable: {result}")
+                self._fail_with("it could not be made durable", result)
             else:
                 on_valid(result)
 
@@ -217,11 +219,20 @@ class SnapshotJob(ABC):
     def over(self) -> bool:
         return self.phase is Phase.OVER
 
+    def _fail_with(self, what: str, error: Exception) -> None:
+        """Fail the job because a file operation has raised `error`. `what` describes the consequence."""
+        is_full = isinstance(error, OSError) and error.errno == errno.ENOSPC
+        self.outgrew_space |= is_full
+        self._fail(f"{what}: {_DOES_NOT_FIT if is_full else error}")
+
+    def _fail_to_write(self, reason: str) -> None:
+        """Fail the job because the engine could not write the file. ENOSPC usually means that the writer has
+        stopped at the reserve, and not that the disk is full."""
+        self.outgrew_space |= NO_SPACE in reason
+        self._fail(f"the engine could not write it: {reason.replace(NO_SPACE, _DOES_NOT_FIT)}")
+
     def _fail(self, reason: str) -> None:
         if not self.over:
-            if NO_SPACE in reason:  # usually the writer has stopped at the reserve, and the disk is not full
-                self.outgrew_space = True
-                reason = reason.replace(NO_SPACE, "It does not fit on the disk beside the log")
             self._log.warning("snapshot_failed", phase=self.phase.value, reason=reason)
             self.failed_in = self.phase
             self._give_up(reason)
@@ -289,7 +300,7 @@ class SnapshotJob(ABC):
             self._files.run(self._withdraw, self._on_cleaned_up)
             return
         if isinstance(result, Exception):
-            self._fail(f"it could not be published: {result}")
+            self._fail_with("it could not be published", result)
             return
         snapshot = self._published
         assert snapshot is not None

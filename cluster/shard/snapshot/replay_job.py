@@ -191,7 +191,7 @@ class ReplayJob(SnapshotJob, EngineEvents):
         if self.over:
             return
         if reason:
-            self._fail(f"the engine could not write it: {reason}")
+            self._fail_to_write(reason)
             return
         self._validate(self._temporary, None, self._on_checksummed)  # the rehearsal is its check
 
