@@ -140,7 +140,7 @@ class DiskGuard(Part):
         spaces = {node: space for node, (space, _) in self._reports.items()} | {context.node_id: self.space}
         reason = ""
         if raft.is_leader and DiskSpace.FULL in spaces.values():
-            spaces = dict.fromkeys(raft.answering(), DiskSpace.AMPLE) | spaces
+            spaces = dict.fromkeys(raft.answering() + raft.awaited(), DiskSpace.AMPLE) | spaces
             journal_only = [node.id for node in context.shard.nodes if node.journal_only]
             if full := blocking_members(spaces, raft.membership.voters, journal_only):
                 reason = f"the disk of {', '.join(full)} is nearly full: delete keys, or add disk space"

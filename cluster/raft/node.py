@@ -383,6 +383,12 @@ class RaftNode(RaftState):
         leadership = self._leadership
         return [] if leadership is None else [peer for peer in self.peers if leadership.is_responsive(peer)]
 
+    def awaited(self) -> list[NodeId]:
+        """Return the peers whose first response of this term is not overdue yet. Empty unless this member is
+        the leader."""
+        leadership = self._leadership
+        return [] if leadership is None else [peer for peer in self.peers if leadership.is_awaited(peer)]
+
     def successors(self) -> list[NodeId]:
         """Return the responsive voters that could take over leadership promptly, the most caught up first.
         Empty unless this member is the leader."""

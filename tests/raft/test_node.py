@@ -510,3 +510,18 @@ def test_stale_rejection_does_not_put_a_caught_up_peer_into_snapshot_state() -> 
     while sent:
         sent = peer.answer(sent)
     assert peer.node.match_indexes()[C] == peer.node.last_index
+
+
+def test_new_leader_transfers_leadership_only_to_a_peer_that_has_answered() -> None:
+    peer = Peer()
+    peer.pass_time(150)
+    peer.get(C, VoteResponse(Term(1), True, pre_vote=True))
+    sent = peer.get(C, VoteResponse(Term(1), True))
+    assert (peer.node.successors(), peer.node.awaited()) == ([], [B, C])
+    peer.answer([(to, message) for to, message in sent if to == C])
+    assert (peer.node.successors(), peer.node.awaited()) == ([C], [B])
+    with pytest.raises(ValueError, match="b does not answer"):
+        peer.node.transfer(B, peer.now_us)
+    assert peer.node.transfer(None, peer.now_us, avoid=[C]) == C
+    peer.pass_time(200)
+    assert peer.node.awaited() == []

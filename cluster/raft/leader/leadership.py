@@ -360,10 +360,21 @@ class Leadership:
         """Return whether `peer` has responded within the minimum election timeout. This includes responses
         that the C extension received while Python was skipping ticks."""
         progress, clock = self.progress.get(peer), self._clock
-        if progress is None:
+        if progress is None or not self._has_answered(peer):
             return False
         is_recent = self.lease.last_answer(peer)[1] + clock.stickiness_us >= clock.now_us
         return is_recent or progress.responded_ticked_us + clock.stickiness_us >= clock.ticked_before_us
+
+    def is_awaited(self, peer: NodeId) -> bool:
+        """Return whether `peer` has not responded in this term, but has had less than the minimum election
+        timeout to do so."""
+        since_us = self._clock.ticked_before_us - self.progress[peer].responded_ticked_us
+        return not self._has_answered(peer) and since_us <= self._clock.stickiness_us
+
+    def _has_answered(self, peer: NodeId) -> bool:
+        """Return whether `peer` has responded in this term. `responded_ticked_us` does not show that, because
+        it starts at the time of the election."""
+        return self.lease.last_answer(peer)[0] > 0
 
     def has_caught_up(self, peer: NodeId) -> bool:
         """Return whether `peer` is responsive and has been sent every entry (Raft thesis 4.2.1)."""
