@@ -85,7 +85,7 @@ from azimuth.cluster.shard.messages import (
     SnapshotFetch,
     SnapshotOffer,
 )
-from azimuth.cluster.shard.replica import ShardReplica
+from azimuth.cluster.shard.replica import ENGINE_RESTART_DELAY_US, ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import (
     AccessRecord,
@@ -115,7 +115,6 @@ HANDOFF_QUIESCE_US = 150_000  # tick interval during a handoff; the native path 
 HAND_OFF_AFTER_US = 2_000  # a tick sends a heartbeat, which blocks a handoff until it is answered
 TRANSFER_RETRY_US = 500_000
 FAREWELL_US = 1_000_000
-ENGINE_RESTART_DELAY_US = 50_000  # lets the old engine process exit
 SWEEP_INTERVAL_US = 1_000_000
 UNWRITTEN_BYTES_MAX = 64 << 20  # a primary whose disk stays this far behind transfers leadership
 UNWRITTEN_US_MAX = 2_000_000

@@ -51,6 +51,15 @@ class LeaderTransfer:
         self._handed_to.clear()
         self._stays_until_us, self._stay_us = 0, STAY_US
 
+    def awaits_candidate(self) -> bool:
+        """Return whether to postpone a transfer, because no responsive member is likely to serve, and the
+        first response of a member with an engine may still arrive."""
+        raft = self._raft
+        if self.journals.issuperset(raft.awaited()):
+            return False
+        avoided = self.journals | self._handed_to
+        return all(peer in avoided or self._is_loading(peer) for peer in raft.successors())
+
     def hand_over(self, to: NodeId | None, *, will_serve: bool, loads: bool) -> bool:
         """Try to start a leadership transfer, and return whether it started.
 

@@ -64,7 +64,9 @@ from azimuth.cluster.types import Clock, Index, Log, NodeId, Offset, Term
 FEED_CHUNK_BYTES = 1 << 20
 OFFSET_POLL_US = 1_000
 SCAN_PAUSE_US = 100
+ENGINE_RESTART_DELAY_US = 50_000  # lets the old engine process exit
 REBOOT_BACKOFF_US = 500_000
+CRASH_LOOP_US = 10_000_000  # an engine that fails again within this time is in a crash loop
 DRAIN_LIMIT_US = 2_000_000
 DRAIN_POLL_US = 500
 STUCK_US = 1_000_000  # an engine that is behind and applies nothing for this long is stuck
@@ -143,6 +145,8 @@ class ShardReplica:
         self._is_drain_forced = False  # `_when_drained` is also called if the drain times out
         self._moved_offset = Offset(0)  # applied offset when progress was last observed
         self._moved_us = 0  # time of that observation
+        self.is_backing_off = False  # the engine has ended, and boots only after `REBOOT_BACKOFF_US`
+        self._crash_loop_until_us = 0
         self._leader_term: Term | None = None  # the term in which this node leads, or None
         # Entries that this engine produced as primary and that were uncommitted at step-down, as (index,
         # term, end offset).
@@ -159,6 +163,7 @@ class ShardReplica:
     # -- lifecycle --
 
     def start(self) -> None:
+        self.is_backing_off = False
         if self.engine is not None and not self.outdated:
             self.engine.boot()
 
@@ -364,7 +369,7 @@ class ShardReplica:
         """Try to transfer leadership if this node leads but its engine cannot serve."""
         now_us = self._clock.now_us()
         may_yet_serve = self.serving is Serving.PROMOTING and not self._is_stuck(now_us)
-        if may_yet_serve or now_us < self.leader_transfer.next_us:
+        if may_yet_serve or now_us < self.leader_transfer.next_us or self.leader_transfer.awaits_candidate():
             return
         self.leader_transfer.next_us = now_us + RETRY_US
         # Wait for a commit in this term. Without one the disks are slow, and another leader would do no
@@ -374,13 +379,15 @@ class ShardReplica:
 
     def _is_stuck(self, now_us: int) -> bool:
         """Return whether the engine has made no progress in applying the replication stream for `STUCK_US`
-        microseconds.
+        microseconds, or for the maximum election timeout if that is longer.
 
         This can happen while a client's long-running script blocks the engine.
         """
         if self.applied_offset != self._moved_offset:
             self._moved_offset, self._moved_us = self.applied_offset, now_us
-        return now_us - self._moved_us >= STUCK_US + 2 * self.raft.config.round_trip_us
+        config = self.raft.config
+        stuck_us = max(STUCK_US + 2 * config.round_trip_us, config.election_timeout_max_ms * 1000)
+        return now_us - self._moved_us >= stuck_us
 
     def _hand_over(self, to: NodeId | None) -> bool:
         will_serve = self.engine is not None and not self.outdated
@@ -855,13 +862,19 @@ class ShardReplica:
         self.outdated = ""
         self.start()
 
-    def restart_engine(self) -> None:
+    def restart_engine(self, *, backs_off: bool = True) -> None:
         assert self.engine is not None
         self._end_engine()
-        self._host.call_later(REBOOT_BACKOFF_US, self.start)
+        self.is_backing_off = backs_off
+        self._host.call_later(REBOOT_BACKOFF_US if backs_off else ENGINE_RESTART_DELAY_US, self.start)
 
     def _replace_engine(self) -> None:
-        self.restart_engine()
+        """Restart a failed engine, and transfer leadership if this node leads. The shard's only engine
+        restarts without a backoff, because the shard is down meanwhile, unless it is in a crash loop."""
+        now_us = self._clock.now_us()
+        is_only_engine = self.leader_transfer.journals.issuperset(self.raft.peers)
+        self.restart_engine(backs_off=not is_only_engine or now_us < self._crash_loop_until_us)
+        self._crash_loop_until_us = now_us + CRASH_LOOP_US
         if self._leader_term is not None:
             self._hand_over(None)
 

@@ -32,6 +32,7 @@ from azimuth.cluster.sim.invariants.deadlines import (
     find_deadline_us,
     install_deadline_us,
     probes_per_second,
+    reboot_deadline_us,
     router_deadline_us,
     serve_deadline_us,
 )
@@ -247,6 +248,8 @@ class Simulation(SimCluster):
         wasted_votes = self._votes_for_lossy_nodes(healed)
         timeout_us = self.config.raft.election_timeout_max_ms * 1000
         self.go(self.network.backlog_us({machine.id for machine in healed}))
+        backing_off = self._shards_backing_off(healed)
+        reboot_due = self.world.now + reboot_deadline_us(self.config)
         self.go(timeout_us)  # long enough for a deposed leader to notice
         served = self.go(serve_deadline_us(self.config) - timeout_us, self._every_shard_serves)
         for _ in range(WASTED_ELECTIONS_MAX):
@@ -257,6 +260,8 @@ class Simulation(SimCluster):
                 "liveness: the deadline starts again, because a node behind a lossy link got votes"
             )
             served = self.go(serve_deadline_us(self.config), self._every_shard_serves)
+        if not served and all(self._serves(one.id) or one.id in backing_off for one in self.topology.shards):
+            served = self.go(max(0, reboot_due - self.world.now), self._every_shard_serves)
         installing = any(machine.node is not None and machine.node.installing for machine in healed)
         if not served and (installing or self.trace.marks["began_anew"] > installed):
             served = self.go(install_deadline_us(self.config), self._every_shard_serves)
@@ -287,6 +292,15 @@ class Simulation(SimCluster):
             missing = sorted(set(self.serving_nodes) - set(self.first_ack_after))
             self._fail_unserved(missing, "could not be reached through the router", began)
         self.trace.marks["router_served_again"] += 1
+
+    def _shards_backing_off(self, healed: Sequence[Machine]) -> set[ShardId]:
+        """Return the shards in which the engine of every healed node waits for its restart."""
+        return {shard.id for shard in self.topology.shards} - {
+            machine.shard
+            for machine in healed
+            if not machine.spec.journal_only
+            and not (isinstance(machine.node, AzimuthNode) and machine.node.replica.is_backing_off)
+        }
 
     def _votes_for_lossy_nodes(self, healed: Sequence[Machine]) -> set[tuple[NodeId, Term]]:
         """Return the candidate and term of each healed node's current vote for a node behind a lossy link.

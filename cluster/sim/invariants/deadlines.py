@@ -4,6 +4,7 @@ delays."""
 import math
 
 from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
+from azimuth.cluster.shard.replica import REBOOT_BACKOFF_US
 from azimuth.cluster.shard.snapshot.transfer import REFUSE_MAX_US, RETRY_US
 from azimuth.cluster.sim.kernel.config import SimConfig
 
@@ -35,6 +36,17 @@ def serve_deadline_us(config: SimConfig) -> int:
     syncs = 30 if config.sync_max_us > SLOW_SYNC_US else 12
     slow_us = syncs * _exchange_us(config)
     return SERVE_TIMEOUTS * config.raft.election_timeout_max_ms * 1000 + slow_us
+
+
+def reboot_deadline_us(config: SimConfig) -> int:
+    """Return the microseconds that a shard may take to get a primary if all its healed engines are waiting
+    for their restart.
+
+    The backoff and the boot do not depend on the election timeout. The election runs meanwhile, so only one
+    timeout remains, for a transfer of leadership.
+    """
+    elections_us = (SERVE_TIMEOUTS - 1) * config.raft.election_timeout_max_ms * 1000
+    return REBOOT_BACKOFF_US + config.engine_boot_us + serve_deadline_us(config) - elections_us
 
 
 def install_deadline_us(config: SimConfig) -> int:

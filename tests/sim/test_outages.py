@@ -1,0 +1,105 @@
+"""A shard serves again by itself after the failure of an engine, a leader or a disk."""
+
+import pytest
+
+from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.shard.replica import CRASH_LOOP_US, REBOOT_BACKOFF_US, STUCK_US
+from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.simulation import Simulation
+from tests.sim.regressions.stage import MS, SECOND, Stage
+
+QUICK = RaftConfig(election_timeout_min_ms=100, election_timeout_max_ms=200, heartbeat_ms=25, lease_ms=70)
+
+
+def serving(*kinds: str, **settings) -> Stage:
+    stage = Stage(*kinds, "register", **settings)
+    stage.sim._boot()
+    stage.acked(stage.set())
+    stage.settle()
+    return stage
+
+
+def test_only_engine_of_a_shard_restarts_without_a_backoff_unless_it_is_in_a_crash_loop() -> None:
+    stage = serving(replicas=0)
+    primary = stage.primary()
+    for pause_us, backs_off in ((0, False), (SECOND, True), (CRASH_LOOP_US, False)):
+        stage.go(pause_us)
+        stage.node(primary).engine.crash("killed")
+        stage.go(REBOOT_BACKOFF_US // 2)
+        assert stage.replica(primary).serving is (Serving.BOOTING if backs_off else Serving.PRIMARY)
+
+
+def test_shard_serves_in_time_if_its_only_engine_dies_when_the_faults_are_healed() -> None:
+    assert Simulation(swarm.draw_config(12440275)).run().violations == []
+
+
+def test_deadline_of_a_healed_shard_includes_the_backoff_of_its_only_engine() -> None:
+    stage = serving(replicas=0, raft=QUICK, engine_boot_us=200 * MS)
+    for _ in range(2):
+        stage.node(stage.primary()).engine.crash("killed")
+        stage.go(MS)
+    stage.sim._begin_work()
+    stage.sim._liveness_phase()
+    stage.sim._heal_everything()
+    stage.sim._converge()
+    assert stage.sim._outcome().violations == []
+
+
+def test_journal_only_leader_transfers_leadership_to_the_engine_that_answers_later_than_a_journal() -> None:
+    stage = serving(replicas=0)
+    primary = stage.primary()
+    journals = stage.others(primary)
+    stage.isolate(primary)
+    assert stage.until(lambda: any(stage.raft(one).is_leader for one in journals), "a journal leads")
+    term = stage.highest_term()
+    stage.go(40 * MS)
+    assert [stage.raft(one).transferring_to for one in journals] == [None, None]
+    stage.heal()
+    stage.go(200 * MS)
+    assert stage.raft(primary).is_leader and stage.highest_term() == term + 1
+
+
+def test_new_leader_waits_an_election_timeout_for_an_engine_that_applies_nothing() -> None:
+    raft = RaftConfig(election_timeout_min_ms=1500, election_timeout_max_ms=3000)
+    stage = serving(raft=raft)
+    primary = stage.primary()
+    slow = stage.others(primary)[0]
+    slow.process.hang_engine(8 * SECOND)
+    stage.acked(stage.set())
+    primary.process.guarded(lambda: stage.node(primary).inner.transfer(slow.id, "requested"))
+    assert stage.until(lambda: stage.raft(slow).is_leader, "the node with the hung engine leads")
+    stage.go(2 * STUCK_US)
+    assert stage.raft(slow).is_leader
+    stage.go(2 * SECOND)
+    assert stage.primary(within_us=MS) is not slow and stage.lines == []
+
+
+@pytest.mark.parametrize("native", [False, True])
+@pytest.mark.parametrize("full_count", [1, 3])
+def test_primary_whose_log_cannot_grow_exits_and_returns_once_there_is_room(full_count, native) -> None:
+    stage = Stage("list", "register", segment_bytes=4 << 10, native=native)
+
+    def script() -> None:
+        stage.acked(stage.set())
+        stage.settle()
+        primary = stage.primary()
+        free = stage.sim.faults.disk_full([primary, *stage.others(primary)][:full_count])
+        for _ in range(200):
+            if primary.incarnations == 1 and primary.process is not None:
+                stage.done(stage.rpush())
+        assert stage.until(lambda: primary.incarnations > 1, "the supervisor restarts the node")
+        if full_count == 1:
+            stage.go(2 * SECOND)
+            wire = stage.wire(stage.primary(but=primary))
+            for command in ("SET", "other", "1"), ("GET", "other"), ("DEL", "other"):
+                wire.send(*command)
+                stage.go(100 * MS)
+            assert wire.take() == b"+OK\r\n$1\r\n1\r\n:1\r\n"
+        free()
+        stage.go(3 * SECOND)
+        stage.acked(stage.rpush())
+        stage.settle()
+        assert stage.replica(primary).stream.crc == stage.replica(stage.primary()).stream.crc
+
+    assert stage.play(script) == []
