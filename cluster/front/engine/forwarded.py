@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final, Protocol, runtime_checkable
+from typing import Final
 
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
@@ -38,19 +38,6 @@ class Request:
     blocks: bool = False  # it may wait for other clients
     number: int = 0  # 0 if it was sent without one
     since: int | None = None  # a log index that was committed before it was sent; None until it is sent
-
-
-@runtime_checkable
-class SharedConnection(Protocol):
-    """A connection on which the native path forwards commands too. `Upstream` documents the methods."""
-
-    is_closed: bool
-
-    @property
-    def has_client_ended(self) -> bool: ...
-    def bind(self) -> None: ...
-    def suspend(self) -> list[Request]: ...
-    def supply_replies(self, replies: bytes) -> None: ...
 
 
 def is_data_command(spec: CommandSpec) -> bool:

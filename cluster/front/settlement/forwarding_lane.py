@@ -20,9 +20,10 @@ from itertools import chain, count
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.front.engine.forwarded import Request, RequestKind, SharedConnection
+from azimuth.cluster.front.engine.forwarded import Request, RequestKind
 from azimuth.cluster.front.engine.forwarding import LastGreeting, LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, PushingLane, Queued, Receiver
+from azimuth.cluster.front.engine.upstreams import Upstream
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.settlement.protocol import SESSION, Bound, parse_bound, with_number
@@ -149,7 +150,7 @@ class ForwardingLane(PushingLane):
             call_soon=call_soon,
             turns=turns,
         )
-        self._shared = self._lane if isinstance(self._lane, SharedConnection) else None
+        self._shared = self._lane if isinstance(self._lane, Upstream) else None  # C uses it too
         self.push_to(client)
         if protocol == 3:
             self.set_protocol(protocol)

@@ -83,6 +83,7 @@ INFO_BYTES_PER_SESSION = 512
 # take a quarter of their time.
 LEAVE_THE_NODE_UNCHANGED = frozenset(
     {"auth", "echo", "hello", "ping", "readonly", "readwrite", "role", "select"}
+    | {f"azimuth.{name}" for name in ("client", "expect", "routes", "session")}
     | {f"client|{name}" for name in ("capa", "getname", "id", "info", "list", "setinfo", "setname")}
     | {f"cluster|{name}" for name in ("info", "keyslot", "myid", "nodes", "shards", "slots")}
 )
