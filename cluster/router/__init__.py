@@ -8,7 +8,8 @@ does. It has no engine and no users, and stores nothing.
 | `router.py` | the sessions, and the services that they need |
 | `command_filter.py` | one client's logins, and the commands that a router refuses |
 | `cluster_view.py` | the router's knowledge for its forwarder (node/clients/forwarder.py) |
-| `routing_lane.py`, `requests.py` | in a sharded cluster: each command's shard, and its redirects |
+| `routing_lane.py`, `requests.py` | in a sharded cluster: each command's shard |
+| `redirects.py` | which commands run again after a redirect or a lost reply |
 | `in_flight.py` | the order of one client's commands for several shards |
 | `cross_slot.py`, `splitting.py` | which commands with keys in several slots are refused or split, and how |
 | `keyless.py`, `merged_replies.py` | how a command without a key covers all shards |

@@ -7,7 +7,7 @@ from typing import Final
 
 import hiredis
 
-from azimuth.cluster.errors import Err, TryAgain
+from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
 from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import Queued, Receiver
@@ -17,7 +17,6 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTab
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
-from azimuth.cluster.front.settlement.refusals import AT_REPLICA, MOVED, NOT_SERVING
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.router.host import CrossSlotMode
 from azimuth.cluster.router.keyless import ON_ALL_SHARDS, ScanStep
@@ -32,7 +31,6 @@ from azimuth.cluster.router.splitting import (
 )
 from azimuth.cluster.types import ShardId, Slot
 
-OVERTAKEN: Final = TryAgain("Not executed, because a later command for its slot has already run").resp()
 _PING: Final = encode_command([b"PING"])
 _ONLY_SOME_SHARDS: Final = "The command ran on only some shards; another replied"
 
@@ -83,12 +81,6 @@ class Request:
         """The digests of the scripts that the request calls."""
         calls = [(command, spec) for command, spec in self.scripts if spec.name != "script"]
         return [digest for command, spec in calls for digest in digests_in(command, spec)]
-
-    def may_be_resent_after(self, error: bytes) -> bool:
-        """Return whether `error` shows that the request had no effect, and went to the wrong node."""
-        if self.slot is None:
-            return error in NOT_SERVING or error == AT_REPLICA
-        return error in NOT_SERVING or error.startswith(b"%b%d " % (MOVED, self.slot))
 
 
 class _Merger:

@@ -2,8 +2,8 @@
 
 1. Requests are sent, and their replies delivered, in the client's order. in_flight.py decides which of them
    may be in flight together.
-2. A command that a node refuses because of a failover or a slot move is sent again. If a later command for
-   the same slot has run meanwhile, it fails with TRYAGAIN instead.
+2. After a node has refused a request because of a failover or a slot move, none is sent until all have been
+   answered. redirects.py then decides which are sent again.
 3. A transaction under WATCH runs only on the connection that watches its keys. Otherwise it returns null.
 4. The parts of a split command are sent only once all their shards have a primary, and none is sent after one
    has failed. So a failure rarely leaves the command half done.
@@ -25,7 +25,7 @@ from operator import attrgetter
 from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.errors import ClusterDown, ReplyError
+from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver, ReplyTo
@@ -37,17 +37,15 @@ from azimuth.cluster.node.clients.forwarder import Forwarder, Link
 from azimuth.cluster.router.host import PipelineOrder, RouterHost
 from azimuth.cluster.router.in_flight import InFlight
 from azimuth.cluster.router.poller import POLL_US
-from azimuth.cluster.router.requests import OVERTAKEN, Request, RequestPlanner, Split
+from azimuth.cluster.router.redirects import OUTAGE, OVERTAKEN, Decision, Outcome, decide, is_redirect
+from azimuth.cluster.router.requests import Request, RequestPlanner, Split
 from azimuth.cluster.router.routing_table import RoutingTable
-from azimuth.cluster.types import ShardId, Slot
+from azimuth.cluster.types import ShardId
 
 RETRY_FIRST_US: Final = 2_000  # doubled up to POLL_US
 PART_BYTES: Final = 1 << 10  # the memory of one part of a split command, besides its keys and values
 _REPEATABLE: Final = (RequestKind.READ, RequestKind.REPEATABLE)
 _UNWATCH: Final = encode_command([b"UNWATCH"])
-# Not LOADING, after which redis-py repeats a whole pipeline, including the commands that have run.
-_OUTAGE: Final = ClusterDown("The shard has no serving primary")
-_NO_PRIMARY: Final = _OUTAGE.resp()
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +127,7 @@ class RoutingLane(ClientLane):
         self._runs_alone = False  # nothing may follow the last request in flight
         # With the shards that have refused or lost them; to be sent again when nothing is in flight
         self._refused: dict[Request, ShardId] = {}
-        self._refused_by_slot: dict[Slot | None, list[Request]] = {}
+        self._ran_after_refusal: list[Request] = []
         self._watching: Link | None = None  # has the client's watched keys
         self._is_watch_lost = False
         self._waiting_since_us: dict[ShardId, int] = {}  # since when no request has run there
@@ -179,7 +177,7 @@ class RoutingLane(ClientLane):
             link.lane.close()
         for requests in (self._links, self._requests, self._unsent, self._in_flight, self._refused):
             requests.clear()
-        self._refused_by_slot.clear()
+        self._ran_after_refusal.clear()
 
     # -- Guest -----------------------------------------------------------------------------------------------
 
@@ -293,7 +291,7 @@ class RoutingLane(ClientLane):
         if not has_timed_out:
             self._schedule_retry()
             return False
-        self._fail(request, self._services.explain(_OUTAGE).resp())
+        self._fail(request, self._services.explain(OUTAGE).resp())
         return True
 
     def _has_timed_out(self, request: Request, shard: ShardId) -> bool:
@@ -334,7 +332,7 @@ class RoutingLane(ClientLane):
         self._in_flight.remove_oldest(attempt.link.shard)
         self._runs_alone &= bool(self._in_flight)
         is_returned = reply == attempt.link.lane.front.returned_reply
-        if is_returned or (reply[:1] == b"-" and request.may_be_resent_after(refusal or reply)):
+        if is_returned or (reply[:1] == b"-" and is_redirect(refusal or reply, request.slot)):
             self._on_refused(attempt, refusal or reply)
         else:
             self._on_executed(request, attempt.link, reply, refusal)
@@ -347,8 +345,8 @@ class RoutingLane(ClientLane):
             request.queued.refusal = refusal
         self._waiting_since_us.pop(link.shard, None)
         self._retry_us = RETRY_FIRST_US
-        for earlier in self._refused_by_slot.pop(request.slot, ()):
-            self._fail(earlier, OVERTAKEN)
+        if self._refused:
+            self._ran_after_refusal.append(request)
         if request.name == "watch":
             self._is_watch_lost |= reply != OK or self._watching not in (None, link)
             if self._watching is not None and self._watching is not link:
@@ -361,8 +359,7 @@ class RoutingLane(ClientLane):
         request, shard = attempt.request, attempt.link.shard
         self._session.on_outage()
         self._refused[request] = shard
-        self._refused_by_slot.setdefault(request.slot, []).append(request)
-        if error == _NO_PRIMARY and not request.blocks:  # the node's own wait counts too
+        if error == OUTAGE.resp() and not request.blocks:  # the node's own wait counts too
             self._waiting_since_us.setdefault(shard, attempt.sent_us)
         elif (
             request.blocks
@@ -376,16 +373,21 @@ class RoutingLane(ClientLane):
         remembers a refused WATCH."""
         if self._in_flight or not self._refused:
             return
-        refused, self._refused, self._refused_by_slot, self._runs_alone = self._refused, {}, {}, False
+        refused, self._refused, self._runs_alone = self._refused, {}, False
+        sent = sorted([*refused, *self._ran_after_refusal], key=attrgetter("position"))
+        self._ran_after_refusal.clear()
         for shard in sorted(set(refused.values())):
             if shard in self._links:
                 self._close_link(self._links[shard])
-        for request in sorted(refused, key=attrgetter("position"), reverse=True):
-            if request.reply is not None:
-                continue
-            if self._has_timed_out(request, refused[request]):
-                self._fail(request, self._services.explain(_OUTAGE).resp())
-            else:
+        outcomes = [Outcome({one.slot}, one.kind not in _REPEATABLE, one in refused) for one in sent]
+        for request, decision in reversed(list(zip(sent, decide(outcomes), strict=True))):
+            if decision is Decision.FAIL:
+                self._fail(request, OVERTAKEN)
+            elif request in refused and self._has_timed_out(request, refused[request]):
+                self._fail(request, self._services.explain(OUTAGE).resp())
+            elif decision is Decision.RUN_AGAIN:
+                self._session.memory.on_replies_delivered(len(request.reply or b""))  # it is discarded
+                request.reply = None
                 self._unsent.appendleft(request)
                 self._is_backing_off = True
         if self._is_backing_off:

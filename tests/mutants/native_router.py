@@ -3,6 +3,7 @@
 from tests.mutants import Mutant
 
 SHARDING, RETURNED = "cluster/native/c/sharding.c", "cluster/router/returned_commands.py"
+REDIRECTS = "cluster/router/redirects.py"
 MULTIPLEX, MULTIPLEXING = "cluster/native/c/multiplex.c", "cluster/front/engine/multiplexing.py"
 ROUTING_TESTS = "tests/router/test_native_routing.py::"
 SHARED_TESTS = "tests/router/test_shared_connections.py::"
@@ -69,20 +70,20 @@ MUTANTS = (
     Mutant(
         why="a returned write whose reply is lost runs again",
         file=RETURNED,
-        old="if self.reply else not self.writes",
-        new="if self.reply else True",
+        old="if reply else not spec.is_write",
+        new="if reply else True",
         test=ROUTING_TESTS + "test_write_that_cannot_be_settled_is_never_sent_again",
     ),
     Mutant(
         why="a redirected command runs after a later write for its slot",
-        file=RETURNED,
+        file=REDIRECTS,
         old="last_write_at.get(slot, -1) > position",
         new="False",
         test=DECISION_TEST,
     ),
     Mutant(
         why="a read misses the earlier write that was redirected",
-        file=RETURNED,
+        file=REDIRECTS,
         old="repeated_slots |= one.slots",
         new="pass",
         test=DECISION_TEST,

@@ -137,9 +137,16 @@ MUTANTS = (
     Mutant(
         why="refused commands are sent again in reverse order",
         file=LANE,
-        old='attrgetter("position"), reverse=True)',
-        new='attrgetter("position"))',
+        old="reversed(list(zip(sent, decide(outcomes), strict=True)))",
+        new="zip(sent, decide(outcomes), strict=True)",
         test=ORDER + "test_refused_commands_are_sent_again_in_their_order",
+    ),
+    Mutant(
+        why="a refused command is sent again whatever has run since",
+        file=LANE,
+        old="self._ran_after_refusal.append(request)",
+        new="pass",
+        test=ORDER + "test_refused_command_never_runs_after_a_later_one_that_depends_on_it",
     ),
     Mutant(
         why="an invalidation overtakes a reply that waits for another shard",

@@ -75,8 +75,8 @@ MUTANTS = (
     Mutant(
         why="a pipeline's refused commands for one slot are sent again in reverse order",
         file=LANE,
-        old='attrgetter("position"), reverse=True)',
-        new='attrgetter("position"))',
+        old="reversed(list(zip(sent, decide(outcomes), strict=True)))",
+        new="zip(sent, decide(outcomes), strict=True)",
         test=ORDER + "[slot-python]",
     ),
 )

@@ -9,8 +9,8 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_core import ReturnedCommand
 from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder
-from azimuth.cluster.router.requests import OVERTAKEN
-from azimuth.cluster.router.returned_commands import Answered, decide
+from azimuth.cluster.router.redirects import OVERTAKEN
+from azimuth.cluster.router.returned_commands import Answered, to_dispatch
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
@@ -29,17 +29,6 @@ pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is 
 
 TOTAL, SLOT = PipelineOrder.TOTAL, PipelineOrder.SLOT
 BOTH_ORDERS = pytest.mark.parametrize("order", [TOTAL, SLOT])
-
-
-@pytest.fixture
-def world():
-    return unreplicated_world()
-
-
-@pytest.fixture
-def keys(world):
-    """Return a key of each shard."""
-    return key_of(world, FIRST), key_of(world, SECOND_SHARD)
 
 
 def commands_in_c(router) -> int:
@@ -259,5 +248,5 @@ AGAIN = None
 )
 def test_returned_command_runs_again_only_if_that_keeps_the_order_of_its_slots(world, cases):
     returned = [ReturnedCommand(hiredis.pack_command(tuple(text.split())), reply) for text, reply, _ in cases]
-    decided = decide(returned, world.primary(FIRST).node.clients.table, b"in doubt")
+    decided = to_dispatch(returned, world.primary(FIRST).node.clients.table, b"in doubt")
     assert [one.raw if isinstance(one, Answered) else AGAIN for one in decided] == [case[2] for case in cases]

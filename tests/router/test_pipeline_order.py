@@ -7,8 +7,9 @@ import pytest
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.router.host import PipelineOrder
+from azimuth.cluster.router.redirects import OUTAGE
 from azimuth.cluster.sim.model.scripts import SCRIPTS
-from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move
+from tests.node.sharded_world import FIRST, SECOND_SHARD, move
 from tests.router.router_world import (
     MOMENT,
     SECOND,
@@ -18,7 +19,7 @@ from tests.router.router_world import (
     unreplicated_world,
 )
 from tests.support.logs import EventLog
-from tests.support.node_world import World
+from tests.support.node_world import World, text_code
 
 TOTAL, SLOT = PipelineOrder.TOTAL, PipelineOrder.SLOT
 
@@ -27,17 +28,6 @@ TOTAL, SLOT = PipelineOrder.TOTAL, PipelineOrder.SLOT
 def default_command_path(monkeypatch):
     """Use the Python path. test_native_routing.py tests the same rules in C."""
     monkeypatch.setattr(World, "native", False)
-
-
-@pytest.fixture
-def world():
-    return unreplicated_world()
-
-
-@pytest.fixture
-def keys(world):
-    """Return a key of each shard."""
-    return key_of(world, FIRST), key_of(world, SECOND_SHARD)
 
 
 @pytest.mark.parametrize(("order", "seen"), [(TOTAL, None), (SLOT, b"1")])
@@ -133,6 +123,33 @@ def test_refused_commands_are_sent_again_in_their_order(world, keys, monkeypatch
         world.run(SECOND // 10)
     world.run(SECOND)
     assert client.replies == [1, 1, 2, 2, 3, 3]
+
+
+@pytest.mark.parametrize(
+    ("refused", "later", "replies", "value"),
+    [
+        ("INCR {}", "GET {}", [1, b"1"], b"1"),
+        ("GET {}", "GET {}", [None, None], None),
+        ("SET {} 5", "INCR {}", ["TRYAGAIN", 1], b"1"),
+        ("GET {}", "INCR {}", ["TRYAGAIN", 1], b"1"),
+        ("FLUSHALL", "INCR {}", ["INDOUBT", 1], b"1"),  # the first shard is flushed
+    ],
+)
+def test_refused_command_never_runs_after_a_later_one_that_depends_on_it(
+    world, keys, refused, later, replies, value, monkeypatch
+):
+    client, key = connected_client(WorldRouter(world), keys), keys[1]
+    clients, refusals = world.primary(SECOND_SHARD).node.clients, [OUTAGE]
+
+    def refuse_once(slot, route=clients.route, **options):
+        if refusals:
+            raise refusals.pop()
+        return route(slot, **options)
+
+    monkeypatch.setattr(clients, "route", refuse_once)
+    got = client.pipeline(*(tuple(text.format(key).split()) for text in (refused, later)))
+    assert not refusals
+    assert ([text_code(reply) or reply for reply in got], client.call("GET", key)) == (replies, value)
 
 
 @pytest.mark.parametrize("event", ["message", "lost connection"])

@@ -22,12 +22,6 @@ def router(world):
     return WorldRouter(world)
 
 
-@pytest.fixture
-def keys(world):
-    """Return a key of each shard."""
-    return key_of(world, FIRST), key_of(world, SECOND_SHARD)
-
-
 def test_pipeline_is_answered_in_order(router, keys):
     a, b = keys
     replies = router.client().pipeline(

@@ -19,17 +19,6 @@ from tests.support.node_world import World, text, text_code
 TRANSACTIONS = CrossSlotMode.SPLIT_TRANSACTIONS
 
 
-@pytest.fixture
-def world():
-    return unreplicated_world()
-
-
-@pytest.fixture
-def keys(world):
-    """Return a key of each shard."""
-    return key_of(world, FIRST), key_of(world, SECOND_SHARD)
-
-
 def transaction(*commands):
     return ("MULTI",), *commands, ("EXEC",)
 
