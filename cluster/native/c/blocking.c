@@ -13,10 +13,6 @@ enum {
     IMMEDIATE_REPLIES_MIN = 3, /* before commands are attempted on the shared lane */
 };
 
-static bool starts_with(Slice text, const char *start) {
-    return text.size >= strlen(start) && memcmp(text.data, start, strlen(start)) == 0;
-}
-
 static bool is_null(Slice reply) {
     return starts_with(reply, "*-1") || starts_with(reply, "$-1") || starts_with(reply, "_");
 }

@@ -7,15 +7,12 @@
 
 #include "forward.h"
 
-static bool starts_with(const char *data, size_t size, const char *start) {
-    return size >= strlen(start) && memcmp(data, start, strlen(start)) == 0;
-}
-
 /* Return whether a complete reply is a message, in RESP2 or RESP3. */
 static bool is_message(const char *reply, size_t size) {
-    return (reply[0] == '*' || reply[0] == '>') && (starts_with(reply + 1, size - 1, "3\r\n$7\r\nmessage\r\n") ||
-                                                    starts_with(reply + 1, size - 1, "4\r\n$8\r\npmessage\r\n") ||
-                                                    starts_with(reply + 1, size - 1, "3\r\n$8\r\nsmessage\r\n"));
+    Slice rest = {reply + 1, size - 1};
+    return (reply[0] == '*' || reply[0] == '>') && (starts_with(rest, "3\r\n$7\r\nmessage\r\n") ||
+                                                    starts_with(rest, "4\r\n$8\r\npmessage\r\n") ||
+                                                    starts_with(rest, "3\r\n$8\r\nsmessage\r\n"));
 }
 
 bool pubsub_deliver(Front *front, Client *client) {

@@ -149,10 +149,6 @@ HandoffReason sharding_dispatch(Front *front, Client *client, const Request *req
 
 /* -- replies ------------------------------------------------------------------------------------------- */
 
-static bool starts_with(Slice text, const char *start) {
-    return text.size >= strlen(start) && memcmp(text.data, start, strlen(start)) == 0;
-}
-
 /* Return whether a part's reply is lost, or may show that the part was not executed. Python decides that. */
 static bool may_be_refusal(Slice reply) {
     return reply.size == 0 ||
@@ -185,8 +181,7 @@ static RoutedCommand oldest_command(const ShardedClient *sharded) {
     return *(const RoutedCommand *)buffer_start(&sharded->records);
 }
 
-/* Find the replies to the oldest command's parts, for `part_replies`. Returns false if one has not arrived.
- */
+/* Put the replies to the oldest command's parts into `part_replies`. Returns false if one is missing. */
 static bool find_replies(Front *front, const ShardedClient *sharded) {
     uint32_t parts = oldest_command(sharded).parts;
     for (uint32_t part = 0; part < parts; part++)

@@ -67,6 +67,9 @@ int key_slot(const char *key, size_t size); /* must match cluster/shard/routing/
 
 /* Return whether `text` equals `word` in any letter case. `word` must be in lower case. */
 bool slice_is(Slice text, const char *word);
+static inline bool starts_with(Slice text, const char *start) {
+    return text.size >= strlen(start) && memcmp(text.data, start, strlen(start)) == 0;
+}
 /* Parse a number without sign or leading zero. Returns -1 for anything else, and for more than 18 digits. */
 int64_t slice_number(Slice text);
 static inline Slice buffer_slice(const Buffer *buffer) { return (Slice){buffer_start(buffer), buffer_size(buffer)}; }
