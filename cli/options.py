@@ -18,6 +18,7 @@ from azimuth.cluster.runtime.system.directory import expanded
 from azimuth.cluster.types import Az
 
 DEFAULT_DIRECTORY = Path(".azimuth")
+METRICS_HOST = "127.0.0.1"
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
@@ -95,6 +96,15 @@ module_option = click.option(
     "path: --module 'redisearch.so TIMEOUT 2000'.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object on stdout instead.")
+
+
+def metrics_host_option(flag: str, port_flag: str) -> Callable[[_Command], _Command]:
+    """Return the option `flag`, for the address of the metrics port `port_flag`. Its value is None if it is
+    omitted, and the command then uses `METRICS_HOST`."""
+    warning = "Whoever can reach it can read the metrics."
+    return click.option(
+        flag, metavar="ADDRESS", help=f"The address for {port_flag}. {warning}  [default: {METRICS_HOST}]"
+    )
 
 
 def config_flags(name: CreatingCommand, **overrides: Mapping[str, Any]) -> Callable[[_Command], _Command]:

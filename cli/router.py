@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
-from azimuth.cli.options import GivenPath, dir_option, json_option
+from azimuth.cli.options import METRICS_HOST, GivenPath, dir_option, json_option, metrics_host_option
 from azimuth.cli.output import print_json
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.router.process import Listening, RouterPorts, RouterTls, run_router
@@ -61,7 +61,7 @@ def _parse_mode(context: click.Context, param: click.Parameter, text: str) -> in
 @click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")
 @click.option(
     "--unix-socket",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=GivenPath(dir_okay=False, readable=False),
     metavar="PATH",
     help="Listen on this Unix socket, without TLS. TCP is then off, unless you also give an option for it.",
 )
@@ -78,13 +78,7 @@ def _parse_mode(context: click.Context, param: click.Parameter, text: str) -> in
     type=click.IntRange(0, 65_535),
     help="Serve Prometheus metrics at /metrics and a readiness check at /ready on this port.",
 )
-@click.option(
-    "--metrics-host",
-    metavar="ADDRESS",
-    default="127.0.0.1",
-    show_default=True,
-    help="The address for --metrics-port. Whoever can reach it can read the metrics.",
-)
+@metrics_host_option("--metrics-host", "--metrics-port")
 @click.option(
     "--cluster-id",
     metavar="ID",
@@ -138,7 +132,7 @@ def router(
     unix_socket: Path | None,
     unix_socket_mode: int,
     metrics_port: int | None,
-    metrics_host: str,
+    metrics_host: str | None,
     cluster_id: str | None,
     ca: Path | None,
     certificate: Path | None,
@@ -178,7 +172,7 @@ def router(
         )
     if "unix_socket_mode" in given and unix_socket is None:
         raise click.UsageError("--unix-socket-mode needs --unix-socket")
-    if "metrics_host" in given and metrics_port is None:
+    if metrics_host is not None and metrics_port is None:
         raise click.UsageError("--metrics-host needs --metrics-port")
     if (certificate is None) != (key is None):
         raise click.UsageError("--certificate and --key need each other")
@@ -209,7 +203,7 @@ def router(
         has_tcp=unix_socket is None or bool(given & {"port", "host", "certificate"}),
         unix_socket=unix_socket and unix_socket.absolute(),
         unix_socket_mode=unix_socket_mode,
-        monitoring=None if metrics_port is None else (metrics_host, metrics_port),
+        monitoring=None if metrics_port is None else (metrics_host or METRICS_HOST, metrics_port),
     )
     show = partial(_show_addresses, ports.unix_socket, has_tls=certificate is not None, as_json=as_json)
     run_router(settings, RouterTls(ca, certificate, key), ports, show, why_outdated)

@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from azimuth.cli.options import dir_option
+from azimuth.cli.options import METRICS_HOST, dir_option, metrics_host_option
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import AzimuthError
 
 if TYPE_CHECKING:
     from azimuth.cluster.control.monitoring.poller import ClusterPoller
 
-HOST = "127.0.0.1"
 PERIOD_S = 60.0  # the same as MemoryDB's
 
 
@@ -24,11 +23,7 @@ PERIOD_S = 60.0  # the same as MemoryDB's
     type=click.IntRange(1, 65_535),
     help="Serve them over HTTP until Ctrl-C.",
 )
-@click.option(
-    "--bind-host",
-    metavar="ADDRESS",
-    help=f"The address for --port. Whoever can reach it can read the metrics.  [default: {HOST}]",
-)
+@metrics_host_option("--bind-host", "--port")
 @click.option("--cloudwatch", is_flag=True, help="Send MemoryDB's metrics to CloudWatch until Ctrl-C.")
 @click.option("--endpoint-url", metavar="URL", help="A compatible server in place of Amazon CloudWatch.")
 @click.option("--namespace", help="The namespace in CloudWatch.  [default: MemoryDB]")
@@ -80,7 +75,7 @@ def metrics(
     if cloudwatch:
         send(watcher, endpoint_url, namespace, period_s or PERIOD_S, once=once)
     else:
-        show(watcher, bind_host or HOST, port)
+        show(watcher, bind_host or METRICS_HOST, port)
 
 
 def show(watcher: "ClusterPoller", host: str, port: int | None) -> None:
