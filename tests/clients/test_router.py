@@ -7,19 +7,19 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from azimuth.cluster.control.operations.move_slots import move_slots
 from azimuth.cluster.control.operations.users import change_access
-from azimuth.cluster.live.load_balancer import LoadBalancer
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.clients import matrix
 from tests.e2e.plain_clients import plain_client
 from tests.support.cluster_fixtures import make_cluster
+from tests.support.load_balancer import load_balancer
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -74,8 +74,7 @@ def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zon
     names = [f"{library}-{order}" for library in programs for order in ORDERS]
     keys = [f"{name}{number}" for name in names for number in range(PRODUCERS)]
     with ExitStack() as cleanup:
-        nodes, routers, running = cluster.addresses, [], []
-        seed = "{}:{}".format(*cleanup.enter_context(closing(LoadBalancer(lambda: nodes))).address)
+        seed, routers, running = cleanup.enter_context(load_balancer(cluster.addresses)), [], []
         for order in ORDERS:
             router = TemporaryRouter(cluster.launcher, seed, "--ca", authority, "--pipeline-order", order)
             routers.append(cleanup.enter_context(router))

@@ -23,7 +23,7 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.plain_clients import plain_client
-from tests.support.load_balancer import LoadBalancer
+from tests.support.load_balancer import load_balancer
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import RunningCluster
 from tests.support.selection import needs_tool
@@ -74,8 +74,8 @@ def test_client_without_retries_sees_no_error_when_the_primarys_zone_is_killed(
         unix_socket = f"{stack.enter_context(TemporaryDirectory())}/router"  # its path must be short
         arguments = [*PATIENT, *FOR_CACHES, "--metrics-port", "0", "--unix-socket", unix_socket]
         if not plain:  # its only seed is a load balancer
-            balancer = stack.enter_context(LoadBalancer(cluster.addresses))
-            arguments += [balancer.address, "--ca", str(options["ssl_ca_certs"])]
+            seed = stack.enter_context(load_balancer(cluster.addresses))
+            arguments += [seed, "--ca", str(options["ssl_ca_certs"])]
             arguments += ["--cluster-id", cluster.launcher.topology.cluster_id]
         router = stack.enter_context(TemporaryRouter(cluster.launcher, *arguments))
         assert fetch(router, "/ready") == "ready\n", "before any client has logged in"

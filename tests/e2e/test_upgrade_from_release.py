@@ -11,7 +11,7 @@ from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.router import TemporaryRouter
 from tests.e2e.plain_clients import plain_client
 from tests.support.checked_load import CheckedLoad
-from tests.support.load_balancer import LoadBalancer
+from tests.support.load_balancer import load_balancer
 from tests.support.programs import AZIMUTH, json_output, run_azimuth
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
@@ -100,10 +100,10 @@ def test_routers_and_nodes_of_different_releases_work_together(first_release_wit
         run(old, "user", "create", "app", "--password-file", "-", stdin=PASSWORD)
         stack.callback((cluster := RunningCluster(launcher)).close)
         authority = str(launcher.directory / "tls" / "ca.crt")
-        balancer = stack.enter_context(LoadBalancer(cluster.addresses))
+        seed = stack.enter_context(load_balancer(cluster.addresses))
         routers = [
             stack.enter_context(TemporaryRouter(launcher, *patient, azimuth=old)),
-            stack.enter_context(TemporaryRouter(launcher, *patient, balancer.address, "--ca", authority)),
+            stack.enter_context(TemporaryRouter(launcher, *patient, seed, "--ca", authority)),
         ]
         login = {"username": "app", "password": PASSWORD, "ssl": True, "ssl_ca_certs": authority}
         clients = [plain_client(cluster, one.address, socket_timeout=DEADLINE_S, **login) for one in routers]
