@@ -60,8 +60,8 @@ class CrossSlotPolicy:
             return f"{_HASH_TAG}, or start the router without --cross-slot refuse"
         if (name == "exec" or name in SPLIT_COMMANDS) and self._mode is not CrossSlotMode.SPLIT_TRANSACTIONS:
             return (
-                f"{_HASH_TAG}; if no transaction without WATCH needs to be atomic across slots, as in a "
-                "cache, you can instead start the router with --cross-slot split-transactions"
+                f"{_HASH_TAG}; if no transaction without WATCH needs to be atomic across slots, as with "
+                "Django's caches, start the router with --cross-slot split-transactions instead"
             )
         return f"{_HASH_TAG}, or use a plain cluster"
 
