@@ -47,10 +47,10 @@ def produce(key: str) -> None:
 
 
 def write_batch(keys: list[str], value: bytes) -> None:
-    pipeline = client.pipeline(transaction=False).mset(dict.fromkeys(keys, value))
-    replies = pipeline.mget(keys).delete(*keys).exists(*keys).execute()
-    if replies != [True, [value] * len(keys), len(keys), 0]:
-        raise redis.DataError(f"{keys}: MSET, MGET, DEL and EXISTS of {value!r} returned {replies}")
+    pipeline = client.pipeline(transaction=False).mset(dict.fromkeys(keys, value)).mget(keys).touch(*keys)
+    replies = pipeline.delete(*keys[:2]).unlink(*keys[2:]).exists(*keys).execute()
+    if replies != [True, [value] * len(keys), len(keys), 2, len(keys) - 2, 0]:
+        raise redis.DataError(f"{keys}: the batch with the value {value!r} returned {replies}")
 
 
 def consume(key: str) -> None:

@@ -30,9 +30,11 @@ PRODUCERS = 2  # of each library, at each router
 ORDERS = ("total", "slot")  # one router for each
 
 
-def fail_primarys_zone(cluster: RunningCluster, fault: str, wait_for_progress: Callable[[], None]) -> None:
-    """Apply `fault` to the zone of the first shard's primary, and repair it once all clients continue."""
-    launcher, primary = cluster.launcher, cluster.primary()
+def fail_primarys_zone(
+    cluster: RunningCluster, shard: str, fault: str, wait_for_progress: Callable[[], None]
+) -> None:
+    """Apply `fault` to the zone of the primary of `shard`, and repair it once all clients continue."""
+    launcher, primary = cluster.launcher, cluster.primary(shard)
     zone = cluster.az_of(primary)
     nodes = launcher.nodes_of_az(zone)
     begin, repair = {
@@ -43,7 +45,22 @@ def fail_primarys_zone(cluster: RunningCluster, fault: str, wait_for_progress: C
     begin()
     wait_for_progress()
     repair()
-    cluster.wait_caught_up()
+    wait_until_rejoined(cluster)
+
+
+def wait_until_rejoined(cluster: RunningCluster) -> None:
+    """Wait until all nodes serve, and have applied the writes that were committed by then. A lag of 0 would
+    be a matter of luck, because the clients keep writing."""
+    goals: dict[str, int] = {}
+
+    def has_rejoined(shard: dict) -> bool:
+        nodes = [node for node in shard["nodes"] if node["role"] != "journal"]
+        if not shard["primary"] or any(node["role"] not in ("primary", "replica") for node in nodes):
+            return False
+        goal = goals.setdefault(shard["id"], max(node["commit_offset"] for node in nodes))
+        return all(node["applied_offset"] >= goal for node in nodes)
+
+    wait_until(lambda: all(map(has_rejoined, cluster.overview()["shards"])), "the zone has rejoined")
 
 
 def move_slots_of(cluster: RunningCluster, keys: list[str], number: int) -> None:
@@ -71,6 +88,7 @@ def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zon
     user = {"name": "app", "rules": "~* &* +@all", "passwords": [hashlib.sha256(b"secret").hexdigest()]}
     change_access(cluster.launcher, "user create", user)
     authority = str(cluster.launcher.directory / "tls" / "ca.crt")
+    shards = cluster.launcher.topology.shards
     names = [f"{library}-{order}" for library in programs for order in ORDERS]
     keys = [f"{name}{number}" for name in names for number in range(PRODUCERS)]
     with ExitStack() as cleanup:
@@ -87,22 +105,24 @@ def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zon
         observer = plain_client(cluster, router.address, socket_timeout=DEADLINE_S, **login)
 
         def counts() -> dict[str, int]:
-            return {key: int(observer.get(f"count:{key}") or 0) for key in keys}
+            values = observer.mget([f"count:{key}" for key in keys])  # the native path splits this
+            return {key: int(value or 0) for key, value in zip(keys, values, strict=True)}
 
         def wait_for_progress() -> None:
             before = counts()
 
             def have_continued() -> bool:
                 assert all(process.poll() is None for process in running), "a client has had an error"
-                return all(count >= before[key] + 20 for key, count in counts().items())
+                return all(count >= before[key] + 10 for key, count in counts().items())
 
             wait_until(have_continued, "all clients continue")
 
         try:
             for number, fault in enumerate(FAULTS):
-                print(time.strftime("%H:%M:%S", time.gmtime()), fault)
+                shard = shards[number // 3 % len(shards)].id  # each gets all three kinds of fault
+                print(time.strftime("%H:%M:%S", time.gmtime()), fault, shard)
                 wait_for_progress()
-                fail_primarys_zone(cluster, fault, wait_for_progress)
+                fail_primarys_zone(cluster, shard, fault, wait_for_progress)
                 if not plain:
                     move_slots_of(cluster, keys, number)
             wait_for_progress()

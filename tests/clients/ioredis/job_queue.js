@@ -31,9 +31,17 @@ async function produce(client, key) {
 
 async function writeBatch(client, keys, value) {
   const pairs = keys.flatMap((key) => [key, value]);
-  const replies = await Promise.all([client.mset(pairs), client.mget(keys), client.del(keys), client.exists(keys)]);
-  const [got, expected] = [replies, ["OK", keys.map(() => value), keys.length, 0]].map((one) => JSON.stringify(one));
-  if (got !== expected) throw new Error(`${keys}: MSET, MGET, DEL and EXISTS of ${value} returned ${got}`);
+  const replies = await Promise.all([
+    client.mset(pairs),
+    client.mget(keys),
+    client.touch(keys),
+    client.del(keys.slice(0, 2)),
+    client.unlink(keys.slice(2)),
+    client.exists(keys),
+  ]);
+  const expected = ["OK", keys.map(() => value), keys.length, 2, keys.length - 2, 0];
+  const got = JSON.stringify(replies);
+  if (got !== JSON.stringify(expected)) throw new Error(`${keys}: the batch with the value ${value} returned ${got}`);
 }
 
 async function consume(client, key) {
