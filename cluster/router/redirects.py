@@ -12,23 +12,18 @@ from collections.abc import Sequence, Set
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from azimuth.cluster.errors import ClusterDown, TryAgain
-from azimuth.cluster.front.engine.native_path import lost_replies
+from azimuth.cluster.errors import TryAgain
+from azimuth.cluster.front.settlement.refusals import AT_REPLICA, MOVED, NOT_SERVING
 
 OVERTAKEN: Final = TryAgain("Not executed, because a later command for its slot has already run").resp()
-# Not LOADING, after which redis-py repeats a whole pipeline, including the commands that have run.
-OUTAGE: Final = ClusterDown("The shard has no serving primary")
-# Whole texts, because a script that has written can return an error with any code.
-_NOT_EXECUTED: Final = (OUTAGE.resp(), lost_replies()[1])
-_AT_REPLICA: Final = b"-READONLY You can't write against a read only replica.\r\n"
 
 
 def is_redirect(reply: bytes, slot: int | None) -> bool:
     """Return whether `reply` shows that a command for `slot` had no effect, and went to the wrong node.
     `slot` is None for a command without keys."""
     if slot is None:
-        return reply in _NOT_EXECUTED or reply == _AT_REPLICA
-    return reply in _NOT_EXECUTED or reply.startswith(b"-MOVED %d " % slot)
+        return reply in NOT_SERVING or reply == AT_REPLICA
+    return reply in NOT_SERVING or reply.startswith(b"%b%d " % (MOVED, slot))
 
 
 class Outcome(NamedTuple):

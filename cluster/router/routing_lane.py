@@ -33,11 +33,12 @@ from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.session import READ_RETRIES_MAX, Session
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
+from azimuth.cluster.front.settlement.refusals import OUTAGE
 from azimuth.cluster.node.clients.forwarder import Forwarder, Link
 from azimuth.cluster.router.host import PipelineOrder, RouterHost
 from azimuth.cluster.router.in_flight import InFlight
 from azimuth.cluster.router.poller import POLL_US
-from azimuth.cluster.router.redirects import OUTAGE, OVERTAKEN, Decision, Outcome, decide, is_redirect
+from azimuth.cluster.router.redirects import OVERTAKEN, Decision, Outcome, decide, is_redirect
 from azimuth.cluster.router.requests import Request, RequestPlanner, Split
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId

@@ -6,8 +6,8 @@ import pytest
 
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
+from azimuth.cluster.front.settlement.refusals import OUTAGE
 from azimuth.cluster.router.host import PipelineOrder
-from azimuth.cluster.router.redirects import OUTAGE
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 from tests.node.sharded_world import FIRST, SECOND_SHARD, move
 from tests.router.router_world import (

@@ -10,8 +10,10 @@ from typing import Final
 from azimuth.cluster.errors import ClusterDown, ReadOnly
 from azimuth.cluster.front.engine.native_path import lost_replies
 
+# Not LOADING, after which redis-py repeats a whole pipeline, including the commands that have run.
+OUTAGE: Final = ClusterDown("The shard has no serving primary")
 # Whole texts, so that a script's other errors with these codes reach its client unchanged.
-NOT_SERVING: Final = (ClusterDown("The shard has no serving primary").resp(), lost_replies()[1])
+NOT_SERVING: Final = (OUTAGE.resp(), lost_replies()[1])
 AT_REPLICA: Final = ReadOnly("You can't write against a read only replica.").resp()
 MOVED: Final = b"-MOVED "
 
