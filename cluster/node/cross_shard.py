@@ -1,13 +1,13 @@
 """Handle committed effects that concern other shards: forward publications, and remove keys written to other
 shards' slots."""
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
 from typing import Final
 
-from azimuth.cluster.errors import NoPermission
+from azimuth.cluster.errors import ClusterDown, NoPermission, ReplyError
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Receiver, ScriptReply
 from azimuth.cluster.front.engine.users import DEFAULT
@@ -16,11 +16,13 @@ from azimuth.cluster.front.protocol.resp import encode_integer
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.messages.confirmations import Confirmations
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.publication_queue import PublicationQueue
 from azimuth.cluster.shard.cross_shard_writes import CrossShardWrites
 from azimuth.cluster.shard.publications import COPY, publications_in
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.slot_moves.source import DELETING
@@ -29,6 +31,7 @@ from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import NodeId, Offset, Slot
 
 PATTERNS_PER_TURN_MAX: Final = 16  # matched in one iteration of the event loop
+RECEIVED_MAX: Final = 16_384  # messages of other nodes that are remembered, to recognize a duplicate
 
 
 class CrossShardEffects(Part):
@@ -52,11 +55,18 @@ class CrossShardEffects(Part):
         self._strays = CrossShardWrites(keys_of, self._is_ours, self._remove)
         # Other shards' messages published on this engine
         self._forwarded: Counter[tuple[bytes, bytes]] = Counter()
+        self._received: OrderedDict[tuple[NodeId, int], None] = OrderedDict()  # sender and number
+        self._start_term = 0  # an earlier process may have led the terms up to this one
+
+    def on_start(self) -> None:
+        self._start_term = self._context.raft.term
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        if serving is not Serving.PRIMARY:  # a primary still commits the commands of lanes that it has lost
+            self._forwarded.clear()
 
     def on_lanes_lost(self) -> None:
-        """Clear the records of pending cross-shard work: forwarded PUBLISH commands, and keys of other shards
-        that scripts wrote here."""
-        self._forwarded.clear()
+        """Clear the record of the keys of other shards that scripts wrote here."""
         self._strays.forget()
 
     def on_committed(self, payload: bytes) -> None:
@@ -69,17 +79,18 @@ class CrossShardEffects(Part):
         if len(context.topology.shards) == 1:
             return
         self._strays.on_committed(payload)
-        for publication in publications_in(payload):
-            if not self._take_forwarded(publication):  # a message from another shard is not sent back
+        for channel, message, may_be_copy in publications_in(payload):
+            # A message from another shard is not sent back. A client can use the spelling of a copy too.
+            if not (may_be_copy and self._take_forwarded((channel, message))):
                 number = self._confirmations.track(decode_header(payload)[2])
-                self.publications.add(Publication(*publication, number))
+                self.publications.add(Publication(channel, message, number))
 
     # -- PUBLISH ---------------------------------------------------------------------------------------
 
     def publish_from_replica(
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
-        """Handle PUBLISH on a replica by sending it to every shard's primary, including this shard's.
+        """Handle PUBLISH on a replica by sending it to this shard's primary, and reply after its commit.
 
         As in Redis Cluster, the reply counts only this node's subscriptions.
         """
@@ -90,11 +101,12 @@ class CrossShardEffects(Part):
             if reply != b"+OK\r\n":
                 on_done(reply if reply[:1] == b"-" else NoPermission(_text_of(reply)).resp())
                 return
-            publication = Publication(channel, message, self._confirmations.track(None))
-            for shard in context.topology.shards:
-                leader = context.primary_of(shard.id)
-                if leader is not None:
-                    context.host.send(leader, publication)
+            self._send_from_replica(channel, message, on_published)
+
+        def on_published(error: ReplyError | None) -> None:
+            if error is not None:
+                on_done(error.resp())
+                return
             known = [each for one in self._sessions.values() if (each := one.subscriptions) is not None]
             patterns = chain.from_iterable(each.patterns for each in known)
             add_patterns(sum(each.has_channel(channel) for each in known), patterns)
@@ -113,13 +125,60 @@ class CrossShardEffects(Part):
             assert context.users.engine is not None
             context.users.engine.ask_whether(session.user, words, answered)
 
+    def _send_from_replica(
+        self, channel: bytes, message: bytes, on_done: Callable[[ReplyError | None], None]
+    ) -> None:
+        """Have the shard's primary publish a message. `on_done` gets None if the message is committed.
+
+        A primary of an older release neither answers nor relays the message. It is then sent to all shards'
+        primaries, and `on_done` gets None at once.
+        """
+        context = self._context
+        leader = context.raft.leader
+        if leader is None or leader == context.node_id:
+            on_done(ClusterDown("The shard has no serving primary"))
+        elif context.features.has(leader, Feature.PUBLICATIONS):
+            number = self._confirmations.await_answer(on_done)
+            context.host.send(
+                leader, Publication(channel, message, number, context.raft.term, is_from_replica=True)
+            )
+        else:
+            number = self._confirmations.track(None)
+            for shard in context.topology.shards:
+                if (primary := context.primary_of(shard.id)) is not None:
+                    term = context.shard_map.term(shard.id)
+                    context.host.send(primary, Publication(channel, message, number, term))
+            on_done(None)
+
     def on_publication(self, sender: NodeId, publication: Publication) -> None:
         """Run a PUBLISH that another node forwarded to this primary. The message then reaches the subscribers
         on all nodes of the shard."""
-        if self._context.is_primary and self._context.replica.draining_to is None:
-            forwarded = publication.channel, publication.message
+        if not self._maybe_record_as_new(sender, publication):
+            return
+        serves = self._context.is_primary and self._context.replica.draining_to is None
+        forwarded = publication.channel, publication.message
+        if publication.is_from_replica:
+            answer = partial(self._confirmations.answer, sender, publication.number)
+            if serves:
+                self._lanes.execute((b"PUBLISH", *forwarded), lambda reply: answer(reply[:1] != b"-"))
+            else:
+                answer(False)
+        elif serves:
             self._forwarded[forwarded] += 1
             self._lanes.execute((COPY, *forwarded), partial(self._on_published, sender, publication))
+
+    def _maybe_record_as_new(self, sender: NodeId, publication: Publication) -> bool:
+        """Record that a message has arrived. Returns False if it may have arrived before, in this process or
+        in an earlier one. A message from an older release has no number, and always counts as new."""
+        if not publication.number:
+            return True
+        key = sender, publication.number
+        if key in self._received or publication.term <= self._start_term:
+            return False
+        self._received[key] = None
+        if len(self._received) > RECEIVED_MAX:
+            self._received.popitem(last=False)
+        return True
 
     def _on_published(self, sender: NodeId, publication: Publication, reply: bytes) -> None:
         if reply[:1] == b"-":  # the engine is busy with a script, so no effect will follow

@@ -37,12 +37,16 @@ class PublicationQueue:
 
     def _send_some(self) -> None:
         context = self._context
-        others = (shard.id for shard in context.topology.shards if shard.id != context.shard.id)
-        primaries = [primary for primary in map(context.primary_of, others) if primary is not None]
+        primaries = [
+            (primary, context.shard_map.term(shard.id))
+            for shard in context.topology.shards
+            if shard.id != context.shard.id and (primary := context.primary_of(shard.id)) is not None
+        ]
         for _ in range(min(len(self._waiting), 1 + SENDS_PER_TURN_MAX // max(len(primaries), 1))):
             publication = self._waiting.popleft()
             self._waiting_bytes -= len(publication.channel) + len(publication.message)
-            for primary in primaries:
-                context.host.send(primary, publication)
+            channel, message, number = publication.channel, publication.message, publication.number
+            for primary, term in primaries:
+                context.host.send(primary, Publication(channel, message, number, term))
         if self._waiting:
             context.host.call_soon(self._send_some)

@@ -35,13 +35,13 @@ class LoggedMessage(NamedTuple):
     end: Offset  # of its command in the effect stream
 
 
-def publications_in(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
+def publications_in(payload: bytes) -> Iterator[tuple[bytes, bytes, bool]]:
     """Yield the channel and message of each PUBLISH among the replicated commands in a log entry's
-    payload."""
+    payload, and whether the command is spelled as a copy."""
     if _PUBLISH.search(payload) is not None:
         for command in _commands_in(payload):
             if len(command) == 3 and command[0].upper() == b"PUBLISH":
-                yield command[1], command[2]
+                yield command[1], command[2], command[0] == COPY
 
 
 def has_own_publication(payload: bytes) -> bool:

@@ -49,6 +49,7 @@ class Pending:
         "came_us",
         "data",
         "done",
+        "machine",
         "moved",
         "op",
         "received",
@@ -65,6 +66,7 @@ class Pending:
         self.replies = replies  # number of replies expected; the last one is the result
         self.received: list[object] = []  # all replies so far; pipelines only
         self.redirects = 0
+        self.machine: Machine | None = None  # the node that gets it, although the client has a router
         self.sent = False
         self.came_us = 0  # when the node read the request from its socket
         self.moved: str | None = None
@@ -396,10 +398,13 @@ class SimClient:
 
     def _choose_shard_of_broadcast(self, pending: Pending) -> None:
         """Record whether a PUBLISH may run on another shard than that of its subscribers. In every second
-        run with a router, some do so, in a transaction with a key."""
+        run with a router, some do so: in a transaction with a key, or at any node without the router."""
         op = pending.op
         op.is_relayed = self.router is None or (self.sim.config.seed % 2 == 0 and op.number % 4 == 0)
-        if op.is_relayed and self.router is not None:
+        if op.is_relayed and self.router is not None and op.number % 8 == 0:
+            nodes = [node for _, nodes in sorted(self.sim.serving_nodes.items()) for node in nodes]
+            pending.machine = self.sim.machines[nodes[op.number // 8 % len(nodes)]]
+        elif op.is_relayed and self.router is not None:
             read = pack([b"MULTI"]) + pack([b"GET", op.key.encode()])
             pending.data, pending.replies = read + pending.data + pack([b"EXEC"]), 4
 
@@ -419,7 +424,7 @@ class SimClient:
             node = self._presumed_primary[pending.shard] = self._any_node(pending.shard)
         if self.sim.config.avoids_primary and self.router is None and self._is_idle_at_leader(node):
             node = self._presumed_primary[pending.shard] = self._any_node(pending.shard, node)
-        machine = self.router or self.sim.machines[node]
+        machine = pending.machine or self.router or self.sim.machines[node]
         connection = self._connections.get(machine.id)
         if connection is None or not connection.open:
             connection = self._connections[machine.id] = Connection(self, machine, self.sim.settlement)
@@ -498,7 +503,8 @@ class SimClient:
 
     def _timed_out(self, pending: Pending) -> None:
         if not pending.done:
-            node = self._presumed_primary.get(pending.shard) if self.router is None else self.router.id
+            machine = pending.machine or self.router
+            node = self._presumed_primary.get(pending.shard) if machine is None else machine.id
             self._finish(pending, Result.DOUBT if pending.sent else Result.FAIL)
             connection = self._connections.get(node) if node is not None else None
             if connection is not None and connection.open:

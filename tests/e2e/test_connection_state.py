@@ -79,6 +79,23 @@ def test_publish_on_a_replica_counts_pattern_subscriptions(pair: Pair) -> None:
         ]
 
 
+def test_script_on_a_replica_cannot_publish_to_only_that_node(pair: Pair) -> None:
+    script = b"return redis.call('publish', 'news', 'x')"
+    with connect(pair, "replica") as client:
+        call(client, "READONLY")
+        digest = client.call([(b"SCRIPT", b"LOAD", script)])[0].split()[1]
+        replies = client.call(
+            [
+                (b"EVAL", script, b"0"),
+                (b"EVALSHA", digest, b"0"),
+                (b"EVAL", b"return redis.call(unpack(ARGV))", b"0", b"PUBLISH", b"news", b"x"),
+                (b"EVAL", b"return 0 -- does not publish", b"0"),
+            ]
+        )
+    refused = b":0" if pair.is_plain else b"-READONLY"  # a follower forwards the script to its primary
+    assert [reply.split()[0] for reply in replies] == [refused] * 3 + [b":0"]
+
+
 def test_library_error_with_line_breaks_is_one_reply(pair: Pair) -> None:
     load = (b"FUNCTION", b"LOAD", b"#!lua name=broken\nlocal 'a\\r\\n+FORGED\\r\\n+FORGED'")
     for role in ("primary", "replica") if pair.is_plain else ("primary",):

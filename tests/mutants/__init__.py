@@ -15,8 +15,8 @@ Each module of this folder holds the mutants of one area in a tuple `MUTANTS`, a
     )
 
 A *simulator mutant* names a regression scenario, as in `test=regression(13)`, or one of `DATA_LOOP_TESTS`,
-`RARE_PATH_TESTS` or `ROUTER_TESTS`. The simulator's random sweep must find it as well, unless `not_swept`
-says why it cannot.
+`RARE_PATH_TESTS`, `ROUTER_TESTS` or `SUBSCRIBER_TESTS`. The simulator's random sweep must find it as well,
+unless `not_swept` says why it cannot.
 
 `python -m tests.mutants` runs them. tests/test_mutant_quotes.py checks quickly that the quotes are current.
 """
@@ -29,6 +29,7 @@ REGRESSION_TEST = "tests/sim/test_regressions.py::test_regression["
 DATA_LOOP_TESTS = "tests/sim/test_data_loop.py::"
 RARE_PATH_TESTS = "tests/sim/test_rare_paths.py::"
 ROUTER_TESTS = "tests/sim/test_routers.py::"
+SUBSCRIBER_TESTS = "tests/sim/test_subscribers.py::"
 
 
 def regression(number: int) -> str:
@@ -49,7 +50,9 @@ class Mutant:
 
     @property
     def is_simulated(self) -> bool:
-        return self.test.startswith((REGRESSION_TEST, DATA_LOOP_TESTS, RARE_PATH_TESTS, ROUTER_TESTS))
+        return self.test.startswith(
+            (REGRESSION_TEST, DATA_LOOP_TESTS, RARE_PATH_TESTS, ROUTER_TESTS, SUBSCRIBER_TESTS)
+        )
 
     @property
     def changes_c(self) -> bool:

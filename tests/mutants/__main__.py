@@ -15,7 +15,14 @@ from concurrent.futures import ThreadPoolExecutor
 from pytest import ExitCode
 
 from azimuth.cluster import native
-from tests.mutants import DATA_LOOP_TESTS, RARE_PATH_TESTS, ROUTER_TESTS, Mutant, mutants_by_area
+from tests.mutants import (
+    DATA_LOOP_TESTS,
+    RARE_PATH_TESTS,
+    ROUTER_TESTS,
+    SUBSCRIBER_TESTS,
+    Mutant,
+    mutants_by_area,
+)
 from tests.mutants._scratch import ScratchCopies
 
 # Only simulator mutants run in parallel. The tests of the others could take each other's ports.
@@ -43,7 +50,7 @@ def judge(copies: ScratchCopies, mutant: Mutant, options: argparse.Namespace) ->
         if mutant.not_swept:
             return True, f"caught; not swept: {mutant.not_swept}"
         path = "native" if mutant.test.startswith((DATA_LOOP_TESTS, RARE_PATH_TESTS)) else "python"
-        path = "router" if mutant.test.startswith(ROUTER_TESTS) else path
+        path = "router" if mutant.test.startswith((ROUTER_TESTS, SUBSCRIBER_TESTS)) else path
         code, output = copies.run_module(tree, ["tests.mutants._sweep", str(options.seeds), path])
         if code != 0:
             return False, f"THE SWEEP DID NOT FIND IT\n{output[-3000:]}"

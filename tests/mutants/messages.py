@@ -2,16 +2,16 @@
 
 from dataclasses import replace
 
-from tests.mutants import Mutant
+from tests.mutants import SUBSCRIBER_TESTS, Mutant
 
 LANE, REPLAY = "cluster/node/messages/committed_lane.py", "cluster/node/messages/replay.py"
 SERVICE, CONFIRMATIONS = "cluster/node/messages/service.py", "cluster/node/messages/confirmations.py"
 SUBSCRIPTIONS, SUBSCRIBER = "cluster/front/engine/pubsub.py", "cluster/front/session/subscriber.py"
-TESTS, RUNS = "tests/router/test_subscribers.py::", "tests/sim/test_subscribers.py::"
-PLAIN_RUN, SHARDED_RUN = (
-    RUNS + "test_subscribers_of_a_plain_cluster",
-    RUNS + "test_subscribers_of_a_router_with_two_shards",
-)
+CROSS_SHARD = "cluster/node/cross_shard.py"
+TESTS = "tests/router/test_subscribers.py::"
+PLAIN_RUN = SUBSCRIBER_TESTS + "test_subscribers_of_a_plain_cluster"
+SHARDED_RUN = SUBSCRIBER_TESTS + "test_subscribers_of_a_router_with_two_shards"
+DUPLICATING_RUN = SUBSCRIBER_TESTS + "test_subscribers_on_a_network_that_duplicates_messages"
 
 NO_REPLAY = Mutant(
     why="a resumed subscriber does not get the messages that it has missed",
@@ -41,8 +41,16 @@ UNREPORTED = Mutant(
     new=".deadline_us <= 0:",
     test=TESTS + "test_subscriber_that_is_away_learns_of_a_lost_message_from_the_log",
 )
+DUPLICATE = Mutant(
+    why="a relayed message that the network has duplicated is published twice",
+    file=CROSS_SHARD,
+    old="if key in self._received or publication.term",
+    new="if publication.term",
+    test=TESTS + "test_message_that_the_network_duplicates_arrives_once",
+)
 
 MUTANTS = (
+    DUPLICATE,
     NO_REPLAY,
     OLD_POSITION,
     UNCOMMITTED,
@@ -54,6 +62,7 @@ MUTANTS = (
             (OLD_POSITION, PLAIN_RUN),
             (UNCOMMITTED, PLAIN_RUN),
             (UNREPORTED, SHARDED_RUN),
+            (DUPLICATE, DUPLICATING_RUN),
         ]
     ),
     Mutant(
@@ -69,6 +78,41 @@ MUTANTS = (
         old="self._inherited = self.track(self._published_end)",
         new="pass",
         test=TESTS + "test_subscriber_is_closed_once_if_a_message_of_another_shard_is_lost[crashed primary]",
+    ),
+    Mutant(
+        why="a restarted primary publishes a relayed message again",
+        file=CROSS_SHARD,
+        old=" or publication.term <= self._start_term:",
+        new=":",
+        test=TESTS + "test_duplicate_that_reaches_a_restarted_primary_is_ignored",
+    ),
+    Mutant(
+        why="a primary that has lost its lanes sends a relayed message back",
+        file=CROSS_SHARD,
+        old="self._strays.forget()",
+        new="self._strays.forget(), self._forwarded.clear()",
+        test=TESTS + "test_copy_is_not_relayed_back_by_a_primary_that_has_lost_its_lanes",
+    ),
+    Mutant(
+        why="a replica acknowledges a relayed message that is in no log",
+        file=CROSS_SHARD,
+        old="elif context.features.has(leader, Feature.PUBLICATIONS):",
+        new="elif False:",
+        test=TESTS + "test_subscriber_is_closed_once_if_a_message_of_another_shard_is_lost[crashed replica]",
+    ),
+    Mutant(
+        why="the suspected loss of a relayed message is not logged for a subscriber",
+        file=SERVICE,
+        old="if is_certain or self._has_had_subscribers else",
+        new="if is_certain else",
+        test=TESTS + "test_subscriber_that_is_away_learns_of_a_suspected_loss[0]",
+    ),
+    Mutant(
+        why="a subscriber skips a primary that suspected the loss of a relayed message",
+        file=SERVICE,
+        old="and self._skips_a_term(resumption.position):",
+        new="and False:",
+        test=TESTS + "test_subscriber_that_is_away_learns_of_a_suspected_loss[1]",
     ),
     Mutant(
         why="a subscriber of keyspace notifications is resumed",

@@ -5,6 +5,7 @@ import pytest
 from azimuth.cluster.front.engine import message_batches
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.messages import replay
+from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.node.plain_world import PlainWorld
 from tests.router.router_world import SECOND, WorldRouter
@@ -266,7 +267,110 @@ def test_subscriber_is_not_resumed_while_another_shard_has_a_node_of_an_older_re
 
 def lose_publications(monkeypatch, world: World) -> None:
     for member in world.members.values():
-        monkeypatch.setattr(member.node.clients.cross_shard, "on_publication", lambda *args: None)
+        if member.node.shard.id == "0001":
+            monkeypatch.setattr(member.node.clients.cross_shard, "on_publication", lambda *args: None)
+
+
+def record_publications(monkeypatch, member) -> list[tuple[str, Publication]]:
+    """Return a list that gets the sender and the content of each publication that `member` receives."""
+    cross_shard, received = member.node.clients.cross_shard, []
+    handle = cross_shard.on_publication
+    monkeypatch.setattr(cross_shard, "on_publication", lambda *args: (received.append(args), handle(*args)))
+    return received
+
+
+@pytest.mark.parametrize("publisher", ["primary", "replica"])
+def test_message_that_the_network_duplicates_arrives_once(sharded, publisher, monkeypatch):
+    world, subscriber, primary = sharded.world, sharded.subscriber("SUBSCRIBE news"), sharded.world.primary()
+    received = record_publications(monkeypatch, primary)
+    client = world.client(world.primary("0002") if publisher == "primary" else sharded.follower)
+    assert [client.call("PUBLISH", "news", "x") for _ in range(2)] == [0, 0]
+    world.run(100_000)
+    primary.node.on_peer_messages(received[0][0], [received[0][1]])
+    world.run(100_000)
+    assert texts(subscriber) == [b"x", b"x"] and not subscriber.closed
+
+
+def test_duplicate_that_reaches_a_restarted_primary_is_ignored(sharded, monkeypatch):
+    world, primary = sharded.world, sharded.world.primary()
+    received = record_publications(monkeypatch, primary)
+    world.client(world.primary("0002")).call("PUBLISH", "news", "x")
+    world.run(100_000)
+    successor = sharded.fail_over("crash")
+    world.start(primary.id)
+    world.run(SECOND)
+    successor.node.transfer(primary.id)
+    restarted = world.primary(but=successor.id)
+    subscriber = sharded.subscriber("SUBSCRIBE news")
+    restarted.node.on_peer_messages(received[0][0], [received[0][1]])
+    world.run(100_000)
+    assert restarted.id == primary.id and texts(subscriber) == []
+
+
+def test_copy_is_not_relayed_back_by_a_primary_that_has_lost_its_lanes(sharded):
+    world, subscriber, other = (
+        sharded.world,
+        sharded.subscriber("SUBSCRIBE news"),
+        sharded.world.primary("0002"),
+    )
+    followers = sharded.followers("0002")
+    for member in followers:
+        world.pause(member.id)
+    sharded.client().call("PUBLISH", "news", "x")
+    world.run(10_000)
+    other.node.lose_lanes()
+    for member in followers:
+        world.resume(member.id)
+    world.run(300_000)
+    assert texts(subscriber) == [b"x"] and not subscriber.closed
+
+
+@pytest.mark.parametrize("shard", ["0001", "0002"])
+def test_replica_acknowledges_only_a_message_that_its_primary_has_committed(sharded, shard, monkeypatch):
+    world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
+    replica = sharded.followers(shard)[0]
+    publisher = world.client(replica)
+    assert publisher.call("PUBLISH", "news", "first") == 0
+    world.run(10_000)
+    monkeypatch.setattr(world.primary(shard).node.clients.cross_shard, "on_publication", lambda *args: None)
+    assert text_code(publisher.call("PUBLISH", "news", "lost")) == "INDOUBT"
+    assert texts(subscriber) == [b"first"] and not subscriber.closed
+
+
+def test_replica_replies_with_a_definite_error_if_its_message_is_refused(sharded, monkeypatch):
+    world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
+    replica, other = sharded.followers()
+    refuse = other.node.clients.cross_shard.on_publication  # as a primary does after its demotion
+    monkeypatch.setattr(world.primary().node.clients.cross_shard, "on_publication", refuse)
+    assert text_code(world.client(replica).call("PUBLISH", "news", "x")) == "CLUSTERDOWN"
+    world.run(100_000)
+    assert texts(subscriber) == []
+
+
+def test_replica_of_a_primary_of_an_older_release_sends_a_message_to_all_shards(sharded):
+    world, subscriber, replica = (
+        sharded.world,
+        sharded.subscriber("SUBSCRIBE news"),
+        sharded.followers("0002")[0],
+    )
+    replica.node.features.set(world.primary("0002").id, ALL_FEATURES - {Feature.PUBLICATIONS})
+    assert world.client(replica).call("PUBLISH", "news", "x") == 0
+    world.run(100_000)
+    assert texts(subscriber) == [b"x"] and not subscriber.closed
+
+
+@pytest.mark.parametrize("failovers_before", [0, 1])
+def test_subscriber_that_is_away_learns_of_a_suspected_loss(sharded, failovers_before, monkeypatch):
+    world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
+    with monkeypatch.context() as patch:
+        sharded.hold_renewal(patch, subscriber)
+        subscriber.session.subscriber.reconnect()
+        primary = sharded.fail_over("planned") if failovers_before else world.primary()
+        primary.node._confirmations.on_message(world.primary("0002").id, b"suspected 1")
+        world.run(100_000)
+        sharded.fail_over("crash")
+    world.run(SECOND)
+    assert subscriber.closed
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -285,15 +389,21 @@ def test_subscriber_stays_through_any_failover_if_all_messages_have_arrived(shar
 
 @pytest.mark.parametrize(
     "publisher",
-    ["crashed primary", *(pytest.param(one, marks=pytest.mark.nightly) for one in ("primary", "replica"))],
+    [
+        "crashed primary",
+        "crashed replica",
+        *(pytest.param(one, marks=pytest.mark.nightly) for one in ("primary", "replica")),
+    ],
 )
 def test_subscriber_is_closed_once_if_a_message_of_another_shard_is_lost(sharded, publisher, monkeypatch):
     world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
-    member = sharded.followers("0002")[0] if publisher == "replica" else world.primary("0002")
+    member = sharded.followers("0002")[0] if publisher.endswith("replica") else world.primary("0002")
     lose_publications(monkeypatch, world)
     assert world.client(member).call("PUBLISH", "news", "x") == 0
     if publisher == "crashed primary":
         sharded.fail_over("crash", "0002")
+    elif publisher == "crashed replica":
+        world.crash(member.id)
     world.run_until(lambda: subscriber.closed)
     later = sharded.subscriber("SUBSCRIBE news")
     world.run(SECOND)

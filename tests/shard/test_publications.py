@@ -16,10 +16,10 @@ def test_publish_is_found_anywhere_in_an_entry() -> None:
     found = publications_in(
         entry(
             [b"SELECT", b"0"], [b"MULTI"], [b"publish", b"a", b"1"], [b"EXEC"], [b"SET", b"k", b"x" * 40_000],
-            [b"PUBLISH", b"b", b""],
+            [b"PUBLISH", b"b", b""], [COPY, b"c", b"3"],
         )
     )  # fmt: skip
-    assert list(found) == [(b"a", b"1"), (b"b", b"")]
+    assert list(found) == [(b"a", b"1", False), (b"b", b"", False), (b"c", b"3", True)]
 
 
 def test_value_that_looks_like_a_publish_is_ignored() -> None:

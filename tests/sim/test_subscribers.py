@@ -40,3 +40,9 @@ def test_subscribers_of_a_plain_cluster(seed):
 def test_subscribers_of_a_router_with_two_shards(seed):
     listeners = run(seed, ("kill", "kill"), shards=2, router=True)
     assert any(op.unsubscribed_us is None for op in listeners), "a relayed message was lost"
+
+
+@pytest.mark.nightly
+def test_subscribers_on_a_network_that_duplicates_messages():
+    listeners = run(2, ("transfer",), shards=2, router=True, duplicate_percent=50.0)
+    assert any(op.reply for op in listeners)

@@ -34,6 +34,7 @@ _DIGESTS_AT: Final = {
 }
 ABOUT_SCRIPTS: Final = frozenset({*_TEXT_AT, *_DIGESTS_AT})
 _FLAGS: Final = re.compile(rb"#![^\n]*\bflags=(\S*)")
+_PUBLISH: Final = re.compile(rb"publish", re.IGNORECASE)
 
 
 class _Known(NamedTuple):
@@ -41,6 +42,7 @@ class _Known(NamedTuple):
     digest: bytes  # of the text that the engine runs
     takes_slots: bool  # expects the slots and the cursor mark as a last argument
     lacks_guard: bool  # has no key guard, because it was loaded while there was one shard
+    mentions_publish: bool
 
 
 class Scripts:
@@ -90,6 +92,13 @@ class Scripts:
         if b"no-cluster" in flags and not spec.together:
             raise Err(lua.NO_CLUSTER)
         return spec.is_write and b"no-writes" not in flags
+
+    def may_publish(self, command: Command, spec: CommandSpec) -> bool:
+        """Return whether a command is EVAL or EVALSHA, and its script or an argument mentions PUBLISH."""
+        if spec.name not in ("eval", "evalsha"):
+            return False
+        known = self._find(command.args[1].lower())
+        return bool(_PUBLISH.search(command.raw) or (known and known.mentions_publish))
 
     def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
         """Translate a client's script command, such as EVAL or SCRIPT EXISTS, for the engine.
@@ -142,7 +151,7 @@ class Scripts:
         new digest."""
         edit = self._edit_again if len(text) <= TEXT_BYTES_MAX else self._edit
         theirs, runs, known = edit(text, self._slots() is not None)
-        is_special = known.flags or known.lacks_guard or known.digest != theirs
+        is_special = known.flags or known.lacks_guard or known.mentions_publish or known.digest != theirs
         if is_special or self._forgot_unguarded or self._find(theirs) is not None:
             self._remember(theirs, known, is_loaded=is_loaded)
         return theirs, runs, known
@@ -179,7 +188,10 @@ class Scripts:
             edited != text or self._guarded(text, keys=True) != text
         )
         runs = lua.script_for_engine(edited, self._place)
-        return digest_of(text), runs, _Known(_flags_of(text), digest_of(runs), edited != text, lacks_guard)
+        known = _Known(
+            _flags_of(text), digest_of(runs), edited != text, lacks_guard, bool(_PUBLISH.search(text))
+        )
+        return digest_of(text), runs, known
 
     def _remember(self, digest: bytes, known: _Known, *, is_loaded: bool) -> None:
         among = self._loaded if is_loaded or digest in self._loaded else self._evaluated

@@ -130,6 +130,10 @@ class Sender:
         if spec.full_name == "script|load":
             rewrite = self.cache_when_loaded(command, rewrite, is_forwarded=False)
         refusal = engine_of(self._host).write_refusal if route is Route.PRIMARY else ""
+        if route is Route.REPLICA and self._host.server_state.scripts.may_publish(command, spec):
+            refusal = (
+                "send a script that writes or publishes to a primary"  # or only this node gets the message
+            )
         if refusal and spec.name in command_sets.SCRIPTS:
             raw, rewrite = read_only.as_read_only_script(raw, rewrite, refusal)
         if _may_block(spec):

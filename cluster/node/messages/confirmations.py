@@ -1,6 +1,6 @@
 """Detects published messages that have not reached the first shard's log, where routers subscribe.
 
-A message from another shard or from a replica is sent to that shard's primary once, so a failover or a broken
+A message from another shard is sent to that shard's primary once, so a failover or a broken
 connection can lose it. Subscribers must then be disconnected:
 
 1. The sender numbers the message, and the first shard's primary confirms the number after the commit.
@@ -8,16 +8,21 @@ connection can lose it. Subscribers must then be disconnected:
 3. A primary tells its shard's members the offset up to which its messages are confirmed or reported. A new
    primary whose log has a message after that offset treats it as unconfirmed.
 4. A node that starts from a snapshot assumes that the snapshot has such a message, and asks for the offset.
-   If no member knows it, the loss is reported as `suspected`, which writes nothing to the first shard's log.
+   If no member knows it, the loss is reported as `suspected`, which the first shard may leave out of its
+   log (service.py).
 
-The side messages are a word and numbers: `confirmed number …`, `lost number`, `suspected number`, `ask` and
-`checked offset`.
+These rules need the message in the sender's log. So a replica sends a client's message to its own primary,
+and replies only when that has answered `published`.
+
+The side messages are a word and numbers: `confirmed number …`, `lost number`, `suspected number`, `ask`,
+`checked offset`, `published number` and `refused number`.
 """
 
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from azimuth.cluster.errors import ClusterDown, InDoubt, ReplyError
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
@@ -35,6 +40,11 @@ GATHER_US: Final = 20_000  # how long confirmations are gathered into one messag
 class _Unconfirmed(NamedTuple):
     deadline_us: int
     end: Offset  # of its entry in this shard's log; 0 for a message that a replica has received
+
+
+class _Unanswered(NamedTuple):
+    deadline_us: int
+    on_done: Callable[[ReplyError | None], None]
 
 
 class _Report(NamedTuple):
@@ -65,6 +75,7 @@ class Confirmations(Part):
         self._checked = self._announced = Offset(0)
         self._snapshot_end = Offset(0)
         self._is_behind = False  # at the last slow tick, `_checked` was before `_published_end`
+        self._unanswered: dict[int, _Unanswered] = {}  # as a replica; by number, oldest first
         # As the first shard's primary:
         self._to_confirm: dict[NodeId, list[int]] = {}
         self._reports: dict[NodeId, tuple[int, bool]] = {}  # the last number, and whether it is committed
@@ -75,20 +86,44 @@ class Confirmations(Part):
         shards = sorted(shard.id for shard in self._context.topology.shards)
         return next(filter(self._context.shard_map.slots_of, shards), shards[0])
 
+    def _next_number(self) -> int:
+        self._number += 1
+        return self._number
+
+    @property
+    def _deadline_us(self) -> int:
+        """The time by which a message that is sent now must be confirmed or answered."""
+        return self._context.host.now_us() + TIMEOUT_US + 4 * self._context.settings.raft.round_trip_us
+
+    # -- a replica and its primary -------------------------------------------------------------------------
+
+    def await_answer(self, on_done: Callable[[ReplyError | None], None]) -> int:
+        """Return the number for a message that this replica is about to send to its primary. `on_done` gets
+        None if the primary has committed the message, and otherwise the error for the client."""
+        number = self._next_number()
+        self._unanswered[number] = _Unanswered(self._deadline_us, on_done)
+        return number
+
+    def answer(self, replica: NodeId, number: int, is_committed: bool) -> None:
+        """Send a replica the result of its message, which is either committed or was not executed."""
+        self._send(replica, b"%b %d" % (b"published" if is_committed else b"refused", number))
+
+    def _on_answer(self, number: int, error: ReplyError | None) -> None:
+        if (waiting := self._unanswered.pop(number, None)) is not None:
+            waiting.on_done(error)
+
     # -- the sender ----------------------------------------------------------------------------------------
 
     def track(self, end: Offset | None) -> int:
-        """Return the number for a message that is about to be sent, or 0 if it needs none. `end` is that of
-        its entry in this shard's log, or None if it is in no log."""
-        context = self._context
+        """Return the number for a message that is about to be sent to other shards. `end` is that of its
+        entry in this shard's log, or None if it is in no log."""
+        number = self._next_number()
         if end is not None:
-            if context.shard.id == self._first_shard:
-                return 0
+            if self._context.shard.id == self._first_shard:
+                return number
             self._published_end = self._tracked_end = end
-        self._number += 1
-        deadline_us = context.host.now_us() + TIMEOUT_US + 4 * context.settings.raft.round_trip_us
-        self._unconfirmed[self._number] = _Unconfirmed(deadline_us, end or Offset(0))
-        return self._number
+        self._unconfirmed[number] = _Unconfirmed(self._deadline_us, end or Offset(0))
+        return number
 
     def on_start(self) -> None:
         if self._context.shard.id != self._first_shard:
@@ -108,13 +143,16 @@ class Confirmations(Part):
 
     def on_slow_tick(self, now_us: int) -> None:
         context = self._context
+        for number in [number for number, one in self._unanswered.items() if now_us >= one.deadline_us]:
+            self._on_answer(
+                number, InDoubt("The primary did not answer; the message may have been published")
+            )
         if self._unconfirmed and next(iter(self._unconfirmed.values())).deadline_us <= now_us:
             is_certain = (
                 self._unconfirmed.keys() != {self._inherited} or self._published_end > self._snapshot_end
             )
             is_certain |= self._report is not None and self._report.is_certain
-            self._number += 1
-            self._report = _Report(self._number, self._tracked_end, is_certain)
+            self._report = _Report(self._next_number(), self._tracked_end, is_certain)
             self._unconfirmed.clear()  # the report closes all subscribers that may miss one of them
         if self._report is not None and (primary := context.primary_of(self._first_shard)) is not None:
             if primary == context.node_id:
@@ -167,6 +205,10 @@ class Confirmations(Part):
         numbers = [number for number in map(strict_integer, rest) if number is not None]
         if word == b"confirmed":
             self._on_confirmed(numbers)
+        elif word == b"published" and numbers:
+            self._on_answer(numbers[0], None)
+        elif word == b"refused" and numbers:
+            self._on_answer(numbers[0], ClusterDown("The shard has no serving primary"))
         elif word == b"checked" and numbers:
             self._on_checked(Offset(numbers[0]))
         elif word == b"ask" and self._checked:

@@ -7,6 +7,7 @@ A subscriber is refused if the log cannot show all that it has missed. Its clien
 the reason is logged as `subscribers_closed`.
 """
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -42,6 +43,7 @@ class MessageService(Part):
         self._lanes: dict[CommittedLane, None] = {}  # the next ones to be refreshed come first
         self._replays = Replays(context.committed_log, context.host.call_soon)
         self._loss_offset = -1  # no position up to here is resumed
+        self._has_had_subscribers = False
         self._refusals: Counter[str] = Counter()  # by reason, since the last slow tick
 
     def open(
@@ -51,16 +53,21 @@ class MessageService(Part):
         assert self._context.is_primary and engine is not None
         lane = CommittedLane(self, engine, resumption, user, protocol, receiver)
         self._lanes[lane] = None
+        self._has_had_subscribers = True
         return lane
 
     def record_loss(self, is_certain: bool, on_done: Callable[[bool], None]) -> None:
         """Disconnect all subscribers, because a published message may not have reached this shard's log.
 
-        If there certainly was such a message, the log gets a mark, for subscribers that resume at a later
-        primary. `on_done` learns whether that succeeded. It is not called if the lanes are lost first.
+        The log gets a mark, for subscribers that resume at a later primary. `on_done` learns whether that
+        succeeded. It is not called if the lanes are lost first.
+
+        Every restart of another shard can raise the suspicion of a loss, which must not change the log of an
+        idle cluster. So the mark is left out if the loss is not certain and this node has had no subscriber.
+        Later primaries then refuse the older positions, because those skip this node's term.
         """
         self._loss_offset = self._context.replica.stream.offset
-        words = [b"SPUBLISH", LOSS_CHANNEL, b""] if is_certain else [b"ROLE"]
+        words = [b"SPUBLISH", LOSS_CHANNEL, b""] if is_certain or self._has_had_subscribers else [b"ROLE"]
         self._execute(words, lambda reply: on_done(reply[:1] != b"-"))
         for lane in list(self._lanes):
             self._refuse(lane, LOST_MESSAGE)
@@ -96,6 +103,8 @@ class MessageService(Part):
             self._refuse(lane, "position from another log")
         elif begin <= self._loss_offset:
             self._refuse(lane, LOST_MESSAGE)
+        elif len(self._context.topology.shards) > 1 and self._skips_a_term(resumption.position):
+            self._refuse(lane, "an earlier primary may have known of a lost message")
         elif reason := self._reason_against(resumption):
             self._refuse(lane, reason)
         else:
@@ -115,6 +124,13 @@ class MessageService(Part):
         if index > raft.last_index or (index >= raft.first_index - 1 and raft.term_at(Index(index)) != term):
             return None
         return Offset(offset)
+
+    def _skips_a_term(self, position: bytes) -> bool:
+        """Return whether the log may have a term between that of a valid position and the current one."""
+        raft, term = self._context.raft, int(position.split(b":")[2])
+        indexes = range(raft.first_index - 1, raft.last_index + 1)
+        later = bisect_right(indexes, term, key=lambda index: raft.term_at(Index(index)))
+        return term < raft.term - 1 and (later == 0 or raft.term_at(Index(indexes[later])) < raft.term)
 
     def _reason_against(self, resumption: Resumption) -> str:
         """Return why the log may lack messages for these subscriptions, or "" if it has all."""

@@ -239,14 +239,18 @@ class AccessRecord(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class Publication(_message.Message):
-    __slots__ = ("channel", "message", "number")
+    __slots__ = ("channel", "message", "number", "term", "is_from_replica")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    IS_FROM_REPLICA_FIELD_NUMBER: _ClassVar[int]
     channel: bytes
     message: bytes
     number: int
-    def __init__(self, channel: _Optional[bytes] = ..., message: _Optional[bytes] = ..., number: _Optional[int] = ...) -> None: ...
+    term: int
+    is_from_replica: bool
+    def __init__(self, channel: _Optional[bytes] = ..., message: _Optional[bytes] = ..., number: _Optional[int] = ..., term: _Optional[int] = ..., is_from_replica: _Optional[bool] = ...) -> None: ...
 
 class FunctionsRequest(_message.Message):
     __slots__ = ("number", "words")

@@ -64,11 +64,14 @@ class Gossip:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """A PUBLISH that is forwarded to the leader of another shard. Delivery is not guaranteed."""
+    """A PUBLISH that is forwarded to a shard's leader. Delivery is not guaranteed (node/messages/
+    confirmations.py). Releases up to 0.4.0 send only the channel and the message."""
 
     channel: bytes
     message: bytes
-    number: int = 0  # that the first shard confirms (node/messages/confirmations.py); 0: none
+    number: int = 0  # identifies it among the sender's messages
+    term: int = 0  # in which the receiver leads, as far as the sender knows
+    is_from_replica: bool = False  # the receiver must publish it as its own, and answer after the commit
 
 
 @dataclass(frozen=True, slots=True)
