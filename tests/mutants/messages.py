@@ -129,6 +129,27 @@ MUTANTS = (
         test=TESTS + "test_command_in_flight_is_sent_again[plain-crash]",
     ),
     Mutant(
+        why="a delayed SUBSCRIBE misses the first messages of the new primary",
+        file=SUBSCRIPTIONS,
+        old="waited_us=self._owner.waited_us",
+        new="waited_us=0",
+        test=TESTS + "test_delayed_subscribe_gets_the_messages_of_the_new_primary[plain-2-True]",
+    ),
+    Mutant(
+        why="a delayed SUBSCRIBE repeats the messages of older subscriptions",
+        file=LANE,
+        old="self._paused_at = max(self._paused_at, last_end)",
+        new="pass",
+        test=TESTS + "test_delayed_subscribe_keeps_the_order_of_messages_and_repeats_none",
+    ),
+    Mutant(
+        why="a delayed SUBSCRIBE gets messages from long before it was sent",
+        file=SERVICE,
+        old="since_us <= resumption.waited_us + CONNECT_US",
+        new="since_us >= 0",
+        test=TESTS + "test_subscribe_gets_no_message_from_long_before_it_was_sent",
+    ),
+    Mutant(
         why="a refused SUBSCRIBE leaves the connection open",
         file="cluster/front/session/dispatcher.py",
         old="if not isinstance(error, Moved):  # most clients",

@@ -231,7 +231,7 @@ def test_position_from_another_log_is_refused(plain, change):
 
 def test_invalid_resumption_is_an_error(plain):
     client = plain.world.client(plain.world.primary())
-    for arguments in ["- 2 0 a", "- -1 1 a", "- x 0", "- 0"]:
+    for arguments in ["- 0 2 0 a", "- 0 -1 1 a", "- 0 x 0", "- 0 0", "- -1 0 0", "- x 0 0"]:
         assert text_code(client.call("AZIMUTH.SUBSCRIBE", *arguments.split())) == "ERR"
     assert client.call("PING") == b"PONG"
 
@@ -452,6 +452,68 @@ def test_command_in_flight_is_sent_again(setup, fault):
     world.run(SECOND // 10)
     assert joining.replies == [[b"subscribe", b"b", 1], [b"message", b"b", b"x"]]
     assert leaving.replies == [[b"unsubscribe", b"b", 1]] and not (joining.closed or leaving.closed)
+
+
+def delay_commands(monkeypatch, subscriber: Client) -> None:
+    """Keep a subscriber's held command from being sent again until `monkeypatch` is undone."""
+    session = subscriber.session
+    monkeypatch.setattr(session.pipeline, "retry", lambda: session._host.add_waiting(session))
+
+
+@pytest.mark.parametrize(("protocol", "had_channel"), [(2, True), (3, False)])
+def test_delayed_subscribe_gets_the_messages_of_the_new_primary(setup, had_channel, protocol, monkeypatch):
+    """Celery sends these commands, and starts a task without awaiting their confirmations."""
+    world, subscriber = setup.world, setup.subscriber(f"HELLO {protocol}", *["SUBSCRIBE a"] * had_channel)
+    old = world.primary()
+    world.client(old).call("PUBLISH", "b", "too early")
+    world.pause(old.id)
+    with monkeypatch.context() as patch:
+        delay_commands(patch, subscriber)
+        subscriber.send("UNSUBSCRIBE", "a")
+        subscriber.send("SUBSCRIBE", "b")
+        world.run(10_000)
+        world.crash(old.id)
+        publisher = world.client(world.primary(but=old.id))
+        publisher.call("PUBLISH", "b", "result")
+        world.run(SECOND // 2)
+    world.run_until(lambda: len(subscriber.replies) >= 2)
+    assert publisher.call("PUBLISH", "b", "later") == 1
+    world.run(SECOND // 10)
+    assert subscriber.replies == [
+        [b"unsubscribe", b"a", 0], [b"subscribe", b"b", 1], [b"message", b"b", b"result"],
+        [b"message", b"b", b"later"],
+    ]  # fmt: skip
+
+
+def test_delayed_subscribe_keeps_the_order_of_messages_and_repeats_none(plain, monkeypatch):
+    world, subscriber = plain.world, plain.subscriber("SUBSCRIBE a")
+    old = world.primary().id
+    world.pause(old)
+    with monkeypatch.context() as patch:
+        delay_commands(patch, subscriber)
+        plain.hold_renewal(patch, subscriber)
+        subscriber.send("SUBSCRIBE", "b")
+        world.run(10_000)
+        world.crash(old)
+        publisher = world.client(world.primary(but=old))
+        for channel, text in ["a1", "b2"]:
+            publisher.call("PUBLISH", channel, text)
+    world.run_until(lambda: bool(subscriber.replies))
+    for channel, text in ["a3", "b4"]:
+        publisher.call("PUBLISH", channel, text)
+    world.run(SECOND)
+    assert texts(subscriber) == [b"1", b"2", b"3", b"4"] and not subscriber.closed
+
+
+def test_subscribe_gets_no_message_from_long_before_it_was_sent(plain, monkeypatch):
+    world, subscriber = plain.world, plain.subscriber("SUBSCRIBE a")
+    world.client(world.primary()).call("PUBLISH", "b", "too early")
+    world.run(SECOND)
+    subscriber.send("SUBSCRIBE", "b")
+    world.run_until(lambda: bool(subscriber.session.subscriber._in_flight))
+    subscriber.session.subscriber.reconnect()
+    world.run(SECOND)
+    assert subscriber.replies == [[b"subscribe", b"b", 2]]
 
 
 def test_subscription_does_not_wait_for_the_confirmations_before_it(plain):

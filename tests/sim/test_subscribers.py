@@ -38,7 +38,7 @@ def test_subscribers_of_a_plain_cluster(seed):
 @pytest.mark.parametrize("seed", [2])  # in an even seed, some messages are published on the other shard
 @pytest.mark.nightly
 def test_subscribers_of_a_router_with_two_shards(seed):
-    listeners = run(seed, ("kill", "kill"), shards=2, router=True)
+    listeners = run(seed, ("kill", "kill"), shards=2, router=True, drop_percent=15.0)
     assert any(op.unsubscribed_us is None for op in listeners), "a relayed message was lost"
 
 

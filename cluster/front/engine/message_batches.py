@@ -3,6 +3,11 @@
 A primary sends such a subscriber only what is committed, in batches. Each batch has a position in the shard's
 log, and the subscriber has then received exactly the messages before that position. So any later primary can
 continue from there (node/messages/). docs/reference/protocol.md describes the encoding.
+
+A SUBSCRIBE that a failover has delayed must not miss the messages that the new primary has published in the
+meantime. So a request for such a client *pauses* the subscription: it returns confirmations, but no new
+messages, and its position stays behind. When the delayed commands are confirmed, the subscriber *unpauses*
+it, and gets the messages after that position for its new subscriptions.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,24 +31,27 @@ class Resumption(NamedTuple):
     channels: Sequence[bytes] = ()
     patterns: Sequence[bytes] = ()
     shard_channels: Sequence[bytes] = ()
+    waited_us: int = 0  # how long the client's next commands have waited; unless 0, the request pauses
 
     @property
     def names(self) -> tuple[Sequence[bytes], Sequence[bytes], Sequence[bytes]]:
         return self.channels, self.patterns, self.shard_channels
 
     def encode(self) -> bytes:
-        counts = b"%d" % len(self.channels), b"%d" % len(self.patterns)
+        numbers = b"%d" % self.waited_us, b"%d" % len(self.channels), b"%d" % len(self.patterns)
         names = *self.channels, *self.patterns, *self.shard_channels
-        return encode_command([SUBSCRIBE, self.position, *counts, *names])
+        return encode_command([SUBSCRIBE, self.position, *numbers, *names])
 
 
 def parse_resumption(args: Sequence[bytes]) -> Resumption:
     """Parse an AZIMUTH.SUBSCRIBE command. Raises Err if it is invalid."""
-    channels, patterns, names = strict_integer(args[2]), strict_integer(args[3]), args[4:]
+    (waited_us, channels, patterns), names = map(strict_integer, args[2:5]), args[5:]
+    if waited_us is None or waited_us < 0:
+        raise Err("the waiting time must be a number of microseconds")
     if channels is None or patterns is None or not 0 <= channels <= channels + patterns <= len(names):
         raise Err("the numbers of channels and patterns do not match the names")
     end = channels + patterns
-    return Resumption(args[1], names[:channels], names[channels:end], names[end:])
+    return Resumption(args[1], names[:channels], names[channels:end], names[end:], waited_us)
 
 
 class Batch(NamedTuple):
@@ -92,6 +100,10 @@ class BatchLane(Lane, Protocol):
     @property
     def held_bytes(self) -> int:
         """The size of the output that waits for a commit, or for earlier messages."""
+        ...
+
+    def unpause(self, subscriptions: Resumption) -> None:
+        """Continue from the lane's position with the names in `subscriptions`, if the lane is paused."""
         ...
 
 

@@ -53,6 +53,11 @@ class SubscriptionOwner(Protocol):
         """Whether the client must get every message, or else be disconnected."""
         ...
 
+    @property
+    def waited_us(self) -> int:
+        """How long the client's next subscribe or unsubscribe commands have waited for a primary, or 0."""
+        ...
+
     def open_at_own_node(self, resumption: Resumption, user: str | None, protocol: int) -> BatchLane | None:
         """Subscribe at this node. Returns None if it forwards commands to a primary instead."""
         ...
@@ -96,6 +101,7 @@ class Subscriptions:
         self._own_replies_due = 0  # outstanding replies to this object's own commands
         # Commands held until AUTH is answered; None: no AUTH is pending
         self._held: list[bytes] | None = None
+        self.is_paused = False  # the owner must call `unpause` (message_batches.py)
         self.lost = False  # the connection is gone, and the subscriptions must be renewed
 
     @property
@@ -164,6 +170,7 @@ class Subscriptions:
         if self._lane is not None:
             self._lane.close()
             self._lane = self._own_node_lane = None
+        self.is_paused = False
 
     def refuse(self) -> None:
         """Close the connection for good, and have the client disconnected."""
@@ -185,11 +192,25 @@ class Subscriptions:
         if self.count and self._position == NO_POSITION:  # the last primary was of an older release
             self.refuse()
             return
-        resumption = Resumption(self._position, *map(list, self._names))
+        resumption = self._resumption._replace(waited_us=self._owner.waited_us)
+        self.is_paused = resumption.waited_us > 0
         self._lane = self._own_node_lane = self._owner.open_at_own_node(resumption, user, protocol)
         if self._lane is None:
             self._open(engine, user)
             self._send_own(resumption.encode())
+
+    def unpause(self) -> None:
+        """Request the messages that a paused connection has left out. No command may be in flight."""
+        self.is_paused = False
+        if self._own_node_lane is not None:
+            self._own_node_lane.unpause(self._resumption)
+        else:
+            self._send_own(Resumption().encode())  # the primary knows the names
+
+    @property
+    def _resumption(self) -> Resumption:
+        channels, patterns, shard_channels = map(list, self._names)
+        return Resumption(self._position, channels, patterns, shard_channels)
 
     def _open(self, engine: OpensLanes, user: str | None) -> None:
         self._lane = engine.open_lane(self._on_data, self.on_closed)
@@ -257,6 +278,7 @@ class Subscriptions:
             self.on_closed()
         elif reply.startswith(b"-ERR unknown command") and not self.count:
             self._position = NO_POSITION  # the primary is of an older release, and sends no batches
+            self.is_paused = False
         elif reply[:1] == b"-":
             self.refuse()
         for raw in held or ():

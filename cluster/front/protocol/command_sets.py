@@ -21,11 +21,11 @@ ANSWERED_ALONE = (
     WAITS | {"azimuth.session"} | {"hello", "reset", "auth", "client|reply", "psync", "sync", "replconf"}
 )
 LEAVING = frozenset({"quit", "reset"})  # executed at once, also inside a transaction
-IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset"})  # allowed besides the pub/sub commands
 NEED_OWN_LANE = REMEMBERED | {"client|getredir", "client|trackinginfo"}
 FOR_ROUTERS = frozenset({"azimuth.commands", "azimuth.routes"})  # see front/commands/routes.py
 SETTLEMENT = frozenset({"azimuth.session", "azimuth.settle"})  # see front/settlement/
 RESUMES = "azimuth.subscribe"  # see front/engine/message_batches.py; the engine checks the channels
+IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset", RESUMES})  # allowed besides the pub/sub commands
 # Every user may run these, because they show no data but the caller's own. The engine's ACL does not know
 # them.
 NEED_NO_PERMISSION = FOR_ROUTERS | SETTLEMENT | {RESUMES, "sentinel"}

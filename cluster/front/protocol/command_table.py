@@ -489,7 +489,7 @@ _FRONT_OWN: Final = (
     [b"azimuth.routes", 2, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
     [b"azimuth.session", 2, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
     [b"azimuth.settle", -5, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
-    [b"azimuth.subscribe", -4, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
+    [b"azimuth.subscribe", -5, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
     _own(b"quit", -1),
     _own(b"readonly", 1),
     _own(b"readwrite", 1),

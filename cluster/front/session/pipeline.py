@@ -78,6 +78,7 @@ class Pipeline:
         self.stall: Stall | None = None
         self.pending_request: object = None  # identifies the asynchronous operation that `request` started
         self.binding: Binding | None = None  # set on a forwarder's connection that numbers its commands
+        self.last_input_us = 0  # every command that is not dispatched yet had arrived by then
         self.abandonment = Abandonment(host, commands, output)
         self._client = client
         self._host = host
@@ -96,6 +97,7 @@ class Pipeline:
 
     def feed(self, data: bytes) -> None:
         """Add input from the client, and dispatch its commands unless the pipeline is stalled."""
+        self.last_input_us = self._host.now_us()
         self._has_input_timed_out &= bool(self.commands.buffered)
         if not (self.replies or self.stall):
             self.abandonment.on_new_command()

@@ -4,8 +4,10 @@ and never together with other commands, so that their confirmations keep their p
 Confirmations may wait for a commit, so consecutive commands are pipelined. Celery, for example, does not
 await its confirmations, and would miss a result if earlier UNSUBSCRIBE commands delayed its SUBSCRIBE.
 
-A command whose connection is lost is sent again. If it cannot be executed in the end, the client gets an
-error and is disconnected (state_commands.py), because most clients subscribe again only on a new connection.
+A command whose connection is lost is sent again, and then also gets the messages that the new primary has
+published in the meantime (front/engine/message_batches.py). If it cannot be executed in the end, the client
+gets an error and is disconnected (state_commands.py), because most clients subscribe again only on a new
+connection.
 
 After AZIMUTH.SUBSCRIBE, the client is a forwarder. It gets whole batches (front/engine/message_batches.py),
 and its connection ends when this node stops serving as the primary.
@@ -79,6 +81,9 @@ class Subscriber:
         self._answered: list[_InFlight] = []  # since the last `on_idle`
         self._retry_until_us: int | None = None  # for the current command
         self._is_forwarder = False
+        self._is_delayed = False  # the held command waits for a primary
+        self._opened_us = self._unpaused_us = 0  # of the connection for subscriptions
+        self._forwarder_waited_us = 0
 
     @property
     def is_subscribed(self) -> bool:
@@ -94,6 +99,11 @@ class Subscriber:
     def is_reconnecting(self) -> bool:
         """Whether the connection to the engine was lost, and the subscriptions are not restored yet."""
         return self.subscriptions is not None and self.subscriptions.lost
+
+    @property
+    def _has_paused(self) -> bool:
+        """Whether this node or router has paused the subscriptions. A forwarder ends its own pause."""
+        return self.subscriptions is not None and self.subscriptions.is_paused and not self._is_forwarder
 
     # -- commands ------------------------------------------------------------------------------------------
 
@@ -115,9 +125,11 @@ class Subscriber:
             if is_plain and not state.is_unavailable() and self._host.now_us() < until_us:
                 self._pipeline.end_wait()  # an election may take longer than a command's usual wait
             self._pipeline.wait_for_primary(command)
+            self._is_delayed = True
         else:
             self._pipeline.end_wait()
             self._send(command, None)
+            self._is_delayed = False
             self._replies.add(Effect.READ)
             self._replies.lane = None  # no lane carries this reply
             if not (self.needs_positions and _can_be_pipelined(command)):
@@ -130,8 +142,11 @@ class Subscriber:
         if not self._in_flight:
             return False
         has_error_queued = len(self._replies) > len(self._in_flight)
+        # A paused connection would drop the messages that must precede the confirmation of a new UNSUBSCRIBE.
+        is_after_pause = self._has_paused and self._pipeline.last_input_us > self._opened_us
         if (
             has_error_queued
+            or is_after_pause
             or (self._host.engine_host is not None and self._host.engine_host.holds_all)
             or self._replies.mode.is_suppressing
             or not _can_be_pipelined(command)
@@ -160,6 +175,10 @@ class Subscriber:
         if self._host.server_state.batches is None:
             raise unknown_command(command.args[:1])
         resumption = parse_resumption(command.args)
+        if self.subscriptions is not None and self._is_forwarder:
+            self._replies.add_reply(OK)
+            self.subscriptions.unpause()
+            return
         if self.subscriptions is not None:
             raise Err("this command must precede all subscriptions of a connection")
         if self._pipeline.maybe_hold_until_drained(command):
@@ -172,7 +191,7 @@ class Subscriber:
             raise TryAgain("This node is not the shard's primary")
         self._pipeline.end_wait()
         engine, user = self._host.engine_for_link(self._client)
-        self._is_forwarder = True
+        self._is_forwarder, self._forwarder_waited_us = True, resumption.waited_us
         self._replies.add_reply(OK)
         self.subscriptions = Subscriptions(self, resumption)
         self.subscriptions.renew(engine, user, self._client.protocol)
@@ -215,7 +234,15 @@ class Subscriber:
     def needs_positions(self) -> bool:
         return self._is_forwarder or not self._host.cluster_enabled
 
+    @property
+    def waited_us(self) -> int:
+        if self._is_forwarder or not self._is_delayed:
+            return self._forwarder_waited_us
+        # The messages before the last pause may already have been delivered.
+        return max(1, self._host.now_us() - max(self._pipeline.last_input_us, self._unpaused_us))
+
     def open_at_own_node(self, resumption: Resumption, user: str | None, protocol: int) -> BatchLane | None:
+        self._opened_us = self._host.now_us()
         source, subscriptions = self._host.server_state.batches, self.subscriptions
         if source is None or self._host.is_forwarding:
             return None
@@ -261,6 +288,11 @@ class Subscriber:
             self._output.write(b"".join(in_flight.received))  # sent even under CLIENT REPLY OFF
 
     def on_idle(self) -> None:
+        self._is_delayed &= self._pipeline.stall is Stall.UNAVAILABLE  # or the command was rejected
+        if self._has_paused and not (self._in_flight or self._is_delayed):
+            assert self.subscriptions is not None
+            self._unpaused_us = self._host.now_us()
+            self.subscriptions.unpause()
         answered, self._answered = self._answered, []
         if not answered:
             return
@@ -300,6 +332,7 @@ class Subscriber:
             self._replies.mode.postpone_skip()
         self._pipeline.commands.retry_first(commands[1:])
         self._pipeline.hold(commands[0], Stall.UNAVAILABLE)
+        self._is_delayed = True
 
     def on_refused(self) -> None:
         self.close()

@@ -6,6 +6,9 @@ before the offset. They are released when that offset passes the reply gate.
 
 A resumed subscriber first subscribes again, and learns the offset at which that took effect. The messages
 between its old position and that offset come from the log, and the later ones from the engine.
+
+A paused lane drops the engine's messages, and its position stays at the start of this primary's service, or
+at the last replayed message if that is later. It is unpaused like a resumed subscriber.
 """
 
 from collections import deque
@@ -62,7 +65,9 @@ class CommittedLane:
         user: str | None,
         protocol: int,
         receiver: BatchReceiver,
+        paused_at: Offset | None,
     ) -> None:
+        """Subscribe at the engine. Unless `paused_at` is None, the lane is paused at that offset."""
         self.protocol = protocol
         self.is_closed = False
         self.held_bytes = 0
@@ -70,6 +75,8 @@ class CommittedLane:
         self._host = host
         self._receiver = receiver
         self._resumption = resumption if any(resumption.names) else None  # until its offset is known
+        self._paused_at = paused_at
+        self._unpausing: Resumption | None = None  # the names to continue with, after the pending batch
         self._splitter = ReplySplitter()
         self._items: list[bytes] = []  # received after the last reply to ROLE
         self._messages: list[bytes] = []  # received after `_items`
@@ -93,6 +100,20 @@ class CommittedLane:
         if not self.is_closed:
             self._unanswered.append(max(1, int(data[1 : data.index(b"\r")]) - 1))
             self._lane.write(data)
+
+    def unpause(self, subscriptions: Resumption) -> None:
+        if self._paused_at is not None:
+            self._unpausing = subscriptions
+            self._maybe_unpause()
+
+    def _maybe_unpause(self) -> bool:
+        if self._paused_at is None or self._unpausing is None or self._is_batch_pending or self.is_closed:
+            return False
+        if any(self._unpausing.names):
+            self._resumption = self._unpausing._replace(position=self._host.position_at(self._paused_at))
+        self._paused_at = self._unpausing = None
+        self.request_batch()
+        return True
 
     def close(self) -> None:
         if not self.is_closed:
@@ -124,7 +145,10 @@ class CommittedLane:
         self.held_bytes += size
         self._receiver.on_growth(size)
 
-    def on_replayed(self, end: Offset, messages: list[bytes]) -> None:
+    def on_replayed(self, end: Offset, messages: list[bytes], last_end: Offset) -> None:
+        """Release the missed `messages` before `end`. The log has none for this lane after `last_end`."""
+        if self._paused_at is not None:
+            self._paused_at = max(self._paused_at, last_end)
         self._release(end, [b"".join(messages)] if messages else [])
 
     def _send_role(self) -> None:
@@ -139,7 +163,9 @@ class CommittedLane:
                 return
             kind = kind_of_push(reply) if reply[:1] == b">" else None
             if kind is not None and kind not in _CONFIRMATIONS:
-                if self._resumption is None:  # otherwise the replay has this message
+                if (
+                    self._resumption is None and self._paused_at is None
+                ):  # otherwise a replay has this message
                     self._messages.append(reply if self.protocol == 3 else b"*" + reply[1:])
                     size += len(reply)
             elif self._setup_replies_due:
@@ -183,7 +209,7 @@ class CommittedLane:
             self._messages = []
 
     def _on_role(self, offset: Offset | None) -> None:
-        if offset is None and self._resumption is not None:
+        if offset is None and (self._resumption is not None or self._paused_at is not None):
             self.lose()  # a confirmation must not be held while messages are dropped
         elif offset is None:  # the engine is busy, or was demoted and the lane is about to be closed
             self._host.call_later(BUSY_RETRY_US, self._send_role)
@@ -198,10 +224,11 @@ class CommittedLane:
     def _release(self, offset: Offset, items: list[bytes]) -> None:
         if self.is_closed:
             return
-        self.offset, self._is_batch_pending = offset, False
+        self.offset = offset if self._paused_at is None else self._paused_at
+        self._is_batch_pending = False
         self.held_bytes -= sum(map(len, items))
-        self._receiver.on_batch(Batch(self._host.position_at(offset), items))
-        if self._items or self._messages:
+        self._receiver.on_batch(Batch(self._host.position_at(self.offset), items))
+        if not self._maybe_unpause() and (self._items or self._messages):
             self.request_batch()
 
 

@@ -30,7 +30,7 @@ class ReplayTarget(Protocol):
     is_closed: bool
 
     def hold(self, size: int) -> None: ...
-    def on_replayed(self, end: Offset, messages: list[bytes]) -> None: ...
+    def on_replayed(self, end: Offset, messages: list[bytes], last_end: Offset) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -44,11 +44,16 @@ class Replay:
     refuse: Callable[[str], None]  # gets the reason, and closes the lane
     messages: list[bytes] = field(default_factory=list)
     size: int = 0
+    last_end: Offset = field(init=False)  # of the last message, or `begin`
+
+    def __post_init__(self) -> None:
+        self.last_end = self.begin
 
     def covers(self, message: LoggedMessage) -> bool:
         return self.begin < message.end <= self.end and not self.lane.is_closed
 
-    def add(self, frame: bytes) -> None:
+    def add(self, frame: bytes, end: Offset) -> None:
+        self.last_end = end
         self.size += len(frame)
         if self.size > PUSHED_BYTES_MAX:
             self.refuse("too many missed messages")
@@ -71,7 +76,7 @@ class Replays:
         if not 0 <= replay.end - replay.begin <= EFFECT_BYTES_MAX:
             replay.refuse("position too far back")
         elif replay.begin == replay.end:
-            replay.lane.on_replayed(replay.end, [])
+            replay.lane.on_replayed(replay.end, [], replay.last_end)
         else:
             self._waiting.append(replay)
             if self._steps is None:
@@ -107,7 +112,7 @@ class Replays:
                 if reader is not None:
                     reader.close()
             for replay in replays:
-                replay.lane.on_replayed(replay.end, replay.messages)
+                replay.lane.on_replayed(replay.end, replay.messages, replay.last_end)
 
 
 def _search(reader: LogReader, replays: list[Replay]) -> Iterator[bool]:
@@ -154,7 +159,7 @@ def _deliver(replays: list[Replay], message: LoggedMessage, header: list[bytes])
         frames = {2: frame, 3: b">" + frame[1:]}
         for replay in replays:
             if replay.covers(message):
-                replay.add(frames[replay.lane.protocol])
+                replay.add(frames[replay.lane.protocol], message.end)
     return 1 + len(replays)
 
 

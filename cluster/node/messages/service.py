@@ -24,10 +24,12 @@ from azimuth.cluster.node.messages.replay import LOST_MESSAGE, Replay, Replays
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.shard.publications import LOSS_CHANNEL
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Index, Offset
 
 REFRESHED_PER_SLOW_TICK_MAX: Final = 256  # subscribers whose position is advanced by an empty batch
+CONNECT_US: Final = 250_000  # the part of a command's wait that its forwarder's measurement may lack
 
 Execute = Callable[[Sequence[bytes], Callable[[bytes], None]], None]
 
@@ -44,6 +46,7 @@ class MessageService(Part):
         self._replays = Replays(context.committed_log, context.host.call_soon)
         self._loss_offset = -1  # no position up to here is resumed
         self._has_had_subscribers = False
+        self._start: tuple[int, Offset] | None = None  # the time and offset at which it began to serve
         self._refusals: Counter[str] = Counter()  # by reason, since the last slow tick
 
     def open(
@@ -51,10 +54,24 @@ class MessageService(Part):
     ) -> CommittedLane:
         engine = self._context.replica.engine
         assert self._context.is_primary and engine is not None
-        lane = CommittedLane(self, engine, resumption, user, protocol, receiver)
+        lane = CommittedLane(
+            self, engine, resumption, user, protocol, receiver, self._pause_offset(resumption)
+        )
         self._lanes[lane] = None
         self._has_had_subscribers = True
         return lane
+
+    def _pause_offset(self, resumption: Resumption) -> Offset | None:
+        """Return the offset at which this node began to serve, if the subscriber's next commands have waited
+        since then. Returns None otherwise, or if the log cannot show all messages after that offset."""
+        if (
+            not resumption.waited_us
+            or self._start is None
+            or self._reason_against(Resumption(patterns=[b"*"]))
+        ):
+            return None
+        since_us, offset = self._start
+        return offset if self._context.host.now_us() - since_us <= resumption.waited_us + CONNECT_US else None
 
     def record_loss(self, is_certain: bool, on_done: Callable[[bool], None]) -> None:
         """Disconnect all subscribers, because a published message may not have reached this shard's log.
@@ -159,6 +176,12 @@ class MessageService(Part):
         for reason, count in sorted(self._refusals.items()):
             self._context.log.warning("subscribers_closed", reason=reason, count=count)
         self._refusals.clear()
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        if serving is not Serving.PRIMARY:
+            self._start = None
+        elif self._start is None:
+            self._start = self._context.host.now_us(), self._context.replica.stream.offset
 
     def on_lanes_lost(self) -> None:
         for lane in list(self._lanes):
