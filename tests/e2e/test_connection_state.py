@@ -84,16 +84,15 @@ def test_script_on_a_replica_cannot_publish_to_only_that_node(pair: Pair) -> Non
     with connect(pair, "replica") as client:
         call(client, "READONLY")
         digest = client.call([(b"SCRIPT", b"LOAD", script)])[0].split()[1]
-        replies = client.call(
-            [
-                (b"EVAL", script, b"0"),
-                (b"EVALSHA", digest, b"0"),
-                (b"EVAL", b"return redis.call(unpack(ARGV))", b"0", b"PUBLISH", b"news", b"x"),
-                (b"EVAL", b"return 0 -- does not publish", b"0"),
-            ]
-        )
+        commands = [
+            (b"EVAL", script, b"0"),
+            (b"EVALSHA", digest, b"0"),
+            (b"EVAL", b"return redis.call(unpack(ARGV))", b"0", b"PUBLISH", b"news", b"x"),
+            (b"EVAL", b"return 0 -- does not publish", b"0"),
+        ]
+        replies = [client.call([command])[0] for command in commands * 2]  # the native path repeats a script
     refused = b":0" if pair.is_plain else b"-READONLY"  # a follower forwards the script to its primary
-    assert [reply.split()[0] for reply in replies] == [refused] * 3 + [b":0"]
+    assert [reply.split()[0] for reply in replies] == ([refused] * 3 + [b":0"]) * 2
 
 
 def test_library_error_with_line_breaks_is_one_reply(pair: Pair) -> None:

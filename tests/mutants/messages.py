@@ -150,6 +150,13 @@ MUTANTS = (
         test=TESTS + "test_subscribe_gets_no_message_from_long_before_it_was_sent",
     ),
     Mutant(
+        why="the native path holds back a SUBSCRIBE until earlier commands are confirmed",
+        file="cluster/front/session/native_client.py",
+        old="if session.subscriber.awaits_confirmation:",
+        new="if False:",
+        test=TESTS + "test_native_path_does_not_hold_back_a_subscription_until_the_confirmations_before_it",
+    ),
+    Mutant(
         why="a refused SUBSCRIBE leaves the connection open",
         file="cluster/front/session/dispatcher.py",
         old="if not isinstance(error, Moved):  # most clients",

@@ -3,6 +3,7 @@
 import pytest
 
 from azimuth.cluster.front.engine import message_batches
+from azimuth.cluster.front.session import native_client
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.messages import replay
 from azimuth.cluster.shard.routing.gossip import Publication
@@ -534,6 +535,26 @@ def test_subscription_does_not_wait_for_the_confirmations_before_it(plain):
     ]
     assert replies[:2] == [[b"unsubscribe", b"a", 0], [b"subscribe", b"b", 1]]
     assert text_code(replies[2]) == "ERR" and replies[3:] == [[b"pong", b""]]
+
+
+def test_native_path_does_not_hold_back_a_subscription_until_the_confirmations_before_it(plain, monkeypatch):
+    monkeypatch.setattr(native_client, "DRAIN_INTERVAL_US", 0)
+    world, subscriber = plain.world, plain.subscriber("SUBSCRIBE a")
+    followers, publisher = plain.followers(), world.client(world.primary())
+    for member in followers:
+        world.pause(member.id)
+    publisher.send("SET", "uncommitted", 1)
+    for command in [("UNSUBSCRIBE", "a"), ("SUBSCRIBE", "b")]:
+        world.run(10_000)
+        subscriber.send(*command)
+    world.run(10_000)
+    other = world.client(world.primary())
+    other.send("PUBLISH", "b", "x")
+    world.run(10_000)
+    for member in followers:
+        world.resume(member.id)
+    world.run(100_000)
+    assert other.replies == [1] and texts(subscriber) == [b"x"]
 
 
 def test_pipelined_commands_are_sent_again_in_order(plain):

@@ -122,9 +122,8 @@ class Scripts:
             last_argument = b"%b%b %d %b" % (_SLOTS_MARK, theirs, mark, ranges.encode())
         if self._on_translated is not None and spec.name != "script" and args[1] != _NO_SCRIPT:
             ours, writes = (known.digest, b"no-writes" not in known.flags) if known else (theirs, True)
-            self._on_translated(
-                NativeScript(spec.name, command.args[1], args[1], last_argument, theirs, ours, writes)
-            )
+            script = NativeScript(spec.name, command.args[1], args[1], last_argument, theirs, ours, writes)
+            self._on_translated(script._replace(mentions_publish=bool(known and known.mentions_publish)))
         if args == command.args:
             return command.raw, None
         if spec.full_name == "script|show":

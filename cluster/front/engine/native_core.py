@@ -60,6 +60,7 @@ class NativeScript(NamedTuple):
     client_digest: bytes
     engine_digest: bytes
     writes: bool
+    mentions_publish: bool = False
 
 
 class CachedReply(NamedTuple):

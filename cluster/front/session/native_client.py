@@ -167,7 +167,10 @@ class ThreadClient(SocketTransport):
 
     def _is_drain_due(self, session: Session) -> bool:
         """Return whether to hold the client's input back, so that the client can return to the native path.
-        The input of a client that may be blocked is always read, to notice a disconnect."""
+        The input of a client that may be blocked is always read, to notice a disconnect. So is that of a
+        client that awaits a confirmation, because its next SUBSCRIBE must not wait for a commit."""
+        if session.subscriber.awaits_confirmation:
+            return False
         is_busy = bool(session.replies) and not (session.may_block or session.input.buffered)
         return is_busy and self._native_path.serves and self._native_path.now_us() >= self._next_drain_us
 

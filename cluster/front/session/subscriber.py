@@ -101,6 +101,10 @@ class Subscriber:
         return self.subscriptions is not None and self.subscriptions.lost
 
     @property
+    def awaits_confirmation(self) -> bool:
+        return bool(self._in_flight)
+
+    @property
     def _has_paused(self) -> bool:
         """Whether this node or router has paused the subscriptions. A forwarder ends its own pause."""
         return self.subscriptions is not None and self.subscriptions.is_paused and not self._is_forwarder

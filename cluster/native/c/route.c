@@ -4,9 +4,12 @@
 #include "forward.h"
 
 /* Return whether a replica may run the request. A command with keys needs READONLY. A script outside a transaction may
-   be tried, because the replica's engine refuses its writes. */
+   be tried, because the replica's engine refuses its writes. It does not refuse PUBLISH (`Scripts.may_publish`). */
 static bool runs_on_replica(const Client *client, const Request *request) {
     bool is_tried = client->readonly && request->spec->flags & COMMAND_RUNS_SCRIPT && !client->transaction.is_open;
+    if (is_tried && request->script != NULL)
+        is_tried = !request->script->mentions_publish && find_word(request->args, request->count, 3, "publish") == 0 &&
+                   find_word(request->args, request->count, 3, "spublish") == 0;
     return (!request->writes || is_tried) && (client->readonly || request->slot == NO_SLOT);
 }
 

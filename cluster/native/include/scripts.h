@@ -21,7 +21,7 @@ typedef struct {
     Slice replacement;       /* the script or digest that the engine gets */
     Slice last_argument;     /* appended to the command, unless it is empty */
     DigestPair digests;
-    bool is_edited, writes;
+    bool is_edited, writes, mentions_publish;
 } Script;
 
 typedef struct {
