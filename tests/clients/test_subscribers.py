@@ -72,13 +72,15 @@ def output_across_failovers(cluster: RunningCluster, command: list[str], output:
 
 @KINDS
 def test_celery_gets_every_result(make_cluster: MakeCluster, tmp_path: Path, plain: bool) -> None:
-    """With shards, results are published on the second shard, so a failover may disconnect the client."""
+    """With shards, results are published on the second shard, so a failover may disconnect the client. Only
+    then may the client poll for a result."""
+    role = "client" if plain else "recovering-client"
     cluster = make_cluster(plain=True) if plain else make_cluster(shards=2)
     program = [sys.executable, "-P", str(matrix.HERE / "router_tasks.py")]
     with TemporaryRouter(cluster.launcher, *PATIENT) as router:
         url = "redis://{}:{}".format(*router.address)
         with running([*program, "worker", url], tmp_path / "worker.log"):
-            results = output_across_failovers(cluster, [*program, "client", url], tmp_path / "results")
+            results = output_across_failovers(cluster, [*program, role, url], tmp_path / "results")
     assert results == [str(2 * number) for number in range(len(results))]
 
 
