@@ -44,5 +44,5 @@ def test_subscribers_of_a_router_with_two_shards(seed):
 
 @pytest.mark.nightly
 def test_subscribers_on_a_network_that_duplicates_messages():
-    listeners = run(2, ("transfer",), shards=2, router=True, duplicate_percent=50.0)
+    listeners = run(2, ("transfer",), shards=2, router=True, duplicate_percent=100.0)
     assert any(op.reply for op in listeners)
