@@ -506,15 +506,15 @@ def test_delayed_subscribe_keeps_the_order_of_messages_and_repeats_none(plain, m
     assert texts(subscriber) == [b"1", b"2", b"3", b"4"] and not subscriber.closed
 
 
-def test_subscribe_gets_no_message_from_long_before_it_was_sent(plain, monkeypatch):
-    world, subscriber = plain.world, plain.subscriber("SUBSCRIBE a")
+def test_subscribe_gets_no_message_from_long_before_it_was_sent(plain):
+    world, subscriber = plain.world, plain.subscriber("PING")
     world.client(world.primary()).call("PUBLISH", "b", "too early")
     world.run(SECOND)
     subscriber.send("SUBSCRIBE", "b")
     world.run_until(lambda: bool(subscriber.session.subscriber._in_flight))
     subscriber.session.subscriber.reconnect()
     world.run(SECOND)
-    assert subscriber.replies == [[b"subscribe", b"b", 2]]
+    assert subscriber.replies == [[b"subscribe", b"b", 1]]
 
 
 def test_subscription_does_not_wait_for_the_confirmations_before_it(plain):
