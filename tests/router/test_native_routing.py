@@ -93,7 +93,9 @@ def test_write_waits_for_a_split_read_that_may_have_to_run_again(world, keys):
     router = WorldRouter(world, pipeline_order=SLOT)
     client = connected_client(router, keys)
     with paused(world, FIRST):
-        client.send_all(("MGET", a, b), ("INCR", b))
+        client.send("MGET", a, b)
+        world.run(MOMENT)  # the part for b is answered, so that no read is in flight at its shard
+        client.send("INCR", b)
         world.run(MOMENT)
         assert commands_in_c(router) == 1
     world.run_until(lambda: client.replies == [[None, None], 1])
