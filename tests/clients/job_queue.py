@@ -5,12 +5,13 @@ until the first error.
 
 Each of COUNT producers increments its counter and pushes numbered jobs, which its consumer pops with BRPOP.
 It also sets, reads and deletes keys of several slots in one pipeline, where a repeated DEL counts too few.
+Each line of standard input sets the producers' pause between two jobs, in seconds.
 The output is JSON: how many jobs each producer has sent, the jobs that each consumer has received, and all
 errors.
 """
 
+import io
 import json
-import os
 import sys
 import threading
 import time
@@ -30,6 +31,7 @@ client = redis.Redis(
     ssl_ca_certs=authority,
 )
 stop = threading.Event()
+pause_s = 0.001
 sent: dict[str, int] = {}
 received: dict[str, list[int]] = {}
 errors: list[str] = []
@@ -37,7 +39,7 @@ errors: list[str] = []
 
 def produce(key: str) -> None:
     sent[key] = 0
-    while not stop.wait(0.001):
+    while not stop.wait(pause_s):
         if (total := client.incr(f"count:{key}")) != sent[key] + 1:
             raise redis.DataError(f"{key}: INCR number {sent[key] + 1} returned {total}")
         client.lpush(f"jobs:{key}", sent[key])
@@ -69,6 +71,14 @@ def run(work, key: str) -> None:
         record_error(error)
 
 
+def follow_input() -> None:
+    global pause_s
+    with io.FileIO(0) as lines:  # a daemon thread must not hold the lock of sys.stdin at the exit
+        for line in lines:
+            pause_s = float(line)
+    stop.set()
+
+
 def record_error(error: Exception) -> None:
     errors.append(f"{time.strftime('%H:%M:%S', time.gmtime())} {type(error).__name__}: {error}")
     stop.set()
@@ -94,7 +104,7 @@ keys = [f"{name}{number}" for number in range(int(count))]
 threads = [threading.Thread(target=run, args=(work, key)) for key in keys for work in (produce, consume)]
 for thread in threads:
     thread.start()
-threading.Thread(target=lambda: (os.read(0, 1), stop.set()), daemon=True).start()
+threading.Thread(target=follow_input, daemon=True).start()
 stop.wait()
 for thread in threads:
     thread.join()

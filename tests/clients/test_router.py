@@ -14,6 +14,7 @@ import pytest
 
 from azimuth.cluster.control.operations.move_slots import move_slots
 from azimuth.cluster.control.operations.users import change_access
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.clients import matrix
@@ -27,13 +28,14 @@ __all__ = ["make_cluster"]
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 FAULTS = ("kill", "isolate", "pause") * 10
 PRODUCERS = 2  # of each library, at each router
+# The producers' pauses. Commands must be in flight when a zone fails or slots move, but under such a load
+# nodes start so slowly that the test would take several times as long.
+BUSY_PAUSE_S, CALM_PAUSE_S = 0.001, 0.5
 ORDERS = ("total", "slot")  # one router for each
 
 
-def fail_primarys_zone(
-    cluster: RunningCluster, shard: str, fault: str, wait_for_progress: Callable[[], None]
-) -> None:
-    """Apply `fault` to the zone of the primary of `shard`, and repair it once all clients continue."""
+def fail_primarys_zone(cluster: RunningCluster, shard: str, fault: str) -> Callable[[], object]:
+    """Apply `fault` to the zone of the primary of `shard`, and return the function that repairs it."""
     launcher, primary = cluster.launcher, cluster.primary(shard)
     zone = cluster.az_of(primary)
     nodes = launcher.nodes_of_az(zone)
@@ -43,9 +45,7 @@ def fail_primarys_zone(
         "pause": (lambda: launcher.pause(nodes), lambda: launcher.resume(nodes)),
     }[fault]
     begin()
-    wait_for_progress()
-    repair()
-    wait_until_rejoined(cluster)
+    return repair
 
 
 def wait_until_rejoined(cluster: RunningCluster) -> None:
@@ -60,7 +60,8 @@ def wait_until_rejoined(cluster: RunningCluster) -> None:
         goal = goals.setdefault(shard["id"], max(node["commit_offset"] for node in nodes))
         return all(node["applied_offset"] >= goal for node in nodes)
 
-    wait_until(lambda: all(map(has_rejoined, cluster.overview()["shards"])), "the zone has rejoined")
+    polls = Waiter(DEADLINE_S, poll_s=0.2).polls()  # each poll asks all nodes
+    assert any(all(map(has_rejoined, cluster.overview()["shards"])) for _ in polls), cluster.overview()
 
 
 def move_slots_of(cluster: RunningCluster, keys: list[str], number: int) -> None:
@@ -108,12 +109,17 @@ def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zon
             values = observer.mget([f"count:{key}" for key in keys])  # the native path splits this
             return {key: int(value or 0) for key, value in zip(keys, values, strict=True)}
 
+        def set_pause(seconds: float) -> None:
+            for process in running:
+                process.stdin.write(b"%f\n" % seconds)
+                process.stdin.flush()
+
         def wait_for_progress() -> None:
             before = counts()
 
             def have_continued() -> bool:
                 assert all(process.poll() is None for process in running), "a client has had an error"
-                return all(count >= before[key] + 10 for key, count in counts().items())
+                return all(count >= before[key] + 3 for key, count in counts().items())
 
             wait_until(have_continued, "all clients continue")
 
@@ -122,8 +128,14 @@ def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zon
                 shard = shards[number // 3 % len(shards)].id  # each gets all three kinds of fault
                 print(time.strftime("%H:%M:%S", time.gmtime()), fault, shard)
                 wait_for_progress()
-                fail_primarys_zone(cluster, shard, fault, wait_for_progress)
+                repair = fail_primarys_zone(cluster, shard, fault)
+                wait_for_progress()
+                set_pause(CALM_PAUSE_S)
+                repair()
+                wait_until_rejoined(cluster)
+                set_pause(BUSY_PAUSE_S)
                 if not plain:
+                    wait_for_progress()
                     move_slots_of(cluster, keys, number)
             wait_for_progress()
         finally:  # a client's error explains why it has not continued

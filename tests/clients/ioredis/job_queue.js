@@ -2,12 +2,14 @@
 "use strict";
 
 const fs = require("node:fs");
+const readline = require("node:readline");
 const Redis = require("ioredis");
 
 const [url, authority, name, count] = process.argv.slice(2);
 const result = { sent: {}, received: {}, errors: [] };
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 let stop = false;
+let pauseMs = 1;
 
 function connect() {
   const client = new Redis(url, { tls: { ca: fs.readFileSync(authority) } });
@@ -24,7 +26,7 @@ async function produce(client, key) {
       writeBatch(client, [0, 1, 2, 3].map((number) => `batch${number}:${key}`), String(result.sent[key])),
     ]);
     if (count !== result.sent[key] + 1) throw new Error(`${key}: INCR number ${result.sent[key] + 1} returned ${count}`);
-    await pause(1);
+    await pause(pauseMs);
   }
   await client.lpush(`jobs:${key}`, "end");
 }
@@ -58,7 +60,8 @@ async function run(work, key) {
   client.disconnect();
 }
 
-process.stdin.resume();
-process.stdin.on("end", () => (stop = true));
+const input = readline.createInterface({ input: process.stdin });
+input.on("line", (line) => (pauseMs = 1000 * Number(line)));
+input.on("close", () => (stop = true));
 const keys = Array.from({ length: Number(count) }, (_, number) => `${name}${number}`);
 Promise.all(keys.flatMap((key) => [run(produce, key), run(consume, key)])).then(() => console.log(JSON.stringify(result)));
