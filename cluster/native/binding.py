@@ -452,10 +452,12 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     @locked
     def receive(self, number: int, data: bytes) -> None:
         """Pass input from the client with id `number` to the C extension. The extension handles this client's
-        commands from now on, even if Python did before."""
+        commands from now on, even if Python did before. In that case `data` precedes the input that the
+        extension has read since."""
         client = self._clients[number]
         if client.holder == lib.HANDED_OFF:
             client.holder = lib.HERE
+            data += take(client.input)
         append(client.input, data)
         lib.front_take_commands(self._front, client)
         self._read_on(client)

@@ -169,4 +169,11 @@ MUTANTS = (
         new="pass",
         test=ORDER + "test_slow_pipeline_is_read_up_to_half_of_the_memory_budget",
     ),
+    Mutant(
+        why="input that C has read overtakes the input that Python returns",
+        file="cluster/native/binding.py",
+        old="            data += take(client.input)\n",
+        new="",
+        test="tests/router/test_native_routing.py::test_large_pipeline_returns_to_c_ahead_of_later_input",
+    ),
 )

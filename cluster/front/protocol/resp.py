@@ -174,6 +174,16 @@ class CommandParser:
         if self._state is not _FAILED:
             self._buffer += data
 
+    @property
+    def is_between_commands(self) -> bool:
+        return self._state is _COMMAND
+
+    def take_unparsed(self) -> bytes:
+        """Remove and return all input, for another parser. This one must be between commands."""
+        assert self.is_between_commands
+        unparsed, self._buffer = bytes(self._buffer), bytearray()
+        return unparsed
+
     def next(self) -> Command | None:
         """Return the next command, or None if it is incomplete.
 

@@ -66,6 +66,14 @@ class CommandQueue:
         """Whether `parse_next` stopped in the middle of a long command, and can continue without input."""
         return self._parser.has_more
 
+    @property
+    def is_between_commands(self) -> bool:
+        return self._parser.is_between_commands
+
+    def take_unparsed(self) -> bytes:
+        """Remove and return the unparsed input, which must begin with a command."""
+        return self._parser.take_unparsed()
+
     def feed(self, data: bytes) -> None:
         self._parser.feed(data)
 

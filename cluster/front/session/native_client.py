@@ -9,6 +9,7 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from azimuth.cluster.errors import ReplyError
+from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.native_core import LostReplies
 from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, NativePath, lost_replies
 from azimuth.cluster.front.session.host import Transport
@@ -21,6 +22,9 @@ DRAIN_INTERVAL_US = 100_000  # doubled after each drain that does not return the
 DRAIN_INTERVAL_MAX_US = 10_000_000
 DRAIN_TIMEOUT_US = 250_000
 DRAIN_POLL_US = 1_000
+# A router also returns the input that it has read ahead. That copies the input, and C may pass it back at
+# once. So the more there is, the longer the router waits, and the copies take a bounded share of the time.
+RETURN_BYTES_PER_US = 50
 STREAMS_A_TURN = 16  # so that a burst of clients does not delay heartbeats
 LOST_ON_CLOSE = LostReplies(*lost_replies(CONNECTION_CLOSING))
 
@@ -118,6 +122,7 @@ class ThreadClient(SocketTransport):
         self._is_draining = False  # input is held back until the session has nothing in flight
         self._drain_interval_us = DRAIN_INTERVAL_US
         self._next_drain_us = 0
+        self._is_returning = False  # the return of the input that was read ahead is scheduled or under way
 
     def send_progress(self, written: int) -> SendProgress:
         return SendProgress(*self._core.send_progress(self._number))
@@ -195,9 +200,40 @@ class ThreadClient(SocketTransport):
         if unread:
             session.receive(unread)
         if not ended:
+            self._schedule_return(session)
             self._continue_reading()
         elif not session.end_of_input():
             self.close()
+
+    def _schedule_return(self, session: Session) -> None:
+        """Arrange to give the session's unparsed input to the native path, if it has read far ahead."""
+        if not (self._is_returning or session.closed) and session.pipeline.has_read_ahead:
+            self._is_returning = True
+            delay_us = session.input.buffered // RETURN_BYTES_PER_US
+            self._native_path.io.call_later(delay_us, partial(self._begin_return, session))
+
+    def _begin_return(self, session: Session) -> None:
+        session.pipeline.pause_parsing()
+        self._finish_return(session, self._native_path.now_us() + DRAIN_TIMEOUT_US)
+
+    def _finish_return(self, session: Session, deadline_us: int) -> None:
+        """Offer the unparsed input to the native path once nothing is in flight, or give up at the
+        deadline."""
+        if session.closed:
+            return
+        if not session.pipeline.is_idle and self._native_path.now_us() < deadline_us:
+            self._native_path.io.call_later(DRAIN_POLL_US, partial(self._finish_return, session, deadline_us))
+            return
+        self._is_returning = False
+        call_for(session, session.pipeline.resume_parsing, partial(self._maybe_take_over, session))
+        self._schedule_return(session)
+
+    def _maybe_take_over(self, session: Session, unparsed: bytes) -> bool:
+        """Return the client to the native path with the input `unparsed`, if its session allows that."""
+        may_go_back = not self._gone and self._may_go_back(session)
+        if may_go_back:
+            self._give_back(session, unparsed)
+        return may_go_back
 
     def _maybe_multiplex(self, session: Session, data: bytes) -> bool:
         """End the session if its connection becomes a multiplexed one. Returns whether it does."""

@@ -18,7 +18,7 @@ from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.engine.work_budget import work_of
 from azimuth.cluster.front.protocol.resp import Command, CommandTooLarge, ProtocolError
 from azimuth.cluster.front.session.abandonment import Abandonment
-from azimuth.cluster.front.session.command_queue import CommandQueue
+from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX, CommandQueue
 from azimuth.cluster.front.session.effect_limits import limit_effects
 from azimuth.cluster.front.session.host import HostAnswer, SessionHost
 from azimuth.cluster.front.session.output import Output
@@ -37,7 +37,7 @@ class Stall(Enum):
 
     DRAIN = "drain"  # until nothing is in flight
     UNAVAILABLE = "unavailable"  # until the shard has a serving primary, or the wait times out
-    TURN = "turn"  # until other clients have had their turn
+    TURN = "turn"  # until other clients have had their turn, or until `resume_parsing`
     CLOSING = "closing"  # QUIT or a protocol error: nothing more is read
 
 
@@ -86,6 +86,7 @@ class Pipeline:
         self._wait_until_us: int | None = None  # the timeout of the command that waits for a primary
         self._has_input_timed_out = False  # the commands that are already received do not wait
         self._work_in_turn = 0
+        self._must_pause = False
         self._is_dismissed = False  # the node is stopping: close after the next reply
 
     @property
@@ -150,6 +151,9 @@ class Pipeline:
     def _parse_next(self) -> Command | None:
         """Return the client's next new command. Returns None if there is none yet, and closes the connection
         if there will be none."""
+        if self._is_at_pause:
+            self.stall = Stall.TURN
+            return None
         try:
             command = self.commands.parse_next()
             while command is not None and self.binding and self.binding.maybe_take_number(command.args):
@@ -234,6 +238,39 @@ class Pipeline:
         if self.stall is stall:
             self.stall = None
             self.run()
+
+    # -- pausing -----------------------------------------------------------------------------------------
+
+    @property
+    def has_read_ahead(self) -> bool:
+        """Whether much input waits to be parsed, because a router has read it while the client waited."""
+        reads_ahead = self._host.server_state.may_read_ahead is not None
+        return reads_ahead and self.commands.buffered > BUFFERED_BYTES_MAX
+
+    def pause_parsing(self) -> None:
+        """Stall before the next new command, until `resume_parsing`."""
+        self._must_pause = True
+
+    @property
+    def _is_at_pause(self) -> bool:
+        """Whether the next input must not be parsed now. Input that has timed out is rejected first."""
+        return self._must_pause and self.commands.is_between_commands and not self._has_input_timed_out
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all commands that have been parsed are answered."""
+        return self.stall in (None, Stall.TURN) and not (self.replies or self.commands.has_deferred)
+
+    def resume_parsing(self, offer: Callable[[bytes], bool]) -> None:
+        """End `pause_parsing`. If the pipeline is idle, first pass the unparsed input to `offer`, which
+        returns whether it takes that input over."""
+        may_offer, self._must_pause = self._is_at_pause and self.is_idle, False
+        if self.stall is not Stall.TURN:
+            return
+        self.stall = None
+        if may_offer and not offer(unparsed := self.commands.take_unparsed()):
+            self.commands.feed(unparsed)
+        self.run()
 
     # -- holding commands --------------------------------------------------------------------------------
 
