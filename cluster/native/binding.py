@@ -450,13 +450,14 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         return int(lib.now_us() - blocking.since_us) if is_requeued else 0
 
     @locked
-    def receive(self, number: int, data: bytes) -> None:
+    def receive(self, number: int, data: bytes, is_returned: bool = False) -> None:
         """Pass input from the client with id `number` to the C extension. The extension handles this client's
-        commands from now on, even if Python did before. In that case `data` precedes the input that the
-        extension has read since."""
+        commands from now on, even if Python did before. If `data` `is_returned` by Python, it precedes the
+        input that the extension has read since."""
         client = self._clients[number]
         if client.holder == lib.HANDED_OFF:
             client.holder = lib.HERE
+        if is_returned:
             data += take(client.input)
         append(client.input, data)
         lib.front_take_commands(self._front, client)

@@ -172,8 +172,8 @@ MUTANTS = (
     Mutant(
         why="input that C has read overtakes the input that Python returns",
         file="cluster/native/binding.py",
-        old="            data += take(client.input)\n",
-        new="",
+        old="        if is_returned:",
+        new="        if False:",
         test="tests/router/test_native_routing.py::test_large_pipeline_returns_to_c_ahead_of_later_input",
     ),
 )

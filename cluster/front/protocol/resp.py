@@ -169,11 +169,6 @@ class CommandParser:
         """An estimate of the memory of the unparsed input, and of the current command's arguments so far."""
         return len(self._buffer) + self._position + ARGUMENT_OVERHEAD_BYTES * len(self._args)
 
-    def feed(self, data: bytes) -> None:
-        """Add bytes from the client. They are ignored after a protocol error."""
-        if self._state is not _FAILED:
-            self._buffer += data
-
     @property
     def is_between_commands(self) -> bool:
         return self._state is _COMMAND
@@ -183,6 +178,11 @@ class CommandParser:
         assert self.is_between_commands
         unparsed, self._buffer = bytes(self._buffer), bytearray()
         return unparsed
+
+    def feed(self, data: bytes) -> None:
+        """Add bytes from the client. They are ignored after a protocol error."""
+        if self._state is not _FAILED:
+            self._buffer += data
 
     def next(self) -> Command | None:
         """Return the next command, or None if it is incomplete.

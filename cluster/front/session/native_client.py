@@ -263,7 +263,7 @@ class ThreadClient(SocketTransport):
     def _give_back(self, session: Session, unread: bytes) -> None:
         session.prepare_native_path()
         self._is_handed_off = self._waits = False
-        self._core.receive(self._number, unread)
+        self._core.receive(self._number, unread, is_returned=True)
 
     def _continue_reading(self) -> None:
         """Let the C extension resume reading from this client, unless the session has paused reading. Also
