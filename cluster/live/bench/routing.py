@@ -24,6 +24,8 @@ from azimuth.cluster.runtime.valkey.binary import find_engine
 
 DIRECT = "Azimuth without a router"
 NO_TWEMPROXY = "twemproxy is not installed (Debian: nutcracker), so there is no goal"
+# A router opens a client's stream to a shard at its first command there, which must not be measured.
+STREAM_SETUP_S = 0.007
 USER, PASSWORD = "bench", "password-of-a-temporary-cluster"
 
 
@@ -77,7 +79,10 @@ def measure_routing(name: str, run: Run) -> list[Result]:
                 target = work.target if deployment.shards == 1 else work.sharded_target
                 description = f"{work.description}, {counted(work.load.connections, 'connection')}"
                 description += f", through a router to {deployment.description}"
-                found = run.compare(f"{name}.{work_name}", description, work.load, [routed, *peers])
+                setup_s = STREAM_SETUP_S * work.load.connections * deployment.shards
+                found = run.compare(
+                    f"{name}.{work_name}", description, work.load, [routed, *peers], setup_s=setup_s
+                )
                 if proxy is None:
                     found = replace(found, note="; ".join(filter(None, [found.note, NO_TWEMPROXY])))
                 results.append(found.result(ops_per_s, "ops/s", target if proxy else None, at_least=True))

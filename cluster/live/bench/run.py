@@ -54,6 +54,7 @@ class Run:
         *,
         curve: bool = False,
         compiled: bool = True,
+        setup_s: float = 0.0,
     ) -> Comparison:
         """Benchmark several systems under the same load, and return the measurements.
 
@@ -62,10 +63,11 @@ class Run:
 
         `curve` requests extra latency measurements at several connection counts. It is ignored if the
         benchmark settings disable these measurements. With `compiled=False`, the load generator's inner
-        loop runs in Python for all systems, as it must for one that uses TLS.
+        loop runs in Python for all systems, as it must for one that uses TLS. `setup_s` is added to each
+        warm-up, for connections that are slow at first.
         """
         seconds = self.settings.seconds
-        load = replace(load, seconds=seconds, warmup_s=min(load.warmup_s, WARMUP_SHARE * seconds))
+        load = replace(load, seconds=seconds, warmup_s=setup_s + min(load.warmup_s, WARMUP_SHARE * seconds))
         note = ""
         if compiled and load.work not in LIBRARIES:
             load, note = with_compiled_loop(load)
