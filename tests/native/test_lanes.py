@@ -6,6 +6,7 @@ from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_core import LostReplies, NativeScript
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import MARK_PREFIX
 from tests.native.scripted_front import ALL_SLOTS, OK, QUEUED, ScriptedFront, encode, real_table, role
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
@@ -257,6 +258,17 @@ def test_only_the_script_that_wrote_a_key_of_another_shard_is_in_doubt(table):
     front.commit(offset)
     assert [line[:8] for line in front.replies(client).splitlines()] == [b"+OK", b"-INDOUBT", b"+OK"]
     assert front.core.take_strays() == [b"stray"]
+
+
+def test_mark_of_the_node_beside_a_script_is_not_a_key_of_another_shard(table):
+    front, channel = ScriptedFront(table, has_other_shards=True), f"{MARK_PREFIX}c1"
+    front.core.own(without_slot_of(channel.encode()))
+    front.send(client := front.client(), "FCALL f 1 k")
+    front.core.effects(effects := encode(f"SPUBLISH {channel} 1; SET k v"))
+    front.answer(front.shared, OK + role(len(effects)))
+    front.commit(len(effects))
+    assert front.replies(client) == OK
+    assert front.core.take_strays() == []
 
 
 def watch_and_run_script(table):

@@ -17,6 +17,11 @@ static void check_owner(Front *front, Slice key, uint64_t end) {
         append_bulk(&strays->keys, key);
 }
 
+/* Return whether an effect is a mark that a node has written to the log. Its channel may hash to any slot. */
+static bool is_mark(const Slice *args, int count) {
+    return count > 1 && slice_is(args[0], "spublish") && may_be_reserved(args[1]);
+}
+
 /* Record the effect that ends at offset `end` if it is FLUSHALL or FLUSHDB. */
 static void check_flush(Front *front, Slice name, uint64_t end) {
     Flushes *flushes = &front->flushes;
@@ -41,7 +46,7 @@ static void on_effect(Front *front, const Slice *args, int count, uint64_t end) 
         front->published_until = end;
     /* Scripts are held during a slot migration, which restores keys before this shard owns them. */
     bool checks_owner = front->policy.has_other_shards && front->scripts_pending > 0 &&
-                        !(front->policy.holds_scripts && slice_is(args[0], "restore"));
+                        !(front->policy.holds_scripts && slice_is(args[0], "restore")) && !is_mark(args, count);
     for (int i = 0; i < found; i++)
         for (int place = ranges[i].first; place <= ranges[i].last; place += ranges[i].step) {
             uncommitted_add(uncommitted, key_hash(args[place].data, args[place].size), uncommitted->tapped);

@@ -269,7 +269,7 @@ static bool is_plain_restore(const Request *request) {
 
 /* -- channels -------------------------------------------------------------------------------------------- */
 
-static bool may_be_reserved(Slice channel) {
+bool may_be_reserved(Slice channel) {
     static const char PREFIX[] = "azimuth.";
     return channel.size >= sizeof PREFIX - 1 && memcmp(channel.data, PREFIX, sizeof PREFIX - 1) == 0;
 }

@@ -167,6 +167,7 @@ void translate(const Front *front, const Request *request, Batch *batch); /* app
 bool is_replaced_with_lua(const Request *request);
 /* Append the head of a scan's reply to `out`, with the cursor that clients get. Returns the rest of the reply. */
 Slice translate_scan_reply(const Front *front, Slice reply, Buffer *out);
+bool may_be_reserved(Slice channel); /* for the marks that nodes write to the log */
 
 /* -- transaction.c -- */
 /* Handle MULTI, EXEC, WATCH, UNWATCH, or any command inside a transaction. */
