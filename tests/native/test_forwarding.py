@@ -3,6 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.front.session.native_client import DRAIN_INTERVAL_US
 from tests.native.native_world import NativePlainWorld, fallbacks, pipeline, replies
 from tests.support.node_world import Client, Member, connection_of, text_code
 
@@ -165,6 +166,20 @@ def test_busy_client_leaves_the_former_leader_without_an_error(
         world.run(100)
     assert successor.node.is_primary and not leader.node.clients.sessions
     assert replies(client, 1500) == list(range(1, 1501))
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_client_that_always_has_a_command_in_flight_returns_to_c(world, role, request):
+    member = request.getfixturevalue(role)
+    client, count = connect(world, member), 2 * DRAIN_INTERVAL_US // 100
+    before = member.node.clients.native_path.core.counters()[0]
+    pipeline(client, "CLIENT SETNAME busy", "INCR n")
+    for _ in range(count):
+        client.send("INCR", "n")
+        world.run(100)
+    assert replies(client, count + 2) == [b"OK", *range(1, count + 2)]
+    in_c = member.node.clients.native_path.core.counters()[0] - before
+    assert count // 4 < in_c < count * 3 // 4
 
 
 def test_blocked_client_follows_a_planned_failover(world, leader, follower, client) -> None:

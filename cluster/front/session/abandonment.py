@@ -35,12 +35,6 @@ class Abandonment:
             return self._has_waited  # a client that does not read its replies causes its own wait
         return self._host.now_us() - self._progress_us >= WAIT_US_MAX
 
-    @property
-    def may_be_abandoned_soon(self) -> bool:
-        """Whether the client has waited so long that its input must be read, to notice the end in time."""
-        waited_us = 0 if self._progress_us is None else self._host.now_us() - self._progress_us
-        return self._has_waited or waited_us >= WAIT_US_MAX // 2
-
     def on_new_command(self) -> None:
         """Begin the wait of a client that has nothing in flight, unless the command has already waited."""
         if not self._has_requeued:

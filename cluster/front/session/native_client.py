@@ -16,15 +16,15 @@ from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.output import SendProgress, SocketTransport
 from azimuth.cluster.front.session.session import Session
 
-# A client that always has commands in flight would stay in Python forever. So its input is held back from
-# time to time, until those commands are answered.
+# A client that always has commands in flight would stay in Python forever. So it is drained from time to
+# time: its session parses no further input until those commands are answered, and that input returns to C.
 DRAIN_INTERVAL_US = 100_000  # doubled after each drain that does not return the client
 DRAIN_INTERVAL_MAX_US = 10_000_000
 DRAIN_TIMEOUT_US = 250_000
 DRAIN_POLL_US = 1_000
-# A router also returns the input that it has read ahead. That copies the input, and C may pass it back at
-# once. So the more there is, the longer the router waits, and the copies take a bounded share of the time.
-RETURN_BYTES_PER_US = 50
+# A router also drains a client whose input it has read ahead. That copies the input, and C may pass it back
+# at once. So the more there is, the longer the router waits, and the copies take a bounded share of the time.
+READ_AHEAD_BYTES_PER_US = 50
 STREAMS_A_TURN = 16  # so that a burst of clients does not delay heartbeats
 LOST_ON_CLOSE = LostReplies(*lost_replies(CONNECTION_CLOSING))
 
@@ -119,10 +119,10 @@ class ThreadClient(SocketTransport):
         self._reads = True
         self._waits = False  # the thread is waiting for permission to read more
         self._gone = False
-        self._is_draining = False  # input is held back until the session has nothing in flight
+        self._is_draining = False
         self._drain_interval_us = DRAIN_INTERVAL_US
         self._next_drain_us = 0
-        self._is_returning = False  # the return of the input that was read ahead is scheduled or under way
+        self._has_drain_timer = False
 
     def send_progress(self, written: int) -> SendProgress:
         return SendProgress(*self._core.send_progress(self._number))
@@ -160,80 +160,68 @@ class ThreadClient(SocketTransport):
             return
         if not self._is_handed_off:
             self._native_path.restore(self._number)
-            self._schedule_drain(DRAIN_INTERVAL_US)
+            self._postpone_drain(DRAIN_INTERVAL_US)
         elif not ended and self._is_drain_due(session):
-            self._drain(session, unread, self._native_path.now_us() + DRAIN_TIMEOUT_US)
-            return
+            self._begin_drain(session)
         self._pass_input(session, unread, ended=ended)
-
-    def _schedule_drain(self, interval_us: int) -> None:
-        self._drain_interval_us = min(interval_us, DRAIN_INTERVAL_MAX_US)
-        self._next_drain_us = self._native_path.now_us() + self._drain_interval_us
-
-    def _is_drain_due(self, session: Session) -> bool:
-        """Return whether to hold the client's input back, so that the client can return to the native path.
-        The input of a client that may be blocked is always read, to notice a disconnect. So is that of a
-        client that awaits a confirmation, because its next SUBSCRIBE must not wait for a commit."""
-        if session.subscriber.awaits_confirmation:
-            return False
-        is_busy = bool(session.replies) and not (session.may_block or session.input.buffered)
-        return is_busy and self._native_path.serves and self._native_path.now_us() >= self._next_drain_us
-
-    def _drain(self, session: Session, unread: bytes, deadline_us: int) -> None:
-        """Pass `unread` on once the session's commands in flight are answered, or at the deadline. No input
-        is read meanwhile, so the wait also ends before a forwarder's client may give up."""
-        is_overdue = self._native_path.now_us() >= deadline_us
-        must_read = session.pipeline.abandonment.may_be_abandoned_soon
-        self._is_draining = bool(session.replies) and not (is_overdue or must_read)
-        if self._is_draining:
-            self._native_path.io.call_later(DRAIN_POLL_US, partial(self._drain, session, unread, deadline_us))
-        elif not self._gone:
-            self._schedule_drain(2 * self._drain_interval_us)
-            self._pass_input(session, unread, ended=False)
 
     def _pass_input(self, session: Session, unread: bytes, *, ended: bool) -> None:
         """Give input to the session, or back to the native path if the session no longer needs it."""
-        if self._is_handed_off and not ended and self._may_go_back(session):
-            self._give_back(session, unread)
+        if self._is_handed_off and not ended and self._maybe_give_back_with(session, unread):
             return
         self._is_handed_off = self._waits = True
         if unread:
             session.receive(unread)
         if not ended:
-            self._schedule_return(session)
+            self._maybe_start_drain_timer(session)
             self._continue_reading()
         elif not session.end_of_input():
             self.close()
 
-    def _schedule_return(self, session: Session) -> None:
-        """Arrange to give the session's unparsed input to the native path, if it has read far ahead."""
-        if not (self._is_returning or session.closed) and session.pipeline.has_read_ahead:
-            self._is_returning = True
-            delay_us = session.input.buffered // RETURN_BYTES_PER_US
-            self._native_path.io.call_later(delay_us, partial(self._begin_return, session))
+    def _postpone_drain(self, interval_us: int) -> None:
+        self._drain_interval_us = min(interval_us, DRAIN_INTERVAL_MAX_US)
+        self._next_drain_us = self._native_path.now_us() + self._drain_interval_us
 
-    def _begin_return(self, session: Session) -> None:
-        session.pipeline.pause_parsing()
-        self._finish_return(session, self._native_path.now_us() + DRAIN_TIMEOUT_US)
+    def _is_drain_due(self, session: Session) -> bool:
+        """Return whether to drain a client that sends more input while it has commands in flight. The
+        commands of a blocked client would not be answered, and the next SUBSCRIBE of a client that awaits a
+        confirmation must not wait for a commit."""
+        if session.subscriber.awaits_confirmation:
+            return False
+        is_busy = bool(session.replies) and not (session.may_block or session.input.buffered)
+        return is_busy and self._native_path.serves and self._native_path.now_us() >= self._next_drain_us
 
-    def _finish_return(self, session: Session, deadline_us: int) -> None:
-        """Offer the unparsed input to the native path once nothing is in flight, or give up at the
-        deadline."""
+    def _maybe_start_drain_timer(self, session: Session) -> None:
+        """Schedule a drain if the session has read far ahead, because no further input may arrive."""
+        if not (self._has_drain_timer or session.closed) and session.pipeline.has_read_ahead:
+            self._has_drain_timer = True
+            delay_us = session.input.buffered // READ_AHEAD_BYTES_PER_US
+            self._native_path.io.call_later(delay_us, partial(self._on_drain_timer, session))
+
+    def _on_drain_timer(self, session: Session) -> None:
+        self._has_drain_timer = False
+        if self._is_handed_off:
+            self._begin_drain(session)
+
+    def _begin_drain(self, session: Session) -> None:
+        if not self._is_draining:
+            self._is_draining = True
+            session.pipeline.pause_parsing()
+            deadline_us = self._native_path.now_us() + DRAIN_TIMEOUT_US
+            self._native_path.io.call_later(DRAIN_POLL_US, partial(self._poll_drain, session, deadline_us))
+
+    def _poll_drain(self, session: Session, deadline_us: int) -> None:
+        """End the drain if nothing is in flight, or at the deadline. The unparsed input then returns to the
+        native path if possible, and is otherwise parsed."""
         if session.closed:
             return
-        if not session.pipeline.is_idle and self._native_path.now_us() < deadline_us:
-            self._native_path.io.call_later(DRAIN_POLL_US, partial(self._finish_return, session, deadline_us))
+        if session.pipeline.is_busy and self._native_path.now_us() < deadline_us:
+            self._native_path.io.call_later(DRAIN_POLL_US, partial(self._poll_drain, session, deadline_us))
             return
-        self._is_returning = False
-        call_for(session, session.pipeline.resume_parsing, partial(self._maybe_take_over, session))
-        self._schedule_return(session)
-
-    def _maybe_take_over(self, session: Session, unparsed: bytes) -> bool:
-        """Return the client to the native path with the input `unparsed`, if its session allows that."""
-        may_go_back = not self._gone and self._may_go_back(session)
-        if may_go_back:
-            self._give_back(session, unparsed)
-        return may_go_back
+        self._is_draining = False
+        self._postpone_drain(2 * self._drain_interval_us)
+        call_for(session, session.pipeline.resume_parsing, partial(self._maybe_give_back_with, session))
+        self._maybe_start_drain_timer(session)
 
     def _maybe_multiplex(self, session: Session, data: bytes) -> bool:
         """End the session if its connection becomes a multiplexed one. Returns whether it does."""
@@ -253,26 +241,25 @@ class ThreadClient(SocketTransport):
 
     def maybe_give_back(self) -> None:
         """Return the client to the native path now, if Python has it and its session allows that."""
-        session = self.session
-        if self._is_handed_off and self._reads and not self._gone and session and self._may_go_back(session):
-            self._give_back(session, b"")
+        if self._is_handed_off and self._reads and self.session is not None:
+            self._maybe_give_back_with(self.session, b"")
 
-    def _may_go_back(self, session: Session) -> bool:
-        return self._native_path.serves and not self._is_draining and session.can_use_native_path
-
-    def _give_back(self, session: Session, unread: bytes) -> None:
+    def _maybe_give_back_with(self, session: Session, unread: bytes) -> bool:
+        """Return the client to the native path with the input `unread`, if its session allows that. Returns
+        whether it does."""
+        if self._gone or self._is_draining or not (self._native_path.serves and session.can_use_native_path):
+            return False
         session.prepare_native_path()
         self._is_handed_off = self._waits = False
         self._core.receive(self._number, unread, is_returned=True)
+        return True
 
     def _continue_reading(self) -> None:
         """Let the C extension resume reading from this client, unless the session has paused reading. Also
         returns the client to the native path if possible."""
         if not self._waits or not self._reads or self._gone or self.session is None:
             return
-        if self._may_go_back(self.session):
-            self._give_back(self.session, b"")
-        else:
+        if not self._maybe_give_back_with(self.session, b""):
             self._waits = False
             self._core.read_on(self._number, self.session.may_block)
 

@@ -37,7 +37,8 @@ class Stall(Enum):
 
     DRAIN = "drain"  # until nothing is in flight
     UNAVAILABLE = "unavailable"  # until the shard has a serving primary, or the wait times out
-    TURN = "turn"  # until other clients have had their turn, or until `resume_parsing`
+    TURN = "turn"  # until other clients have had their turn
+    PAUSED = "paused"  # until `resume_parsing`
     CLOSING = "closing"  # QUIT or a protocol error: nothing more is read
 
 
@@ -151,8 +152,9 @@ class Pipeline:
     def _parse_next(self) -> Command | None:
         """Return the client's next new command. Returns None if there is none yet, and closes the connection
         if there will be none."""
-        if self._is_at_pause:
-            self.stall = Stall.TURN
+        # Input that has timed out is rejected before the pause.
+        if self._must_pause and self.commands.is_between_commands and not self._has_input_timed_out:
+            self.stall = Stall.PAUSED
             return None
         try:
             command = self.commands.parse_next()
@@ -252,22 +254,18 @@ class Pipeline:
         self._must_pause = True
 
     @property
-    def _is_at_pause(self) -> bool:
-        """Whether the next input must not be parsed now. Input that has timed out is rejected first."""
-        return self._must_pause and self.commands.is_between_commands and not self._has_input_timed_out
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether all commands that have been parsed are answered."""
-        return self.stall in (None, Stall.TURN) and not (self.replies or self.commands.has_deferred)
+    def is_busy(self) -> bool:
+        """Whether a command that has been parsed is in flight or stalled."""
+        return bool(self.replies) or self.stall not in (None, Stall.PAUSED)
 
     def resume_parsing(self, offer: Callable[[bytes], bool]) -> None:
-        """End `pause_parsing`. If the pipeline is idle, first pass the unparsed input to `offer`, which
-        returns whether it takes that input over."""
-        may_offer, self._must_pause = self._is_at_pause and self.is_idle, False
-        if self.stall is not Stall.TURN:
+        """End `pause_parsing`. If all parsed commands are answered, first pass the unparsed input to `offer`,
+        which returns whether it takes that input over."""
+        self._must_pause = False
+        if self.stall is not Stall.PAUSED:
             return
         self.stall = None
+        may_offer = not (self.replies or self.commands.has_deferred)
         if may_offer and not offer(unparsed := self.commands.take_unparsed()):
             self.commands.feed(unparsed)
         self.run()
