@@ -166,7 +166,8 @@ class Connection:
             replies.append(reply)
         if self._awaits_login and replies:
             self._awaits_login = False
-            self.login_failed = isinstance(replies.pop(0), hiredis.ReplyError)
+            self._check_error(reply := replies.pop(0))
+            self.login_failed = isinstance(reply, hiredis.ReplyError)
         return replies
 
     # -- called by the node ----------------------------------------------------------------------------

@@ -276,3 +276,21 @@ def test_stream_that_only_the_settlement_closes_counts_as_a_broken_link() -> Non
     outcome = Simulation(busy_followers(*faults, is_native=True, workloads=workloads)).run()
     assert outcome.violations == []
     assert outcome.marks["limit_broken_link"]
+
+
+@pytest.mark.parametrize("has_primary", [False, True])
+def test_login_that_fails_for_an_outage_is_judged_like_a_command(has_primary) -> None:
+    """A client that is not logged in may then be disconnected for a large command, as by Valkey."""
+    stage = plain_stage(users=True, unavailable_wait_us=SECOND)
+    stage.sim._boot()
+    follower, client = stage.others(stage.primary())[0], stage.client()
+    stage.go(2 * SECOND)
+    if not has_primary:
+        stage.isolate(follower)
+        stage.go(50 * MS)
+    stage.incr(follower, client)
+    connection = client._connections[follower.id]
+    connection.write(b"-LOADING The shard has no serving primary\r\n")
+    if not has_primary:
+        connection.close()
+    assert [violation.kind for violation in stage.sim.violations] == [UNSETTLED] * has_primary
