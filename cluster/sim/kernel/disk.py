@@ -222,6 +222,7 @@ class SimDisk:
         self.names: dict[str, SimFile] = {}
         self._durable_names: dict[str, SimFile] = {}
         self._changes: list[_NameChange] = []
+        self._deleted_us = self._deleted_bytes = 0  # the time of the last deletions, and their size
         self.full = False
         self.capacity_bytes = PLENTY_BYTES
         self.files_refused = 0  # because they did not fit
@@ -328,6 +329,8 @@ class SimDisk:
         self._change("rename", old, new, None)
 
     def unlink(self, name: str) -> None:
+        if (file := self.names.get(name)) is not None:
+            self._deleted_us, self._deleted_bytes = self.now(), self.just_deleted_bytes + file.size()
         self._change("unlink", name, "", None)
 
     def sync_dir(self, prefix: str = "") -> None:
@@ -455,6 +458,11 @@ class SimDisk:
     @property
     def free_bytes(self) -> int:
         return 0 if self.full else max(0, self.capacity_bytes - self.bytes_used)
+
+    @property
+    def just_deleted_bytes(self) -> int:
+        """The size of the files that were deleted at the present instant."""
+        return self._deleted_bytes if self._deleted_us == self.now() else 0
 
 
 def _apply(names: dict[str, SimFile], change: _NameChange) -> None:

@@ -196,3 +196,13 @@ def test_ending_a_stall_completes_the_waiting_write() -> None:
     bench.disk.on_power_cut()
     bench.open()
     assert bench.last_index() == 1
+
+
+def test_deleted_files_are_counted_only_at_the_instant_of_their_deletion() -> None:
+    bench = Bench()
+    for name, size in (("a", 100), ("b", 20)):
+        bench.disk.create(name, size)
+        bench.disk.unlink(name)
+    assert bench.disk.just_deleted_bytes == 120
+    bench.wait()
+    assert bench.disk.just_deleted_bytes == 0
