@@ -680,6 +680,10 @@ class Node(NodeContext):
         self._gossip.on_handshake(peer)
         self.clients.tokens.on_hello(peer, handshake.node_token)
 
+    def on_peer_disconnected(self, peer: NodeId) -> None:
+        """End the grace period of `peer`, because a closed connection shows that it is not merely busy."""
+        self.raft.end_grace(peer)
+
     def touch(self) -> None:
         """Schedule the processing of Raft's pending messages, writes and commits. It runs at the end of the
         current event loop iteration."""

@@ -391,7 +391,7 @@ class NodeProcess:
             if config.plain:
                 self._fronts.enable_multiplexing(upstreams, self.node.identity_of, tokens)
         self.transport.on_part.add(lambda peer: self.node.raft.extend_election_timeout(peer))
-        self.transport.on_unlinked.add(lambda peer: self.node.raft.end_grace(peer))
+        self.transport.on_unlinked.add(self.node.on_peer_disconnected)
         self.wal.reader.before_read.add(self.node.grace.expect)
         self._update_engine_place()
         self.node.shard_map.on_slots_moved.add(self._update_engine_place)

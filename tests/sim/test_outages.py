@@ -2,10 +2,13 @@
 
 import pytest
 
+from azimuth.cluster.node.grace import BYTES_A_US
 from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 from azimuth.cluster.shard.replica import CRASH_LOOP_US, REBOOT_BACKOFF_US, STUCK_US
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import MS, SECOND, Stage
 
@@ -103,3 +106,17 @@ def test_primary_whose_log_cannot_grow_exits_and_returns_once_there_is_room(full
         assert stage.replica(primary).stream.crc == stage.replica(stage.primary()).stream.crc
 
     assert stage.play(script) == []
+
+
+@pytest.mark.parametrize("is_native", [False, True])
+@pytest.mark.parametrize("ending", [Ending.STOPPED, Ending.POWER])
+def test_grace_period_of_a_leader_ends_when_its_connections_close(ending, is_native) -> None:
+    stage = serving(native=is_native)
+    primary = stage.primary()
+    stage.node(primary).inner.grace.expect(GRACE_US_MAX * BYTES_A_US)
+    stage.go(10 * MS)
+    primary.wanted = False
+    primary.end(ending)
+    stage.go(GRACE_US_MAX // 2)
+    has_leader = any(stage.node(other).leads for other in stage.others(primary))
+    assert has_leader == (ending is Ending.STOPPED)

@@ -439,6 +439,18 @@ class SimProcess:
     def _send_directly(self, to: NodeId, message: object) -> None:
         self.sim.network.send(self.id, to, message)
 
+    def on_closed_by(self, peer: "SimProcess", callback: Callback) -> None:
+        """Arrange a call of `callback` when this process sees that `peer` has ended and closed their
+        connection. A link that is cut or congested at that time hides the end."""
+
+        def on_reset() -> None:
+            network = self.sim.network
+            link = network.links[peer.id, self.id]
+            if not (link.cuts or link.clogs):
+                self.after(network.faults.delay_max_us + link.distance_us + link.slow_us, callback)
+
+        peer.on_reset.add(on_reset)
+
     def on_topology(self, topology: Topology) -> None:
         """Do nothing, because all simulated nodes can already reach each other."""
 

@@ -44,7 +44,7 @@ class SimLink:
         self._incomplete = b""  # the beginning of a frame that C is sending
         self._owed_bytes = 0  # that C has sent, and for which it has no new credit yet
         self._unread: deque[PeerMessage] = deque()  # that C has left for Python
-        peer.on_reset.add(self._on_peer_reset)
+        process.on_closed_by(peer, self._on_closed)
 
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
         if self._unread:
@@ -107,11 +107,9 @@ class SimLink:
         else:
             self._deliver(message)
 
-    def _on_peer_reset(self) -> None:
-        link = self._process.sim.network.links[self.peer.id, self._process.id]
-        if self._handoff is not None and not (link.cuts or link.clogs):
-            delay_us = self._process.sim.network.faults.delay_max_us + link.distance_us + link.slow_us
-            self._process.after(delay_us, self._handoff.socket.end)
+    def _on_closed(self) -> None:
+        if self._handoff is not None:
+            self._handoff.socket.end()
 
 
 def _closed_by_c() -> None:

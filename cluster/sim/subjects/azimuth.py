@@ -67,7 +67,7 @@ class AzimuthNode:
         assert process.wal is not None
         self._engine: SimEngine | None = None
         self._gather_bytes = config.gather_bytes
-        self._now_us = process.now_us
+        self._process = process
         self._machines = process.machine.peers
         self._is_old = _runs_old_release(process)
         self._greeted: dict[NodeId, int] = {}  # the incarnation of each peer whose handshake has arrived
@@ -186,6 +186,8 @@ class AzimuthNode:
         if self._greeted.get(sender) != machine.incarnations and isinstance(peer, AzimuthNode):
             self._greeted[sender] = machine.incarnations
             self.inner.on_handshake(sender, peer.handshake)
+            assert machine.process is not None
+            self._process.on_closed_by(machine.process, partial(self.inner.on_peer_disconnected, sender))
 
     @property
     def was_removed(self) -> bool:
@@ -241,7 +243,7 @@ class AzimuthNode:
             return False
         receiver = self.inner.snapshots.receiver
         is_receiving = receiver.busy and not self.inner.snapshots.is_copying
-        return self.inner.installing or is_receiving or receiver._refused_until_us > self._now_us()
+        return self.inner.installing or is_receiving or receiver._refused_until_us > self._process.now_us()
 
     @property
     def outdated(self) -> bool:
