@@ -6,8 +6,10 @@ from functools import partial
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.front.engine import forwarding
 from azimuth.cluster.front.settlement.protocol import NoReply
 from azimuth.cluster.front.settlement.resumption import Resumption
+from azimuth.cluster.node.clients import forwarder
 from azimuth.cluster.node.settlement.record_search import RecordSearch
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.messages import EntryKind
@@ -294,3 +296,18 @@ def test_login_that_fails_for_an_outage_is_judged_like_a_command(has_primary) ->
     if not has_primary:
         connection.close()
     assert [violation.kind for violation in stage.sim.violations] == [UNSETTLED] * has_primary
+
+
+@paths
+@pytest.mark.parametrize("has_router", [False, True])
+def test_command_is_retried_after_a_failed_handshake_between_two_ticks(has_router, is_native, monkeypatch):
+    monkeypatch.setattr(forwarder, "UNREACHABLE_PAUSE_US", 1)
+    stage = plain_stage(native=is_native, router=has_router, unavailable_wait_us=5 * SECOND)
+    stage.sim._boot()
+    stage.go(SECOND)
+    follower, client = stage.others(stage.primary())[0], stage.client()
+    client.router = stage.sim.router
+    judge, verdicts = forwarding._judge_last, [forwarding._Verdict.UNREACHED]
+    monkeypatch.setattr(forwarding, "_judge_last", lambda *args: verdicts.pop() if verdicts else judge(*args))
+    stage.acked(stage.incr(follower, client), within_us=SECOND // 2)
+    assert stage.lines == [] and not verdicts
