@@ -4,6 +4,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.front.session.native_client import DRAIN_INTERVAL_US
+from azimuth.cluster.front.session.pipeline import Stall
 from tests.native.native_world import NativePlainWorld, fallbacks, pipeline, replies
 from tests.support.node_world import Client, Member, connection_of, text_code
 
@@ -180,6 +181,50 @@ def test_client_that_always_has_a_command_in_flight_returns_to_c(world, role, re
     assert replies(client, count + 2) == [b"OK", *range(1, count + 2)]
     in_c = member.node.clients.native_path.core.counters()[0] - before
     assert count // 4 < in_c < count * 3 // 4
+
+
+def keep_busy_until_drained(world, client) -> int:
+    """Send increments of `n` through Python until a drain holds one back, and return their number."""
+    pipeline(client, "ECHO e", "INCR n")
+    sent = 1
+    while client.session.pipeline.stall is not Stall.PAUSED:
+        world.run(100)
+        client.send("INCR", "n")
+        client.let_node_read()
+        sent += 1
+    return sent
+
+
+def test_dismissed_client_gets_the_replies_to_the_input_that_a_drain_has_held(world, client):
+    sent = keep_busy_until_drained(world, client)
+    client.session.pipeline.dismiss()
+    assert replies(client, sent + 1) == [b"e", *range(1, sent + 1)]
+    world.run_until(lambda: client.closed)
+
+
+def test_drain_does_not_make_a_half_closed_client_wait(world, leader, client):
+    sent = keep_busy_until_drained(world, client)
+    world.pause(leader.id)
+    client.connection.end_of_input()
+    world.run(1_000)
+    assert client.session.input.buffered == 0
+    world.resume(leader.id)
+    assert replies(client, sent + 1) == [b"e", *range(1, sent + 1)]
+
+
+def test_input_that_returns_to_c_after_a_pause_is_not_forwarded(world, leader, follower, client):
+    keep_busy_until_drained(world, client)
+    client.send("SET", "k", "old")
+    client.let_node_read()
+    while client.session.replies:
+        world.run(10)
+    world.pause(follower.id)
+    world.run(SECOND)
+    client.connection.end_of_input()
+    world.client(leader).call("SET", "k", "new")
+    world.resume(follower.id)
+    world.run(2 * SECOND)
+    assert world.client(world.primary()).call("GET", "k") == b"new"
 
 
 def test_blocked_client_follows_a_planned_failover(world, leader, follower, client) -> None:

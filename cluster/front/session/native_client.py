@@ -177,6 +177,8 @@ class ThreadClient(SocketTransport):
             self._continue_reading()
         elif not session.end_of_input():
             self.close()
+        elif self._is_draining:  # the client cannot return to C, and a wait would count as abandonment
+            self._end_drain(session)
 
     def _postpone_drain(self, interval_us: int) -> None:
         self._drain_interval_us = min(interval_us, DRAIN_INTERVAL_MAX_US)
@@ -200,7 +202,9 @@ class ThreadClient(SocketTransport):
 
     def _on_drain_timer(self, session: Session) -> None:
         self._has_drain_timer = False
-        if self._is_handed_off:
+        if session.is_blocked:
+            self._maybe_start_drain_timer(session)
+        elif self._is_handed_off:
             self._begin_drain(session)
 
     def _begin_drain(self, session: Session) -> None:
@@ -211,13 +215,16 @@ class ThreadClient(SocketTransport):
             self._native_path.io.call_later(DRAIN_POLL_US, partial(self._poll_drain, session, deadline_us))
 
     def _poll_drain(self, session: Session, deadline_us: int) -> None:
-        """End the drain if nothing is in flight, or at the deadline. The unparsed input then returns to the
-        native path if possible, and is otherwise parsed."""
-        if session.closed:
+        """End the drain if nothing is in flight, or at the deadline."""
+        if session.closed or not self._is_draining:
             return
         if session.pipeline.is_busy and self._native_path.now_us() < deadline_us:
             self._native_path.io.call_later(DRAIN_POLL_US, partial(self._poll_drain, session, deadline_us))
-            return
+        else:
+            self._end_drain(session)
+
+    def _end_drain(self, session: Session) -> None:
+        """Return the unparsed input to the native path if possible, or else let the session parse it."""
         self._is_draining = False
         self._postpone_drain(2 * self._drain_interval_us)
         call_for(session, session.pipeline.resume_parsing, partial(self._maybe_give_back_with, session))

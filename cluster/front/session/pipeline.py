@@ -260,12 +260,13 @@ class Pipeline:
 
     def resume_parsing(self, offer: Callable[[bytes], bool]) -> None:
         """End `pause_parsing`. If all parsed commands are answered, first pass the unparsed input to `offer`,
-        which returns whether it takes that input over."""
+        which returns whether it takes that input over. A dismissed client keeps its input, because its
+        connection is closed once that is answered."""
         self._must_pause = False
         if self.stall is not Stall.PAUSED:
             return
         self.stall = None
-        may_offer = not (self.replies or self.commands.has_deferred)
+        may_offer = not (self.replies or self.commands.has_deferred or self._is_dismissed)
         if may_offer and not offer(unparsed := self.commands.take_unparsed()):
             self.commands.feed(unparsed)
         self.run()

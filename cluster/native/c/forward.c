@@ -20,7 +20,7 @@ enum { WAIT_US_MAX = 250000 }; /* as in cluster/front/session/abandonment.py, wh
 bool may_forward(const Front *front, const Client *client) {
     const Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
     return client->forwards && upstream != NULL && !upstream->has_ended && upstream->leader == front->upstreams.leader &&
-           client->received_us < front->upstreams.forwards_until_us;
+           now_us() < front->upstreams.forwards_until_us;
 }
 
 bool forward_has_waited(const Client *client) {

@@ -35,7 +35,7 @@ struct Upstream {
 
 typedef struct {
     uint64_t leader;        /* commands are forwarded only on upstreams to this node; 0 if there is no leader */
-    int64_t forwards_until_us; /* input that is read later is left to Python, because the node may have been paused */
+    int64_t forwards_until_us; /* from then on commands are left to Python, because the node may have been paused */
     uint64_t commit_index;  /* a log index that is known to be committed */
     Buffer farewell;        /* the start of the leader's special replies (cluster/front/engine/forwarding.py) */
     Buffer to_flush, noted; /* FIFO queues of ids: upstreams with bytes to send, and with events for Python */
