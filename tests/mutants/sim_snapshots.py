@@ -15,8 +15,8 @@ MUTANTS = (
     Mutant(
         why="an engine that nothing is left for stays down",
         file="cluster/shard/snapshot/manager.py",
-        old="        elif all(one.index < self._raft.first_index - 1 for one in self.kept) and self._raft.first_index > 1:",
-        new="        elif False:",
+        old="        if all(one.index < self._raft.first_index - 1 for one in self.kept) and self._raft.first_index > 1:",
+        new="        if False:",
         test=regression(8),
     ),
     Mutant(

@@ -7,6 +7,7 @@ from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 from azimuth.cluster.shard.replica import CRASH_LOOP_US, REBOOT_BACKOFF_US, STUCK_US
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.simulation import Simulation
@@ -120,3 +121,18 @@ def test_grace_period_of_a_leader_ends_when_its_connections_close(ending, is_nat
     stage.go(GRACE_US_MAX // 2)
     has_leader = any(stage.node(other).leads for other in stage.others(primary))
     assert has_leader == (ending is Ending.STOPPED)
+
+
+def test_node_whose_snapshots_are_all_damaged_exits_after_one_failed_start_of_its_engine() -> None:
+    stage = serving(snapshot_bytes=400, engine_boot_us=10 * MS)
+    primary = stage.primary()
+    while len(stage.node(primary).inner.snapshots.kept) < 2 or stage.raft(primary).first_index == 1:
+        stage.acked(stage.set())
+    stage.go(2 * SECOND)
+    process = primary.process
+    for name in [name for name in primary.disk.names if name.endswith(DATA_SUFFIX)]:
+        primary.disk.rot_file(name)
+    stage.node(primary).engine.crash("killed")
+    stage.go(REBOOT_BACKOFF_US * 3 // 2)
+    assert not process.alive and stage.sim.trace.marks["snapshot_quarantined"] == 2
+    assert stage.sim.violations == []

@@ -20,7 +20,8 @@
    too. The log that an open reader needs (log_reader.py) is kept up to the same limit, if disk space allows.
 6. A snapshot is verified again if a job could not load it, a follower had to fetch it again, or the node's
    engine died loading it. A damaged snapshot is quarantined, and the previous one takes its place. An intact
-   file that no engine has loaded yet may still be unloadable, so the next rebuild tries the other one.
+   file that no engine has loaded yet may still be unloadable, so the next rebuild tries the other one. While
+   the engine is down, the previous one is verified at once, because each failed start costs a backoff.
 7. If the engine dies and neither a snapshot nor the start of the log is left to rebuild it from, the node
    exits. It restarts as a member that lost its disk (cluster/raft/recovery.py). In a shard that is too small
    for such a recovery it keeps running without an engine, because its vote and its log are needed.
@@ -855,7 +856,13 @@ class ShardSnapshots:
             if not filled_from.has_digest or self._avoided is not None:
                 self._avoided = None if filled_from.has_digest else filled_from
                 self._begin_engines_from_newest()
-        elif all(one.index < self._raft.first_index - 1 for one in self.kept) and self._raft.first_index > 1:
+        else:
+            self._check_can_rebuild()
+
+    def _check_can_rebuild(self) -> None:
+        """Log an error if the log is compacted and continues no snapshot. Raises WalCorrupt then, if the node
+        can recover from its peers."""
+        if all(one.index < self._raft.first_index - 1 for one in self.kept) and self._raft.first_index > 1:
             reason = "the log continues no snapshot that is left, and the engine has to be rebuilt"
             self._log.error("engine_lost", reason=reason)
             if len(self._raft.membership.voters) >= VOTERS_MIN:
@@ -869,6 +876,10 @@ class ShardSnapshots:
             self._log.error("snapshot_quarantined", index=snapshot.index, reason=damage)
             self.kept = [one for one in self.kept if one != snapshot]
             self._begin_engines_from_newest()
+            if self._replica.serving is Serving.BOOTING and not self._stopped:
+                self._check_can_rebuild()
+                if self.newest is not None:
+                    self.reverify(self.newest)
 
     def _on_removed(self, result: Exception | None) -> None:
         if isinstance(result, Exception):
