@@ -297,7 +297,7 @@ class Safety(Watcher):
         """
         snapshots = process.node.inner.snapshots  # type: ignore[union-attr]
         continued = [one.index for one in snapshots.kept if one.index >= up_to]
-        needs = 4 * snapshots.kept[-1].size + 3 * self._sim.config.segment_bytes
+        needs = 2 * snapshots.kept[-1].size + 3 * self._sim.config.segment_bytes
         # The node has measured the disk before it deleted its older snapshot.
         least = KEPT if process.free_bytes() - process.machine.disk.just_deleted_bytes >= needs else 1
         assert len(continued) >= least, f"{process.id}: a log cut at {up_to} continues snapshots {continued}"
