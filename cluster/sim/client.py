@@ -279,7 +279,7 @@ class Connection:
         if self._sim.settlement is not None and unanswered and unanswered[0].came_us:
             commands = b"".join(pending.data for pending in unanswered)
             waits_since_us = max(unanswered[0].came_us, self._to_client_us)
-            self._sim.settlement.abandoned.on_client_gone(commands, waits_since_us)
+            self._sim.settlement.abandoned.on_client_gone(self.machine.id, commands, waits_since_us)
         process.disconnect(session)
 
 

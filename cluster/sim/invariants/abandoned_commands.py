@@ -5,6 +5,9 @@ because the abandoned write is in doubt. So the check reads the forwarder's conn
 commands by their unique values.
 
 A client may close its sending side right after its commands. These have not waited, and may be sent.
+
+The rule binds the forwarder to which the client is connected. A command that it has sent may still run, also
+through a former leader that passes it on (front/engine/forwarding.py).
 """
 
 from collections.abc import Sequence
@@ -26,22 +29,24 @@ class AbandonedCommands:
 
     def __init__(self, sim: Environment) -> None:
         self._sim = sim
-        self._times_us: dict[bytes, tuple[int, int]] = {}  # by token: when the client began to wait, and left
+        # By forwarder and token: when the client began to wait, and when it left
+        self._times_us: dict[tuple[NodeId, bytes], tuple[int, int]] = {}
 
-    def on_client_gone(self, unanswered: bytes, waits_since_us: int) -> None:
-        """Record that the end of a connection has reached its forwarder. `unanswered` are commands of that
+    def on_client_gone(self, forwarder: NodeId, unanswered: bytes, waits_since_us: int) -> None:
+        """Record that the end of a connection has reached `forwarder`. `unanswered` are commands of that
         connection, which has waited for a reply since `waits_since_us`."""
         reader = CommandReader()
         reader.feed(unanswered)
         tokens = tokens_in(list(iter(reader.next, None)))
         self._sim.trace.marks["write_abandoned"] += bool(tokens)
-        self._times_us |= dict.fromkeys(tokens, (waits_since_us, self._sim.world.now))
+        self._times_us |= {(forwarder, token): (waits_since_us, self._sim.world.now) for token in tokens}
 
     def on_forwarded(self, forwarder: NodeId, leader: NodeId, args: Sequence[bytes]) -> None:
         """Check that `forwarder` may send the command `args` now."""
         now_us = self._sim.world.now
         for token in tokens_in([args]) if self._times_us else ():
-            waited_us, late_us = (now_us - at_us for at_us in self._times_us.get(token, (now_us, now_us)))
+            times_us = self._times_us.get((forwarder, token), (now_us, now_us))
+            waited_us, late_us = (now_us - at_us for at_us in times_us)
             if waited_us >= WAIT_US_MIN and late_us > NOTICE_TURNS_MAX * self._sim.config.turn_us:
                 text = (
                     f"{forwarder} sends {token.decode()} to {leader}, {late_us} us after its client has gone"
