@@ -40,6 +40,8 @@ from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.types import NodeId, ShardId
 
 LOGIN = pack([b"AUTH", WRITER.encode(), PASSWORD.encode()])
+# As by Valkey, a large argument is refused with this error instead of NOAUTH if the login has failed.
+TOO_LARGE_BEFORE_LOGIN = "ERR Protocol error: invalid bulk length"
 
 
 class Pending:
@@ -168,6 +170,10 @@ class Connection:
             self._awaits_login = False
             self._check_error(reply := replies.pop(0))
             self.login_failed = isinstance(reply, hiredis.ReplyError)
+        if self.login_failed:
+            return [
+                hiredis.ReplyError("NOAUTH") if str(one) == TOO_LARGE_BEFORE_LOGIN else one for one in replies
+            ]
         return replies
 
     # -- called by the node ----------------------------------------------------------------------------

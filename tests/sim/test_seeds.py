@@ -69,3 +69,9 @@ def test_every_scenario_holds(path: Path, seed: int) -> None:
         assert "log_compacted" in outcome.marks
     if any(step.action == "lose_disk" for step in scenario.steps):
         assert "snapshot_received" in outcome.marks
+
+
+@pytest.mark.nightly
+def test_large_value_behind_a_failed_login_is_a_definite_error() -> None:
+    """The seed sends AUTH and a value of 17 kB to a node whose engine is starting."""
+    assert Simulation(swarm.draw_config(12480985)).run().violations == []
