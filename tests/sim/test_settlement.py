@@ -311,3 +311,11 @@ def test_command_is_retried_after_a_failed_handshake_between_two_ticks(has_route
     monkeypatch.setattr(forwarding, "_judge_last", lambda *args: verdicts.pop() if verdicts else judge(*args))
     stage.acked(stage.incr(follower, client), within_us=SECOND // 2)
     assert stage.lines == [] and not verdicts
+
+
+@pytest.mark.nightly
+def test_router_may_give_up_while_its_polls_are_lost_in_a_power_cut() -> None:
+    """The seed cuts the power of all nodes twice, and the second cut comes late in the clients' wait."""
+    outcome = Simulation(swarm.draw_config(12482333)).run()
+    assert outcome.violations == []
+    assert outcome.marks["limit_no_primary"]

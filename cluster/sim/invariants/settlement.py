@@ -22,7 +22,7 @@ from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
 from azimuth.cluster.router.host import PRIMARY_WAIT_US
-from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
+from azimuth.cluster.router.poller import POLL_US, RECONNECT_US, SILENCE_US
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, CommandId
 from azimuth.cluster.sim.invariants.abandoned_commands import AbandonedCommands
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
@@ -168,8 +168,10 @@ class SettlementCheck:
             for machine in self._machines.values()
             if machine.shard == primary.shard and isinstance(machine.node, AzimuthNode)
         }
-        is_polled = self.sim.world.now >= self._polled_from_us.get(primary.id, 0)
-        return is_polled and terms[primary.id] == max(terms.values())
+        polled_from_us = self._polled_from_us.get(primary.id, 0)
+        if primary.silent_end_us is not None:  # the next poll was lost, as in a cut
+            polled_from_us = max(polled_from_us, primary.silent_end_us + POLL_US + SILENCE_US + RECONNECT_US)
+        return self.sim.world.now >= polled_from_us and terms[primary.id] == max(terms.values())
 
     def _sample_progress(self, machine: Machine) -> bool:
         """Record a leader's commit index, and return whether `machine` is a primary that executes and commits

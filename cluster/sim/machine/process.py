@@ -106,6 +106,7 @@ class Machine:
             self.keys = FileKeys(chance(KEY_BYTES), chance)
         self.process: SimProcess | None = None
         self.incarnations = 0
+        self.silent_end_us: int | None = None  # when a process last ended without closing its connections
         self.wanted = True  # whether the supervisor restarts a process that exits
         self.gone = False  # permanently lost, including the disk
         self.description: Topology | None = None  # topology to start with, if not the current one
@@ -198,6 +199,8 @@ class Machine:
         reset = reset_arrives or ending is Ending.STOPPED
         if reset:
             process.on_reset.notify()
+        else:
+            self.silent_end_us = self.sim.world.now
         for transport, _ in process.sessions:
             transport.on_process_ended(reset=reset)  # type: ignore[attr-defined]  # all are client.Connection
         if self.wanted and (ending is not Ending.BUG or not self.sim.is_azimuth):
