@@ -13,6 +13,7 @@ the shard that owned it with the highest epoch (routing/slot_ownership.py):
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -242,10 +243,12 @@ def restorable_ranges(catalog: Catalog, step_ms: int = 1000) -> list[tuple[int, 
     """Return the first and last time of each range that can be restored, in ascending order. The times are
     multiples of `step_ms`. Raises ArchiveDamaged.
 
-    Only a time at which some shard's log begins or ends can start or end a range, apart from rare cases that
-    a binary search finds. Each range is verified by planning a restore at both of its ends.
+    A range usually starts or ends where some shard's log does. A binary search finds the other cases, such as
+    the time in which a shard without a log owned no slots. Each range is verified by planning a restore at
+    both of its ends.
     """
 
+    @cache
     def is_restorable(step: int) -> bool:
         try:
             plan = plan_restore(catalog, step * step_ms)
@@ -253,20 +256,23 @@ def restorable_ranges(catalog: Catalog, step_ms: int = 1000) -> list[tuple[int, 
             return False
         return any(replay.shard not in plan.idle_shards for replay in plan.replays)
 
+    def slot_versions(step: int) -> list[int | None]:
+        cuts = [_find_cut(catalog, shard, step * step_ms) for shard in catalog.shards]
+        return [None if cut is None else cut.point.slots_version for cut in cuts]
+
+    def search(first: int, last: int) -> Iterator[tuple[int, int]]:
+        if is_restorable(first) and is_restorable(last):
+            yield first, last
+        elif is_restorable(first) or is_restorable(last) or slot_versions(first) != slot_versions(last):
+            middle = (first + last) // 2
+            yield from search(first, middle)
+            yield from search(middle + 1, last)
+
     covered = [span for shard in catalog.shards for span in _covered(catalog, shard)]
     bounds = sorted(
         {bound for first, last in covered for bound in (-(-first // step_ms), last // step_ms + 1)}
     )
-    ranges = []
-    for first, following in pairwise(bounds):
-        good, bad = list[int](), list[int]()
-        for step in (first, following - 1):
-            (good if is_restorable(step) else bad).append(step)
-        while good and bad and abs(good[-1] - bad[-1]) > 1:
-            middle = (good[-1] + bad[-1]) // 2
-            (good if is_restorable(middle) else bad).append(middle)
-        if good:
-            ranges.append((min(good), max(good)))
+    ranges = [found for first, following in pairwise(bounds) for found in search(first, following - 1)]
     return [(first * step_ms, last * step_ms) for first, last in _merged(ranges, distance=1)]
 
 

@@ -83,3 +83,12 @@ def test_the_range_ends_when_slots_move_to_a_shard_that_has_no_archive() -> None
         if second == 17:
             log.set_ownership(GIVEN)
     assert ranges(log.store) == [(1, 17)]
+
+
+def test_time_in_which_a_shard_without_an_archive_has_no_slots_is_listed() -> None:
+    log, ownership = ShardLog(), Ownership()
+    for second in range(1, 30):
+        log.second(second)
+        if owner := {2: "0002", 11: "0001", 14: "0002"}.get(second):
+            log.set_ownership(ownership := ownership.given([5], owner))
+    assert ranges(log.store) == [(1, 2), (12, 14)]
