@@ -139,6 +139,7 @@ def test_follower_stores_exactly_the_entries_that_python_would_store(reply_bytes
         assert is_stored(other) == is_valid(other), payload[:104]
 
 
+@pytest.mark.nightly
 def test_corrupted_input_never_leaves_a_gap_in_the_log() -> None:
     rng = random.Random(5)
     whole = framed(1, append(11, entries(11, 4))) + framed(2, append(15, (), commit=14))

@@ -106,6 +106,7 @@ def test_frames_round_trip(sent: list[Message | Gossip], session: int, sequence:
     assert frame.messages == sent
 
 
+@pytest.mark.nightly
 @given(messages)
 def test_messages_round_trip_with_their_exact_types(message: Message | Gossip) -> None:
     back = decode_message(encode_message(message))

@@ -576,6 +576,7 @@ top_keys = st.sampled_from(
 )
 
 
+@pytest.mark.nightly
 @given(st.dictionaries(top_keys, values))
 @settings(max_examples=150)
 def test_any_value_in_the_place_of_another_is_one_clear_line(document: dict[str, Any]) -> None:
