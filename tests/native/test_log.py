@@ -9,8 +9,8 @@ from tests.native.rebuild import json_of
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
 SEEDS = (3,)  # it found a bug, as did 10, 39, 42 and 1114
-LATE = [pytest.param((10, 39, 42, 1114, *range(100, 115)), marks=pytest.mark.nightly)]
-LATE += [pytest.param(range(first, first + 17), marks=pytest.mark.extended) for first in range(115, 200, 17)]
+LATE = [pytest.param((10, 39, 42, 1114), marks=pytest.mark.nightly)]
+LATE += [pytest.param(range(first, first + 17), marks=pytest.mark.extended) for first in range(100, 200, 17)]
 
 
 @pytest.mark.apart

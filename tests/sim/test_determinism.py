@@ -14,7 +14,7 @@ from tests.support.programs import AZIMUTH
         ("--seeds", "0..1"),
         pytest.param(("--seeds", "1..6"), marks=pytest.mark.nightly),
         pytest.param(("--seeds", "6..20"), marks=pytest.mark.extended),
-        pytest.param(("--seeds", "1", "--scenario", "everything_at_once"), marks=pytest.mark.nightly),
+        pytest.param(("--seeds", "1", "--scenario", "everything_at_once"), marks=pytest.mark.extended),
         pytest.param(("--seeds", "1", "--subject", "async"), marks=pytest.mark.nightly),
         pytest.param(("--seeds", "1", "--subject", "pysyncobj"), marks=pytest.mark.nightly),
     ],
