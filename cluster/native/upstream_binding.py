@@ -62,7 +62,8 @@ class UpstreamBinding(Guarded):
         for index in range(lib.MULTIPLEXED_MAX):
             if self._proxy.connections[index].is_open:
                 self.close_connection(index)
-        free(self._state.farewell, self._state.to_flush, self._state.noted, self._proxy.ready)
+        state = self._state
+        free(state.farewell, state.to_flush, state.delayed, state.noted, self._proxy.ready)
 
     # -- upstreams -----------------------------------------------------------------------------------------
 
@@ -97,8 +98,10 @@ class UpstreamBinding(Guarded):
 
     @locked
     def forward_until(self, until_us: int) -> None:
-        """Forward only input that is read before the time `until_us`. With 0, forward nothing."""
-        self._state.forwards_until_us = until_us
+        """Forward commands only before the time `until_us`. With 0, forward nothing."""
+        if size_of(self._state.delayed):
+            lib.thread_wake(self._thread)
+        lib.forward_until(self._front, until_us)
 
     @locked
     def open(self, client: int, kind: UpstreamKind, leader: int, shard: int = 0) -> int | None:

@@ -29,6 +29,27 @@ MUTANTS = (
         test=SLOW_READ_TEST,
     ),
     Mutant(
+        why="C sends a write that flow control has held back after its client has gone",
+        file=FORWARD_C,
+        old="    if (has_abandoned_output(upstream))",
+        new="    if (false)",
+        test=ABANDONED + "test_write_behind_flow_control_is_dropped_with_its_client_after_a_long_wait",
+    ),
+    Mutant(
+        why="after a pause, C sends its buffered commands before it knows which clients have gone",
+        file=FORWARD_C,
+        old="    if (forward_is_paused(front)) {",
+        new="    if (false) {",
+        test=ABANDONED + "test_resumed_router_sends_its_unsent_write_only_if_the_client_is_still_there",
+    ),
+    Mutant(
+        why="a follower does not see the end of a connection behind a long pipeline",
+        file="cluster/native/c/thread.c",
+        old="forward_is_in_flight(client) ?",
+        new="false ?",
+        test=ABANDONED + "test_end_is_noticed_behind_a_long_pipeline",
+    ),
+    Mutant(
         why="a long wait for a connection does not abandon a command",
         file=ABANDONMENT,
         old="return self._host.now_us() - self._progress_us >= WAIT_US_MAX",

@@ -72,6 +72,7 @@ class WorldRouter:
     def __init__(self, world: World, log: Log | None = None, *, waits: bool = True, **settings) -> None:
         """Start the router. With `waits`, run the world until it has contact."""
         self.world = world
+        self.paused_until_us = 0
         self._members = {node.client_address: world.members[node.id] for node in world.topology.nodes}
         settings.setdefault("seeds", (next(iter(self._members)),))
         self.router = Router(self, RouterSettings(**settings), random.Random(1), log or NullLog())
@@ -86,7 +87,13 @@ class WorldRouter:
         return self.world.now
 
     def call_later(self, delay_us, callback) -> None:
-        self.world.at(self.world.now + delay_us, callback)
+        def run() -> None:
+            if self.world.now < self.paused_until_us:
+                self.world.at(self.paused_until_us, run)
+            else:
+                callback()
+
+        self.world.at(self.world.now + delay_us, run)
 
     after = call_later
 

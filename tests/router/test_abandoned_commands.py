@@ -2,10 +2,17 @@
 
 import pytest
 
+from azimuth.cluster import native
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
-from tests.node.sharded_world import SECOND_SHARD, key_of
+from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of
 from tests.router.forwarders import PATHS, Forwarding, every_forwarder
-from tests.router.router_world import SECOND, RouterClient
+from tests.router.multiplexed_world import MultiplexingRouter
+from tests.router.router_world import SECOND, RouterClient, connected_client, unreplicated_world
+from tests.support.node_world import World
+
+needs_native = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+# A router's C path sends the first pipeline. It leaves the second to Python, because of its first command.
+both_senders = pytest.mark.parametrize("first", ["DEL", "ECHO"], ids=["native", "python"])
 
 
 def end_input(client: RouterClient) -> None:
@@ -118,6 +125,70 @@ def test_write_for_a_healthy_shard_is_dropped_behind_a_read_for_a_hung_one(kind,
     assert other.pipeline(("SET", state, "new"), ("GET", setup.key)) == [b"OK", None]
     world.run(SECOND // 2)
     assert other.call("GET", state) == b"new"
+
+
+@every_forwarder
+def test_end_is_noticed_behind_a_long_pipeline(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, key, client, other = setup.world, setup.key, setup.client(), setup.client()
+    setup.delay_replies(2 * WAIT_US_MAX)
+    client.send_all(("GET", key), ("SET", key, "old"), *[("SET", key + "large", "x" * 50_000)] * 16)
+    world.run(10_000)
+    end_input(client)
+    world.run(SECOND)
+    assert other.call("GET", key) is None
+
+
+class StalledPipeline:
+    """A router's client whose last write is unsent, because the writes before it fill the stream's window."""
+
+    def __init__(self, first_command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(World, "native", True)
+        self.world = world = unreplicated_world()
+        self.router, self.key = MultiplexingRouter(world), key_of(world, FIRST)
+        self.client = connected_client(self.router, [self.key])
+        large = [("SET", self.key, "x" * 50_000)] * 14
+        self.commands = [(first_command, self.key), *large, ("SET", self.key, "last")]
+
+    def send(self, stall_us: int) -> None:
+        """Send the pipeline, and delay the primary's replies and credits until `stall_us` have passed."""
+        world, until_us = self.world, self.world.now + stall_us
+        for lane in self.router.dialed:
+            lane._on_data = lambda data, put=lane._on_data: world.at(
+                max(until_us, world.now), lambda: put(data)
+            )
+        self.client.send_all(*self.commands)
+        world.run(10_000)
+
+    def has_run_last_write(self) -> bool:
+        self.world.run(2 * SECOND)
+        return self.router.client().call("GET", self.key) == b"last"
+
+
+@needs_native
+@both_senders
+@pytest.mark.parametrize("stall_us", [WAIT_US_MAX // 2, 2 * WAIT_US_MAX])
+def test_write_behind_flow_control_is_dropped_with_its_client_after_a_long_wait(first, stall_us, monkeypatch):
+    pipeline = StalledPipeline(first, monkeypatch)
+    pipeline.send(stall_us)
+    end_input(pipeline.client)
+    assert pipeline.has_run_last_write() == (stall_us < WAIT_US_MAX)
+
+
+@needs_native
+@both_senders
+@pytest.mark.parametrize("has_gone", [True, False])
+def test_resumed_router_sends_its_unsent_write_only_if_the_client_is_still_there(
+    first, has_gone, monkeypatch
+):
+    pipeline = StalledPipeline(first, monkeypatch)
+    world = pipeline.world
+    pipeline.send(stall_us=20_000)
+    pipeline.router.paused_until_us = world.now + SECOND
+    if has_gone:  # the router reads the end of the input after the primary's replies
+        world.at(world.now + SECOND + 20_000, lambda: end_input(pipeline.client))
+    assert pipeline.has_run_last_write() != has_gone
+    assert has_gone or len(pipeline.client.replies) == len(pipeline.commands)
 
 
 @every_forwarder

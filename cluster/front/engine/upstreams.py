@@ -218,7 +218,7 @@ class Upstreams:
             self._on_primaries_changed()
 
     def forward_until(self, until_us: int) -> None:
-        """Let C forward only input that it reads before the time `until_us`. With 0, it forwards nothing."""
+        """Let C forward commands only before the time `until_us`. With 0, it forwards nothing."""
         self._core.forward_until(until_us)
 
     def has_forwarded(self, client: UpstreamClient) -> bool:

@@ -13,7 +13,8 @@ from azimuth.cluster.front.protocol.resp import (
 )
 from azimuth.cluster.front.session.host import Transport
 
-BUFFERED_BYTES_MAX: Final = 1 << 20  # above this, the socket of a stalled client is not read
+# Above this, the socket of a stalled client is not read. As FORWARDED_BYTES_MAX in thread.c.
+BUFFERED_BYTES_MAX: Final = 1 << 20
 # The same for a client in a blocking command. Its disconnect arrives behind its input, and until the node
 # sees it, a pop can take an element. As BLOCKED_BYTES_MAX in thread.c.
 BLOCKED_BYTES_MAX: Final = 16 << 20

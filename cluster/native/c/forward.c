@@ -15,19 +15,68 @@ static const char NEXT[] = "*2\r\n$12\r\nAZIMUTH.NEXT\r\n";
 enum { SPECIAL_BYTES_MAX = 128 }; /* of the farewell, and of the longer reply that returns commands */
 enum { WAIT_US_MAX = 250000 }; /* as in cluster/front/session/abandonment.py, which explains the rule */
 
+/* -- clients that have gone ------------------------------------------------------------------------------ */
+
+bool forward_is_paused(const Front *front) { return now_us() >= front->upstreams.forwards_until_us; }
+
+bool forward_is_in_flight(const Client *client) {
+    const Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
+    bool is_at_leader = client->inflight > 0 && upstream != NULL && client->lane == &upstream->lane;
+    return is_at_leader || buffer_size(&client->sharded.records) > 0;
+}
+
+static bool is_long_ago(int64_t progress_us) { return progress_us == 0 || now_us() - progress_us >= WAIT_US_MAX; }
+
+bool forward_has_waited(const Client *client) { return forward_is_in_flight(client) && is_long_ago(client->progress_us); }
+
+/* Return whether the upstream has unsent commands that have had to wait, and whose client has gone. */
+static bool has_abandoned_output(const Upstream *upstream) {
+    return upstream->client->ended && buffer_size(&upstream->lane.out) > 0 && is_long_ago(upstream->progress_us);
+}
+
+/* Record that the leader has replied or has read commands. That does not end the wait of a client that has gone. */
+static void record_progress(const Front *front, Upstream *upstream) {
+    Client *client = upstream->client;
+    int64_t progress_us = upstream->has_ended || forward_is_paused(front) ? 0 : now_us();
+    if (client->ended && forward_has_waited(client))
+        buffer_clear(&client->input);
+    if (upstream->kind != UPSTREAM_SHARD || progress_us == 0) /* a shard's replies may have to wait for another's */
+        client->progress_us = progress_us;
+    if (!has_abandoned_output(upstream))
+        upstream->progress_us = progress_us;
+}
+
+static void end_at_once(Front *front, Upstream *upstream) {
+    upstream_end(front, upstream);
+    if (upstream->lane.wire.stream != NULL) /* now, before another client's command can push an element */
+        stream_shutdown(upstream->lane.wire.stream);
+}
+
+bool forward_admit_output(Front *front, Upstream *upstream) {
+    if (forward_is_paused(front)) {
+        upstream->progress_us = 0;
+        upstream->lane.must_flush = true;
+        buffer_append(&front->upstreams.delayed, &upstream->id, sizeof upstream->id);
+        return false;
+    }
+    if (has_abandoned_output(upstream))
+        end_at_once(front, upstream);
+    return !upstream->has_ended;
+}
+
+void forward_until(Front *front, int64_t until_us) {
+    Upstreams *upstreams = &front->upstreams;
+    upstreams->forwards_until_us = until_us;
+    append_slice(&upstreams->to_flush, buffer_slice(&upstreams->delayed));
+    buffer_free(&upstreams->delayed);
+}
+
 /* -- commands -------------------------------------------------------------------------------------------- */
 
 bool may_forward(const Front *front, const Client *client) {
     const Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
     return client->forwards && upstream != NULL && !upstream->has_ended && upstream->leader == front->upstreams.leader &&
-           now_us() < front->upstreams.forwards_until_us;
-}
-
-bool forward_has_waited(const Client *client) {
-    const Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
-    bool is_at_leader = client->inflight > 0 && upstream != NULL && client->lane == &upstream->lane;
-    return (is_at_leader || buffer_size(&client->sharded.records) > 0) &&
-           (client->progress_us == 0 || now_us() - client->progress_us >= WAIT_US_MAX);
+           !forward_is_paused(front);
 }
 
 /* Return whether the newest command in flight has no number. */
@@ -245,11 +294,7 @@ static size_t incomplete_special_size(const Front *front, Slice text) {
 
 static void take_replies(Front *front, Upstream *upstream) {
     Lane *lane = &upstream->lane;
-    Client *client = upstream->client;
-    if (client->ended && forward_has_waited(client))
-        buffer_clear(&client->input);
-    if (upstream->kind != UPSTREAM_SHARD) /* its replies may have to wait for another shard's */
-        client->progress_us = upstream->has_ended ? 0 : now_us();
+    record_progress(front, upstream);
     while (lane->replies.left < lane->replies.queued) {
         Reply *reply = reply_at(lane, lane->replies.left);
         Slice text = {buffer_start(&lane->received) + reply->size, buffer_size(&lane->received) - reply->size};
@@ -353,12 +398,6 @@ void forward_on_lost(Front *front, Upstream *upstream, const LostReplies *lost) 
         lane_lose_replies(front, &upstream->lane, NULL, lost);
     if (has_commands && client->ended)
         buffer_clear(&client->input);
-}
-
-static void end_at_once(Front *front, Upstream *upstream) {
-    upstream_end(front, upstream);
-    if (upstream->lane.wire.stream != NULL) /* now, before another client's command can push an element */
-        stream_shutdown(upstream->lane.wire.stream);
 }
 
 void forward_on_hangup(Front *front, Client *client) {

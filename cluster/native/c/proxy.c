@@ -134,6 +134,8 @@ void proxy_flush_upstreams(Proxy *proxy, Front *front) {
     for (Upstream *upstream; (upstream = upstream_next(front, &front->upstreams.to_flush)) != NULL;) {
         Lane *lane = &upstream->lane;
         lane->must_flush = false;
+        if (upstream->kind != UPSTREAM_SUBSCRIPTIONS && !forward_admit_output(front, upstream))
+            continue;
         if (!has_wire(upstream))
             upstream_note(front, upstream);
         else if (!send_and_watch(proxy, &lane->wire, &lane->out, IS_UPSTREAM | upstream->id, &lane->awaits_writable))

@@ -68,7 +68,7 @@ HandoffReason sharding_check(const Front *front, const Client *client, const Req
         return REASON_COMMAND;
     if (request->spec->rule == RULE_SCRIPT)
         return REASON_SCRIPT; /* Python loads a script into the shards that lack it */
-    if (!client->forwards || now_us() >= front->upstreams.forwards_until_us)
+    if (!client->forwards || forward_is_paused(front))
         return REASON_CONNECTING;
     if (request->slot == SEVERAL_SLOTS) /* its shards are checked when it is split */
         return REASON_NONE;

@@ -10,6 +10,7 @@ enum {
     LARGE_BYTES = 2 << 20, /* of buffered replies and effects; then Python asks for a grace period (node/grace.py) */
     UNTAKEN_BYTES_MAX = 128 << 10, /* of a client's waiting input; then reading pauses */
     BLOCKED_BYTES_MAX = 16 << 20, /* the same in a blocking command, because a disconnect arrives behind the input */
+    FORWARDED_BYTES_MAX = 1 << 20, /* the same behind forwarded commands, for the same reason */
     BACKPRESSURE_BYTES = 1 << 20,        /* of a client's unsent replies; then no more commands are accepted */
 };
 
@@ -80,7 +81,8 @@ static void lose_client(DataThread *thread, Client *client) {
 static bool may_read(const DataThread *thread, const Client *client) {
     if (client->ended || client->closing)
         return false;
-    size_t bytes_max = client->blocking.waits ? BLOCKED_BYTES_MAX : UNTAKEN_BYTES_MAX;
+    size_t bytes_max = forward_is_in_flight(client) ? FORWARDED_BYTES_MAX : UNTAKEN_BYTES_MAX;
+    bytes_max = client->blocking.waits ? BLOCKED_BYTES_MAX : bytes_max;
     bytes_max = thread->front.policy.reads_ahead ? SIZE_MAX : bytes_max;
     return client->holder == HANDED_OFF ? !client->python_notified : buffer_size(&client->input) < bytes_max;
 }

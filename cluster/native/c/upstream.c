@@ -1,6 +1,7 @@
 /* Opens and closes upstreams, and passes their bytes between the connection, C and Python. */
 
 #include "forward.h"
+#include "system.h"
 
 static const uint64_t PLACE_MASK = (uint64_t)(UPSTREAM_PLACES - 1) << UPSTREAM_PLACE_SHIFT;
 _Static_assert(UPSTREAM_PLACES == 1 << (31 - UPSTREAM_PLACE_SHIFT), "the places use all bits below the mark of proxy.c");
@@ -73,6 +74,8 @@ void upstream_flush_later(Front *front, Upstream *upstream) {
 void upstream_send(Front *front, Upstream *upstream, const char *data, size_t size) {
     if (upstream->has_ended)
         return;
+    if (buffer_size(&upstream->lane.out) == 0)
+        upstream->progress_us = now_us();
     buffer_append(&upstream->lane.out, data, size);
     upstream_flush_later(front, upstream);
 }

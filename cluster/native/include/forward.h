@@ -21,6 +21,15 @@ void upstream_end(Front *front, Upstream *upstream);         /* records that the
 void upstream_pass_to_python(Front *front, Upstream *upstream, size_t size); /* the first `size` received bytes */
 
 /* -- forward.c -- */
+/* Allow forwarding until the time `until_us` (cluster/node/clients/pause_detector.py). */
+void forward_until(Front *front, int64_t until_us);
+bool forward_is_paused(const Front *front);      /* whether that time has passed */
+bool forward_is_in_flight(const Client *client); /* whether C has commands of the client in flight at a primary */
+/* Return whether the client's forwarded commands have waited so long that the end of its input abandons them. */
+bool forward_has_waited(const Client *client);
+/* Return whether the commands in the upstream's `lane.out` may be sent now. After a pause they are delayed. If they have
+   waited and their client has gone, the upstream ends as if its connection were lost. */
+bool forward_admit_output(Front *front, Upstream *upstream);
 /* Return whether the client's commands can be sent to the leader now. */
 bool may_forward(const Front *front, const Client *client);
 /* Return whether the request is a write that must wait for a command in flight that has no number. */
@@ -35,8 +44,6 @@ bool forward_may_repeat(const Upstream *upstream); /* whether `forward_on_lost` 
 void forward_suspend(Upstream *upstream);
 /* Put the commands in flight back into the client's input if all of them are safe to repeat, or else fail them. */
 void forward_on_lost(Front *front, Upstream *upstream, const LostReplies *lost);
-/* Return whether the client's forwarded commands have waited so long that the end of its input abandons them. */
-bool forward_has_waited(const Client *client);
 /* End the upstream of a client that has disconnected while it was blocked or waiting, so that the leader pops no element
    for it. */
 void forward_on_hangup(Front *front, Client *client);

@@ -27,6 +27,7 @@ struct Upstream {
     bool has_ended;     /* nothing more is sent or received */
     bool reports_end;   /* all that was received has been passed on, and Python must close the upstream */
     bool is_noted;      /* queued in `noted` */
+    int64_t progress_us; /* since when `lane.out` has waited without news from the leader; 0 after a pause */
     /* See cluster/front/settlement/forwarding_lane.py: */
     uint64_t next_number; /* for the next numbered command; 0 if the connection is not bound */
     uint64_t last_write;  /* a write is in flight while `lane.replies.left` is less than this */
@@ -35,9 +36,10 @@ struct Upstream {
 
 typedef struct {
     uint64_t leader;        /* commands are forwarded only on upstreams to this node; 0 if there is no leader */
-    int64_t forwards_until_us; /* from then on commands are left to Python, because the node may have been paused */
+    int64_t forwards_until_us; /* from then on no command is accepted or sent, because the node may have been paused */
     uint64_t commit_index;  /* a log index that is known to be committed */
     Buffer farewell;        /* the start of the leader's special replies (cluster/front/engine/forwarding.py) */
     Buffer to_flush, noted; /* FIFO queues of ids: upstreams with bytes to send, and with events for Python */
+    Buffer delayed;         /* the ids that return to `to_flush` with the next `forwards_until_us` */
     uint64_t seen_scripts[SEEN_SCRIPTS_MAX]; /* hashes of the scripts that Python has had the chance to cache */
 } Upstreams;

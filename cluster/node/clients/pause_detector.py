@@ -5,7 +5,7 @@ elsewhere and written newer values, which the old commands would overwrite. The 
 behind its commands, so the node first reads its sockets for a moment without forwarding anything.
 
 Forwarding is allowed until a deadline that a timer keeps extending. The C extension has the same deadline,
-because its thread may resume before Python does.
+because its thread may resume before Python does. It also delays the commands that are in its output buffers.
 """
 
 from collections.abc import Callable
