@@ -127,11 +127,12 @@ class LeaderTransfer:
 
         1. Members that have no engine, are loading data, or were already tried.
         2. Members that have no engine or are loading data.
-        3. Members that have no engine.
+        3. Members that have no engine, or were already tried.
+        4. Members that have no engine.
 
         If none of them leaves a candidate, nobody is excluded.
         """
         successors = self._raft.successors()
         unable = self.journals | {peer for peer in successors if self._is_loading(peer)}
-        choices = (self._handed_to | unable, unable, self.journals)
+        choices = (self._handed_to | unable, unable, self._handed_to | self.journals, self.journals)
         return next((avoid for avoid in choices if not avoid.issuperset(successors)), ())

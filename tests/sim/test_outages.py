@@ -64,6 +64,17 @@ def test_journal_only_leader_transfers_leadership_to_the_engine_that_answers_lat
     assert stage.raft(primary).is_leader and stage.highest_term() == term + 1
 
 
+def test_leadership_reaches_the_only_engine_through_a_member_whose_own_engine_is_stopped() -> None:
+    stage = serving(replicas=4)
+    primary = stage.primary()
+    second, *_, able = stage.others(primary)
+    stage.sim.faults.cut([able], [primary, second])
+    stage.go(SECOND)
+    for machine in [*stage.others(primary, able), primary]:
+        machine.process.guarded(lambda machine=machine: stage.replica(machine).stop_engine("is too old"))
+    assert stage.primary(but=primary, within_us=3 * SECOND) is able
+
+
 def test_new_leader_waits_an_election_timeout_for_an_engine_that_applies_nothing() -> None:
     raft = RaftConfig(election_timeout_min_ms=1500, election_timeout_max_ms=3000)
     stage = serving(raft=raft)
