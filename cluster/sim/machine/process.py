@@ -175,10 +175,13 @@ class Machine:
         self.watcher.on_lost(self.id)
 
     def make_damage_detectable(self) -> None:
-        """Extend an injected fault to the header of each segment, where the next start detects it."""
+        """Kill the process, and extend an injected fault to the header of each segment, where the next start
+        detects it."""
+        segments = [self.disk.names[path] for path in self.log_paths()]  # the kill may undo their renaming
+        self.end(Ending.KILLED)
         self.sim.trace.fault(f"{self.id}: the damage to the last batch spreads to the headers of its log")
-        for path in self.log_paths():
-            self.disk.names[path].rot(0, 0)
+        for segment in segments:
+            segment.rot(0, 0)
             self.disk.damages += 1
 
     def end(self, ending: Ending) -> None:
@@ -364,7 +367,6 @@ class SimProcess:
         except ProcessKilled:
             self.machine.end(Ending.POWER if self.machine.kill_loses else Ending.KILLED)
         except UndetectableDamage:
-            self.machine.end(Ending.KILLED)
             self.machine.make_damage_detectable()
         except WalCorrupt as error:
             self.log.error("wal_corrupt", error=str(error))
