@@ -203,7 +203,10 @@ class SettlementCheck:
         since_us = self.sim.world.now - IN_TRANSIT_US_MAX if op is None else op.began_us
         config = self.sim.config
         wait_us = 2_000 * config.raft.election_timeout_max_ms + config.unavailable_wait_us
-        wait_us = PRIMARY_WAIT_US if node == ROUTER else wait_us
+        if node == ROUTER:
+            wait_us = PRIMARY_WAIT_US
+        else:
+            wait_us -= self._machines[node].clock.jumped_since(since_us)
         has_waited = self._has_waited(since_us, wait_us) and self._was_unreachable(node, IN_TRANSIT_US_MAX)
         self._judge(node, address, op, "disconnected", since_us, lacks_primary=has_waited and op is not None)
 

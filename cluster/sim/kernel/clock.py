@@ -19,7 +19,7 @@ WALL_START_US = 1_700_000_000_000_000
 class NodeClock:
     """The clocks of one machine. They keep running across process restarts."""
 
-    __slots__ = ("_base", "_base_true", "_ppm", "_wall_offset", "_world", "start_us")
+    __slots__ = ("_base", "_base_true", "_jumps", "_ppm", "_wall_offset", "_world", "start_us")
 
     def __init__(self, world: World, *, start_us: int = 0, drift_ppm: int = 0) -> None:
         self._world = world
@@ -27,6 +27,7 @@ class NodeClock:
         self._base_true = world.now
         self._ppm = drift_ppm
         self._wall_offset = WALL_START_US
+        self._jumps: list[tuple[int, int]] = []  # the simulation time and the size of each
 
     def now_us(self) -> int:
         """Return the time on this machine's monotonic clock, which models CLOCK_BOOTTIME."""
@@ -48,6 +49,11 @@ class NodeClock:
         """Advance the boot clock and the wall clock instantly."""
         assert ahead_us >= 0, "a boot clock never goes back"
         self._base += ahead_us
+        self._jumps.append((self._world.now, ahead_us))
+
+    def jumped_since(self, since_us: int) -> int:
+        """Return by how many microseconds the boot clock has jumped since the simulation time `since_us`."""
+        return sum(ahead_us for at_us, ahead_us in self._jumps if at_us >= since_us)
 
     def jump_wall(self, by_us: int) -> None:
         """Move only the wall clock, forward or back."""
