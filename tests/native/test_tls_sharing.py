@@ -1,6 +1,8 @@
 """Python's `ssl` and the C core share a connection, on every supported Python."""
 
+import asyncio
 import gc
+import socket
 import ssl
 import subprocess
 import sys
@@ -10,7 +12,9 @@ from functools import partial
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.control import certificates
 from azimuth.cluster.runtime.security.tls_layer import Tls
+from tests.runtime.security.planned_nodes import planned
 
 pytestmark = pytest.mark.skipif(
     native.core is None or not native.core.HAS_OPENSSL, reason="the core or Python's OpenSSL is missing"
@@ -57,3 +61,32 @@ def test_a_connection_that_cannot_be_identified_is_refused() -> None:
     for tls in (ambiguous, wrap_bio()):
         with pytest.raises(TypeError):
             native.make_core().adopt(-1, tls)
+
+
+def test_close_notify_ends_only_the_input_of_a_connection(tmp_path) -> None:
+    from azimuth.cluster.native._native import ffi, lib  # they need the C extension
+    from azimuth.cluster.native.calls import append, as_wire, free
+
+    certificates.ensure_certificates(tmp_path, planned())
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "0001-001.crt", tmp_path / "0001-001.key")
+    server, client = Tls(context), Tls(ssl.create_default_context(cafile=tmp_path / "ca.crt"), "127.0.0.1")
+
+    async def shake_hands() -> None:
+        await asyncio.gather(server.handshake(at_server), client.handshake(at_client))
+
+    at_server, at_client = socket.socketpair()
+    with at_server, at_client:
+        at_server.setblocking(False)
+        at_client.setblocking(False)
+        asyncio.run(shake_hands())
+        with pytest.raises(ssl.SSLWantReadError):
+            client.object.unwrap()
+        at_client.sendall(client._outgoing.read())
+        wire, buffer = ffi.new("Wire *", as_wire(at_server.fileno(), server.for_core)), ffi.new("Buffer *")
+        assert lib.wire_receive(wire, buffer, 1000) == lib.WIRE_ENDED
+        append(buffer[0], b"+OK\r\n")
+        assert lib.wire_send(wire, buffer)
+        free(buffer[0])
+        client._incoming.write(at_client.recv(10_000))
+        assert client.object.read() == b"+OK\r\n"

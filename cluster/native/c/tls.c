@@ -5,6 +5,7 @@
 
 enum {
     WANT_READ = 2,   /* SSL_ERROR_… */
+    ZERO_RETURN = 6, /* the same; the other side has sent close_notify */
     MEMORY_INFO = 3, /* BIO_CTRL_… */
     KIND_SSL = 0,    /* CRYPTO_EX_INDEX_… */
     RECORD_BYTES = 16 << 10,
@@ -106,12 +107,12 @@ static ssize_t receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) 
         result = openssl.SSL_read(wire->tls, buffer_reserve(buffer, RECORD_BYTES), RECORD_BYTES);
         buffer_added(buffer, result > 0 ? (size_t)result : 0);
     } while (result > 0 && held_in(incoming, &rest) > 0);
-    bool goes_on = result > 0 || openssl.SSL_get_error(wire->tls, result) == WANT_READ;
+    int state = result > 0 ? WANT_READ : openssl.SSL_get_error(wire->tls, result);
     flush(wire); /* TLS may have generated a response of its own */
     if (buffer_size(buffer) > before)
         return (ssize_t)(buffer_size(buffer) - before);
-    errno = !goes_on ? EPROTO : count > 0 ? EAGAIN : error;
-    return count == 0 ? 0 : -1;
+    errno = state != WANT_READ ? EPROTO : count > 0 ? EAGAIN : error;
+    return count == 0 || state == ZERO_RETURN ? 0 : -1;
 }
 
 WireState wire_receive(const Wire *wire, Buffer *buffer, size_t size) {
