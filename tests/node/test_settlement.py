@@ -12,7 +12,17 @@ from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
 from azimuth.cluster.sim.model.replies import Refused
 from tests.node.plain_world import SECOND, PlainWorld
-from tests.support.node_world import Client, Member, World, connection_of, text, text_code, transport_of
+from tests.support.node_world import (
+    Client,
+    FrontLane,
+    FrontTransport,
+    Member,
+    World,
+    connection_of,
+    text,
+    text_code,
+    transport_of,
+)
 
 KEY = b"0123456789abcdef"
 # From before a command leaves its follower until after its reply is back.
@@ -324,6 +334,24 @@ def test_records_are_used_only_once_every_member_knows_them():
     restart(ALL_FEATURES)
     world.run(11 * SECOND)
     assert client.call("INCR", "n") == 2 and EntryKind.RECORD in kinds_in_log(primary)
+
+
+def test_unsent_write_survives_the_loss_of_an_unbound_connection(monkeypatch):
+    world, _, others = started()
+    world.crash(others[1].id)
+    others[1].features = ALL_FEATURES - {Feature.COMPLETIONS}
+    world.start(others[1].id)
+    world.converge()
+    deliver, closed = FrontLane.deliver_reply, []
+
+    def close_after_first_greeting(lane: FrontLane, data: bytes) -> None:
+        deliver(lane, data)
+        if b"+unbound" in data and not closed:
+            closed.append(lane)
+            FrontTransport(lane).close()
+
+    monkeypatch.setattr(FrontLane, "deliver_reply", close_after_first_greeting)
+    assert world.client(others[0]).call("INCR", "n") == 1 and closed
 
 
 def test_only_data_commands_can_have_a_number():

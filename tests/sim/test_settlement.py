@@ -258,11 +258,6 @@ def test_node_without_a_leader_may_disconnect_after_loading_during_a_migration()
     assert outcome.marks["limit_no_primary"]
 
 
-def test_unsent_write_survives_the_loss_of_an_unbound_connection() -> None:
-    """The seed kills a new leader between its answer to a follower's greeting and the first write."""
-    assert Simulation(swarm.draw_config(12290165)).run().violations == []
-
-
 @pytest.mark.nightly
 def test_farewell_that_arrives_in_pieces_is_no_reply() -> None:
     """A client's command is forwarded between two pieces of the message with which a former leader returns

@@ -284,7 +284,7 @@ class ForwardingLane(PushingLane):
         shared = self._shared
         self.client.on_outage()
         # Requests that were never sent are not in doubt, even if the primary records no replies.
-        has_sent_none = self.front.reached and shared is None and not self._in_flight
+        has_sent_none = self.front.reached and not self._in_flight
         if self.closed or not (self.bound is not None or has_sent_none) or self._roles_pending:
             self._is_lost = True
             self._report_loss()
