@@ -156,12 +156,10 @@ static bool on_frame(Multiplexer *multiplexer, int kind, uint64_t id, size_t siz
     }
 }
 
-static bool is_congested(const Multiplexer *multiplexer) {
-    return multiplexer->accepts && buffer_size(&multiplexer->out) >= UNSENT_BYTES_MAX;
-}
+static bool is_congested(const Multiplexer *multiplexer) { return buffer_size(&multiplexer->out) >= UNSENT_BYTES_MAX; }
 
 bool multiplexer_is_paused(const Multiplexer *multiplexer) {
-    return is_congested(multiplexer) || multiplexer->unaccepted_bytes >= UNACCEPTED_BYTES_MAX;
+    return (multiplexer->accepts && is_congested(multiplexer)) || multiplexer->unaccepted_bytes >= UNACCEPTED_BYTES_MAX;
 }
 
 static void resume_stalled(Multiplexer *multiplexer) {
@@ -220,6 +218,8 @@ bool stream_write(Stream *stream, Buffer *out) {
             size = smaller(size, STALLED_STREAM_BYTES);
             stream->is_stalled = true;
             buffer_append(&stream->multiplexer->stalled, &stream->id, sizeof stream->id);
+            if (!stream->multiplexer->accepts)
+                break; /* a frame cannot be taken back if its client goes */
         }
         send_frame(stream->multiplexer, FRAME_DATA, stream->id, size, buffer_start(out));
         buffer_take(out, size);

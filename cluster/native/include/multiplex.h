@@ -28,7 +28,7 @@ enum {
     STREAM_WINDOW_BYTES = 512 << 10,
     STREAMS_MAX = 1 << 20, /* per connection */
     ROUTER_STREAMS_MAX = 1 << 16,
-    UNSENT_BYTES_MAX = 1 << 20,     /* of frames; beyond it, a stream may add only STALLED_STREAM_BYTES */
+    UNSENT_BYTES_MAX = 1 << 20,     /* of frames; beyond it, commands wait, and replies add STALLED_STREAM_BYTES */
     STALLED_STREAM_BYTES = 4 << 10, /* so that streams with large replies do not starve the others */
     UNACCEPTED_BYTES_MAX = 1 << 20, /* of new streams and their data */
     NEW_STREAM_BYTES = 4 << 10,     /* how much a new stream counts */
