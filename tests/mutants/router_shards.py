@@ -165,7 +165,7 @@ MUTANTS = (
     Mutant(
         why="a router stops reading a slow pipeline, so that its client times out",
         file="cluster/front/session/pipeline.py",
-        old="is_stalled = not may_read_ahead()",
+        old="is_stalled = not state.may_read_ahead()",
         new="pass",
         test=ORDER + "test_slow_pipeline_is_read_up_to_half_of_the_memory_budget",
     ),

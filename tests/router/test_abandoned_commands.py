@@ -191,6 +191,46 @@ def test_resumed_router_sends_its_unsent_write_only_if_the_client_is_still_there
     assert has_gone or len(pipeline.client.replies) == len(pipeline.commands)
 
 
+@needs_native
+def test_write_that_waits_for_a_congested_connection_is_dropped_with_its_client(monkeypatch):
+    pipeline = StalledPipeline("DEL", monkeypatch)
+    world, router, key = pipeline.world, pipeline.router, pipeline.key
+    others = [connected_client(router, [key]) for _ in range(4)]
+    core = router.router.native_path.core
+    shared = [
+        one for one in core._sockets.values() if any(one.on_data == lane.write for lane in router.dialed)
+    ]
+    for one in shared:
+        one.set_reading(False)
+    for other in others:
+        other.send_all(*[("SET", f"{{{key}}}other", "x" * 50_000)] * 9)
+    world.run(10_000)
+    pipeline.client.send("SET", key, "last")
+    world.run(2 * WAIT_US_MAX)
+    end_input(pipeline.client)
+    world.run(10_000)
+    for one in shared:
+        one.set_reading(True)
+    assert not pipeline.has_run_last_write()
+    assert [other.replies for other in others] == [[b"OK"] * 9] * 4
+
+
+@pytest.mark.parametrize("has_gone", [True, False])
+def test_resumed_follower_reads_a_large_pipeline_to_see_whether_its_client_has_gone(has_gone, monkeypatch):
+    setup = Forwarding("follower-python", monkeypatch)
+    world, key, client = setup.world, setup.key, setup.client()
+    world.pause(setup.follower.id)
+    world.run(3 * SECOND)
+    world.resume(setup.follower.id)
+    client.send_all(("INCR", key), *[("SET", key + "large", "x" * 300_000)] * 5)
+    assert not client.paused
+    if has_gone:
+        end_input(client)
+    world.run(SECOND)
+    assert setup.client().call("GET", key) == (None if has_gone else b"1")
+    assert has_gone or len(client.replies) == 6
+
+
 @every_forwarder
 def test_half_closed_client_gets_all_replies_unless_it_has_had_to_wait(kind, monkeypatch):
     setup = Forwarding(kind, monkeypatch)

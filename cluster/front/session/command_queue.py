@@ -16,7 +16,8 @@ from azimuth.cluster.front.session.host import Transport
 # Above this, the socket of a stalled client is not read. As FORWARDED_BYTES_MAX in thread.c.
 BUFFERED_BYTES_MAX: Final = 1 << 20
 # The same for a client in a blocking command. Its disconnect arrives behind its input, and until the node
-# sees it, a pop can take an element. As BLOCKED_BYTES_MAX in thread.c.
+# sees it, a pop can take an element. As BLOCKED_BYTES_MAX in thread.c. It also applies just after a pause of
+# a forwarder, because it exceeds what the socket buffers of a client that has gone can still hold.
 BLOCKED_BYTES_MAX: Final = 16 << 20
 
 # Limits before login, as in Valkey: enough for AUTH and HELLO, but too small to exhaust memory.
@@ -119,10 +120,10 @@ class CommandQueue:
             self.held = None
         self._retries.extendleft(reversed(commands))
 
-    def update_reading(self, *, is_stalled: bool, is_blocked: bool) -> None:
+    def update_reading(self, *, is_stalled: bool, must_see_end: bool) -> None:
         """Pause reading from the socket while a stalled client has too much unparsed input, and resume
-        otherwise."""
-        is_full = is_stalled and self.buffered > (BLOCKED_BYTES_MAX if is_blocked else BUFFERED_BYTES_MAX)
+        otherwise. The limit is higher if the node `must_see_end` of the connection behind that input."""
+        is_full = is_stalled and self.buffered > (BLOCKED_BYTES_MAX if must_see_end else BUFFERED_BYTES_MAX)
         if is_full and not self._is_reading_paused:
             self._is_reading_paused = True
             self._transport.pause_reading()

@@ -107,7 +107,7 @@ class Pipeline:
         if self.stall is None:
             self.run()
         else:
-            self._update_reading()
+            self.update_reading()
         self._output.memory.add(len(data))
 
     def run(self) -> None:
@@ -137,13 +137,16 @@ class Pipeline:
             self._start(command)
         if self._is_dismissed and not self._client.closed and self.stall not in (Stall.CLOSING, Stall.DRAIN):
             self._output.cork(False)
-        self._update_reading()
+        self.update_reading()
 
-    def _update_reading(self) -> None:
-        is_stalled, may_read_ahead = self.stall is not None, self._host.server_state.may_read_ahead
-        if is_stalled and may_read_ahead is not None and self._client.user:
-            is_stalled = not may_read_ahead()
-        self.commands.update_reading(is_stalled=is_stalled, is_blocked=self.replies.blocked_in is not None)
+    def update_reading(self) -> None:
+        """Pause or resume reading from the client's socket, depending on how much of its input waits."""
+        is_stalled, state = self.stall is not None, self._host.server_state
+        if is_stalled and state.may_read_ahead is not None and self._client.user:
+            is_stalled = not state.may_read_ahead()
+        was_paused = is_stalled and state.check_for_pause is not None and state.check_for_pause()
+        must_see_end = self.replies.blocked_in is not None or (was_paused and bool(self._client.user))
+        self.commands.update_reading(is_stalled=is_stalled, must_see_end=must_see_end)
 
     @property
     def _is_running(self) -> bool:

@@ -25,7 +25,6 @@ from azimuth.cluster.front.engine.identity import NodeIdentity
 from azimuth.cluster.front.engine.native_core import UpstreamKind
 from azimuth.cluster.front.engine.upstreams import Upstreams
 from azimuth.cluster.front.engine.work_budget import Turns
-from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane, ScriptObserver
 from azimuth.cluster.front.settlement.resumption import Primary
@@ -36,7 +35,6 @@ from azimuth.cluster.types import NodeId, ShardId
 UNREACHABLE_PAUSE_US: Final = 20_000  # between attempts to connect to a primary that cannot be reached
 SILENT_PRIMARY_US: Final = 1_000_000  # for the replies of a former primary that may have failed
 LIVE_PRIMARY_US: Final = 10_000_000  # for those of a former primary that is known to be alive
-LONG_PAUSE_US: Final = 2_000_000  # a shorter pause may be heavy work, which must not interrupt a bulk load
 SESSIONS_PER_TICK_MAX: Final = 256  # closing thousands of connections at once would delay heartbeats
 
 
@@ -142,7 +140,9 @@ class Forwarder:
         self.has_shards = False  # a client has a lane to each shard, and the native path chooses by slot
         # Waiting commands are retried when this changes. A tick can miss the short pause after a failure.
         self.failed_handshakes = 0
-        self.pause_detector = PauseDetector(host, self._set_native_deadline, self._drop_abandoned)
+        self.pause_detector = PauseDetector(
+            host, self._set_native_deadline, self._read_stalled_input, self._drop_abandoned
+        )
         self._host = host
         self._view = view
         self._sessions = sessions
@@ -283,21 +283,24 @@ class Forwarder:
             ):
                 session.lanes.close_dedicated()
 
-    def _drop_abandoned(self, paused_us: int) -> None:
+    def _read_stalled_input(self) -> None:
+        """Resume reading from clients with much unparsed input, because their disconnect may be behind it."""
+        for session in list(self._sessions.values()):
+            if session.input.buffered:
+                call_for(session, session.pipeline.update_reading)
+
+    def _drop_abandoned(self) -> None:
         """Disconnect the clients whose waiting commands may have been abandoned while this process was
         paused, so that those commands do not overwrite newer values.
 
-        These clients have closed their side of the connection, or the forwarder cannot see whether they have:
-        they are connected through another forwarder, or it has stopped reading their input.
+        These clients have closed their side of the connection, or are connected through another forwarder,
+        which hides that.
         """
         if any(primary.node == self._view.own_node for primary in self._view.primaries.values()):
             return
         for session in list(self._sessions.values()):
             commands = session.input
-            is_unknown = session.farewell or (
-                paused_us >= LONG_PAUSE_US and commands.buffered > BUFFERED_BYTES_MAX
-            )
-            if (commands.held is not None or commands.buffered) and (commands.has_ended or is_unknown):
+            if (commands.held is not None or commands.buffered) and (commands.has_ended or session.farewell):
                 session.disconnect()
 
     # -- leaving former primaries --------------------------------------------------------------------------

@@ -30,29 +30,34 @@ class PauseDetector:
     """The deadline until which a node may forward commands."""
 
     def __init__(
-        self, host: Timers, on_deadline: Callable[[int], None], on_delay_over: Callable[[int], None]
+        self,
+        host: Timers,
+        on_deadline: Callable[[int], None],
+        on_delay_start: Callable[[], None],
+        on_delay_over: Callable[[], None],
     ) -> None:
         """Start the timer. `on_deadline` receives each new deadline, or 0 when forwarding must stop.
-        `on_delay_over` receives the length of the pause, just before forwarding resumes."""
+        The other two are called soon after a pause, and just before forwarding resumes."""
         self._host = host
         self._on_deadline = on_deadline
-        self._on_delay_over = on_delay_over
+        self._on_delay_start, self._on_delay_over = on_delay_start, on_delay_over
         self._alive_us = host.now_us()
-        self._paused_us = 0  # the length of the pause, while forwarding is delayed
+        self._is_delaying = False
         self._polls = self._last_poll = 0
         host.call_later(RENEW_US, self._on_timer)
 
     @property
     def may_forward(self) -> bool:
-        return not self._paused_us and self._host.now_us() - self._alive_us < PAUSE_US
+        return not self._is_delaying and self._host.now_us() - self._alive_us < PAUSE_US
 
-    def check(self) -> None:
-        """Begin the delay if the process has just been paused."""
+    def check(self) -> bool:
+        """Begin the delay if the process has just been paused, and return whether forwarding is delayed."""
         now_us = self._host.now_us()
         if now_us - self._alive_us >= PAUSE_US:
-            self._paused_us += now_us - self._alive_us
+            self._is_delaying = True
             self._alive_us, self._polls, self._last_poll = now_us, 0, QUIET_POLLS
             self._on_deadline(0)
+        return self._is_delaying
 
     def on_hangup(self) -> None:
         """Extend the delay, because a client has left a command behind and more may follow."""
@@ -61,12 +66,14 @@ class PauseDetector:
     def _on_timer(self) -> None:
         self.check()
         self._alive_us = self._host.now_us()
-        if self._paused_us and self._polls < self._last_poll:
+        if self._is_delaying and self._polls < self._last_poll:
+            if self._polls == 0:
+                self._on_delay_start()
             self._polls += 1
             self._host.call_later(POLL_US, self._on_timer)
             return
-        if self._paused_us:
-            self._on_delay_over(self._paused_us)
-            self._paused_us = 0
+        if self._is_delaying:
+            self._on_delay_over()
+            self._is_delaying = False
         self._on_deadline(self._alive_us + PAUSE_US)
         self._host.call_later(RENEW_US, self._on_timer)
