@@ -3,6 +3,7 @@
     python benchmarks/operations.py gaps [ROUNDS [SHARDS]]           write gaps of planned steps
     python benchmarks/operations.py restore [KEYS [KIND [ROUNDS]]]   restore time against pipelined writes of
                                                                      the keys: strings, expiring or hashes
+    python benchmarks/operations.py size MEGABYTES [ROUNDS]          a replica's restart, snapshot and memory
 
 The gap of a step is the longest time between two acknowledgements during the command, for a client that
 writes one key continuously. All nodes share one disk here, so a disk stall also causes a gap. To tell the two
@@ -35,8 +36,10 @@ from redis.retry import Retry
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, DEFAULT_REPLICAS, down, free_base_port
+from azimuth.cluster.live.bench import recovery
 from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 from azimuth.cluster.live.bench.failover import GapProbe
+from azimuth.cluster.live.bench.sustained import memory_samples
 from azimuth.cluster.live.bench.workloads import encode, key_name
 from azimuth.cluster.live.harness.result import percentile
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -195,6 +198,26 @@ def restore(keys: int = 1_000_000, kind: str = "strings", rounds: int = 3) -> No
         print(f"{kind}, {what + ':':32} {seconds:5.1f} s, {median(ratios):.2f} times the writes ({spread})")
 
 
+def size(megabytes: int, rounds: int = 3) -> None:
+    """Fill one shard, and print the medians of a replica's times and memory."""
+    found: defaultdict[str, list[float]] = defaultdict(list)
+    with our_cluster(1) as ours:
+        recovery.write(ours, recovery.key_count(megabytes), seed=0)
+        for seed in range(rounds):
+            recovery.write(ours, 1, seed)  # so that the next snapshot has something new
+            ours.wait_caught_up()
+            replica = max(set(ours.launcher.node_ids()) - {ours.primary().id})
+            with memory_samples([ours.launcher.running()[replica].pid]) as samples:
+                begin = time.monotonic()
+                recovery.take_snapshot(ours.admin, replica)
+                found["a user snapshot, s"].append(time.monotonic() - begin)
+            found["memory before it, MB"].append(samples[0] / 1e6)
+            found["peak memory during it, MB"].append(max(samples) / 1e6)
+            found["restart, s"].append(recovery.restart_s(ours, replica))
+    for what, some in found.items():
+        print(f"{what:26} {median(some):8.1f} ({min(some):.1f} to {max(some):.1f})")
+
+
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["gaps", *numbers]:
@@ -203,5 +226,7 @@ if __name__ == "__main__":
             restore(int(number), kind, *map(int, numbers))
         case ["restore", *numbers] if len(numbers) < 2:
             restore(*map(int, numbers))
+        case ["size", *numbers] if 1 <= len(numbers) <= 2:
+            size(*map(int, numbers))
         case _:
             sys.exit(__doc__)
