@@ -74,7 +74,7 @@ void upstream_flush_later(Front *front, Upstream *upstream) {
 void upstream_send(Front *front, Upstream *upstream, const char *data, size_t size) {
     if (upstream->has_ended)
         return;
-    if (buffer_size(&upstream->lane.out) == 0)
+    if (size > 0 && buffer_size(&upstream->lane.out) == 0)
         upstream->progress_us = now_us();
     buffer_append(&upstream->lane.out, data, size);
     upstream_flush_later(front, upstream);
