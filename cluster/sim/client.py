@@ -314,7 +314,7 @@ class Listener(Connection):
         self._send_at(self._to_node_us, self._unsent_login + commands)
 
     def leave(self, *, is_final: bool = False) -> None:
-        """End the subscription. `is_final` means that all faults have ended long enough ago."""
+        """End the subscription. `is_final` means that every lost message has been reported by now."""
         if not self.is_behind_forwarder:
             self._closed()
         elif self.open:

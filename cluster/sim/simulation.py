@@ -405,8 +405,8 @@ class Simulation(SimCluster):
 
         if listeners() and any(op.is_relayed for op in self.history):
             self.go(LOSS_REPORT_US + 4 * self.config.raft.round_trip_us, lambda: not listeners())
-        for listener in listeners():
-            listener.leave(is_final=True)
+        for listener in listeners():  # an old release reports no loss of a relayed message
+            listener.leave(is_final=not self.config.old_release_percent)
         if listeners():
             self.go(2 * self.config.op_timeout_us, lambda: not listeners())
 
