@@ -395,7 +395,7 @@ class Router:
     def _conditions(self) -> object:
         """Return a comparable value of all state that can make a command wait."""
         primaries = [self.forwarder.reachable_primary(shard) for shard in self.routes.shards]
-        return self.table is None, self.routes.layouts_seen, primaries, self.forwarder.failed_handshakes
+        return self.table is None, self.routes.layouts_seen, primaries
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:
         return self.now_us() + self._settings.primary_wait_us if so_far_us is None else so_far_us

@@ -308,6 +308,19 @@ def test_command_is_retried_after_a_failed_handshake_between_two_ticks(has_route
     assert stage.lines == [] and not verdicts
 
 
+@paths
+@pytest.mark.parametrize("has_router", [False, True])
+def test_command_is_retried_when_its_handshake_with_a_hung_leader_is_given_up(has_router, is_native):
+    stage = plain_stage(native=is_native, router=has_router, unavailable_wait_us=5 * SECOND)
+    stage.sim._boot()
+    stage.go(SECOND)
+    primary, client = stage.primary(), stage.client()
+    follower, client.router = stage.others(primary)[0], stage.sim.router
+    stage.sim.faults.pause([primary])
+    stage.acked(stage.incr(follower, client), within_us=SECOND)
+    assert stage.lines == []
+
+
 @pytest.mark.nightly
 def test_router_may_give_up_while_its_polls_are_lost_in_a_power_cut() -> None:
     """The seed cuts the power of all nodes twice, and the second cut comes late in the clients' wait."""

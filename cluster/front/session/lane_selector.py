@@ -343,11 +343,15 @@ class LaneSelector:
             self.on_dedicated_lost()
 
     def on_dedicated_lost(self) -> None:
-        """Handle the loss of the dedicated lane. Commands in flight on a shared lane are not affected."""
+        """Handle the loss of the dedicated lane, and retry a command that waits for its handshake. Commands
+        in flight on a shared lane are not affected."""
+        was_connecting = self.awaits_leader
         if self._replies.lane is self.dedicated:
             self._on_lanes_lost()
         else:
             self.close_dedicated()
+        if was_connecting:
+            self._pipeline.retry()
 
     def close_dedicated(self) -> None:
         """Close the dedicated lane, if any, so that the engine drops its state for the client."""

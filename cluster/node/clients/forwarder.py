@@ -138,8 +138,6 @@ class Forwarder:
         self.upstreams: Upstreams | None = None  # set while the native path forwards commands too
         self.scripts: ScriptObserver | None = None  # a node needs none, because it replicates its own cache
         self.has_shards = False  # a client has a lane to each shard, and the native path chooses by slot
-        # Waiting commands are retried when this changes. A tick can miss the short pause after a failure.
-        self.failed_handshakes = 0
         self.pause_detector = PauseDetector(
             host, self._set_native_deadline, self._read_stalled_input, self._drop_abandoned
         )
@@ -242,7 +240,6 @@ class Forwarder:
         )
 
     def _on_unreached(self, node: NodeId) -> None:
-        self.failed_handshakes += 1
         self._paused_until_us[node] = self._host.now_us() + UNREACHABLE_PAUSE_US
 
     def count_settlements(self, *, are_complete: bool) -> int:

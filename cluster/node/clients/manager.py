@@ -542,7 +542,6 @@ class Clients(Part):
             held,
             moving,
             self._reachable_leader is None,
-            None if self.forwarder is None else self.forwarder.failed_handshakes,
         )
 
     @property
