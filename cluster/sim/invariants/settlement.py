@@ -208,7 +208,9 @@ class SettlementCheck:
         else:
             wait_us -= self._machines[node].clock.jumped_since(since_us)
         has_waited = self._has_waited(since_us, wait_us) and self._was_unreachable(node, IN_TRANSIT_US_MAX)
-        self._judge(node, address, op, "disconnected", since_us, lacks_primary=has_waited and op is not None)
+        if has_waited and op is not None:  # recorded, because the node may close the connection after INDOUBT
+            self.on_limit(node, address, Limit.NO_PRIMARY)
+        self._judge(node, address, op, "disconnected", since_us, lacks_primary=False)
 
     def on_error(self, node: NodeId, address: str, op: Op, code: str) -> None:
         """Check that `node` may answer a command of `op` with the error `code`."""
