@@ -70,6 +70,11 @@ class Broken(Exception):
     """Raised to end the run after a fatal violation, because further violations would only be noise."""
 
 
+def _any_installs(machines: Sequence[Machine]) -> bool:
+    """Return whether one of `machines` is receiving or installing a snapshot."""
+    return any(machine.node is not None and machine.node.installing for machine in machines)
+
+
 class Simulation(SimCluster):
     def __init__(
         self, config: SimConfig, *, subject: Subject | None = None, sink: Sink | None = None
@@ -244,7 +249,7 @@ class Simulation(SimCluster):
         client.restless = 0.0  # a restless probe would keep returning to that leader
         probe = Driver(client, self._probe_workload(), probes_per_second(self.config), 64, probe=True)
         probe.start()
-        installed = self.trace.marks["began_anew"]
+        installed, was_installing = self.trace.marks["began_anew"], _any_installs(healed)
         wasted_votes = self._votes_for_lossy_nodes(healed)
         timeout_us = self.config.raft.election_timeout_max_ms * 1000
         self.go(self.network.backlog_us({machine.id for machine in healed}))
@@ -262,14 +267,14 @@ class Simulation(SimCluster):
             served = self.go(serve_deadline_us(self.config), self._every_shard_serves)
         if not served and all(self._serves(one.id) or one.id in backing_off for one in self.topology.shards):
             served = self.go(max(0, reboot_due - self.world.now), self._every_shard_serves)
-        installing = any(machine.node is not None and machine.node.installing for machine in healed)
+        installing = was_installing or _any_installs(healed)  # a node may be between two transfers now
         if not served and (installing or self.trace.marks["began_anew"] > installed):
             served = self.go(install_deadline_us(self.config), self._every_shard_serves)
         if not served:
             missing = [shard.id for shard in self.topology.shards if not self._serves(shard.id)]
             self._fail_unserved(missing, "had no primary", began)
         acked = self.go(find_deadline_us(self.config), self._every_shard_acked)
-        if not acked and any(machine.node is not None and machine.node.installing for machine in healed):
+        if not acked and _any_installs(healed):
             acked = self.go(install_deadline_us(self.config), self._every_shard_acked)
         probe.stop()
         if not acked:
