@@ -385,8 +385,9 @@ class _ObservedLink(LinkObserver):
     def on_closed(self) -> None:
         if not self._has_ended and self._has_commands:
             self._check.on_connection_ended(self._forwarder, self._address)
-            if self._may_be_unbound:
-                self._apply(Limit.UNBOUND)
+        may_have_sent = self._has_commands or self._check.sim.config.native  # C may have buffered them
+        if not self._has_ended and may_have_sent and self._may_be_unbound:
+            self._apply(Limit.UNBOUND)
         self._has_ended = True
 
     def on_closed_at_leader(self) -> None:
