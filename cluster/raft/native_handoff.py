@@ -176,6 +176,9 @@ def _merge_follower_progress(node: RaftNode, leadership: Leadership, report: Han
         progress = leadership.progress[peer]
         if reported.round > lease.last_answer(peer)[0]:
             progress.responded_ticked_us = node.clock.ticked_us
+        elif reported.sent_at_us:  # the tick that fetched this answer has since counted a long idle time
+            answered_us = node.clock.ticked_us - (node.clock.now_us - reported.sent_at_us)
+            progress.responded_ticked_us = max(progress.responded_ticked_us, answered_us)
         reached[peer] = reported.match_index
         progress.match_index = max(progress.match_index, min(reported.match_index, log.last_index))
         if progress.state is ProgressState.REPLICATE:

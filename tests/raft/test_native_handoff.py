@@ -125,3 +125,23 @@ def test_follower_does_not_quiesce_beyond_its_election_timeout() -> None:
         now_us += quiesce_us
         follower.tick(now_us, quiesce_us)
     assert now_us == due_us
+
+
+@pytest.mark.parametrize(("answered_ago_us", "stays"), [(10_000, True), (400_000, False)])
+def test_answer_that_was_fetched_before_a_long_tick_keeps_its_age(answered_ago_us: int, stays: bool) -> None:
+    """A tick fetches the answers first, and then counts the idle time before them."""
+    group = led_by_1()
+    leader, now_us = group.node("1"), group.now_us + 500_000
+    handed_off = native_handoff.hand_off(leader, ["2", "3"], lambda: None, lambda: 0)
+    answer = {"round": handed_off.round + 9, "sent_at_us": now_us - answered_ago_us}
+    peers = {peer: it._replace(**answer) for peer, it in handed_off.peers.items()}
+
+    def merge(is_over: bool) -> None:
+        progress = [], [], handed_off.commit_index, answer["round"], 0, peers, is_over
+        native_handoff.merge_progress(leader, native_handoff.HandoffProgress(*progress), now_us)
+
+    merge(is_over=False)
+    leader.tick(now_us, 500_000)
+    merge(is_over=True)
+    leader.tick(now_us + 10_000, 0)
+    assert leader.is_leader == stays
