@@ -249,12 +249,14 @@ class ForwardingLane(PushingLane):
 
     @property
     def settles(self) -> bool:
-        """Whether the lane settles its requests after a loss. An unbound lane does so if it had sent none."""
+        """Return whether the lane recovers its requests after its connection is lost. It does if the primary
+        records their replies, or if it is already resending requests that it had never sent."""
         return self.bound is not None or self.is_settling
 
     @property
     def can_settle_all(self) -> bool:
-        """Whether `leave` is expected to leave nothing in doubt. C forwards only what can be settled."""
+        """Return whether the next primary can tell the outcome of every request in flight. C's requests need
+        no check, because C forwards only such requests."""
         is_unsettled = any(request.kind is RequestKind.UNSETTLED for request in self._in_flight)
         return self.bound is not None and not is_unsettled
 
