@@ -1,5 +1,7 @@
 """A shard serves again by itself after the failure of an engine, a leader or a disk."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from azimuth.cluster.node.grace import BYTES_A_US
@@ -36,6 +38,18 @@ def test_only_engine_of_a_shard_restarts_without_a_backoff_unless_it_is_in_a_cra
 
 def test_shard_serves_in_time_if_its_only_engine_dies_when_the_faults_are_healed() -> None:
     assert Simulation(swarm.draw_config(12440275)).run().violations == []
+
+
+def test_start_of_a_snapshot_engine_does_not_delay_the_engine_that_serves() -> None:
+    stage = serving(engine_boot_us=600 * MS)
+    booted = []
+    events = Mock(on_booted=lambda *_: booted.append(stage.sim.world.now))
+    began_us = stage.sim.world.now
+    stage.primary().process.make_snapshot_engine(events).boot()
+    stage.acked(stage.set())
+    assert stage.sim.world.now < began_us + 100 * MS and not booted
+    stage.go(SECOND)
+    assert len(booted) == 1 and booted[0] >= began_us + 600 * MS
 
 
 def test_deadline_of_a_healed_shard_includes_the_backoff_of_its_only_engine() -> None:

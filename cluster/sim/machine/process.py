@@ -37,7 +37,7 @@ from azimuth.cluster.sim.kernel.data_files import SimDataFiles
 from azimuth.cluster.sim.kernel.disk import SimDisk
 from azimuth.cluster.sim.kernel.environment import INVARIANT, Environment
 from azimuth.cluster.sim.kernel.wal import SimWal
-from azimuth.cluster.sim.machine.process_engine import SimEngine
+from azimuth.cluster.sim.machine.process_engine import SimEngine, SnapshotEngine
 from azimuth.cluster.sim.machine.process_files import ProcessFiles
 from azimuth.cluster.sim.model.engine import MODEL_VERSION
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport, SubjectNode
@@ -508,7 +508,7 @@ class SimProcess:
         return self.machine.disk.free_bytes
 
     def make_snapshot_engine(self, events: EngineEvents) -> SimEngine:
-        return self.make_engine(events)
+        return SnapshotEngine(self, events, self.wall, self.files, self.machine.engine_version)
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callback) -> None:
         self.point("mark")

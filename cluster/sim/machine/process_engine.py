@@ -189,3 +189,15 @@ class SimEngine(ModelEngine):
     def _deliver_effects(self, incarnation: int, service: int, piece: bytes) -> None:
         if (incarnation, service) == (self._incarnation, self._role_changes):
             self.events.on_effects(piece)
+
+
+class SnapshotEngine(SimEngine):
+    """The temporary engine that builds a snapshot. It is a process of its own, so its startup time does not
+    delay the engine that serves."""
+
+    def boot(self) -> None:
+        ModelEngine.boot(self)
+
+    def _on_started(self) -> None:
+        started = partial(self._unless_ended, self._incarnation, super()._on_started)
+        self._process.after(self._process.sim.config.engine_boot_us, started)
