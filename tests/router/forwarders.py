@@ -48,6 +48,16 @@ class Forwarding:
                     self.world.now + delay_us, lambda: write(data)
                 )
 
+    def pause_forwarder(self, pause_us: int) -> None:
+        """Pause the forwarder's process, and return when it has just resumed."""
+        if isinstance(self.acceptor, WorldRouter):
+            self.acceptor.paused_until_us = self.world.now + pause_us
+            self.world.run(pause_us)
+        else:
+            self.world.pause(self.follower.id)
+            self.world.run(pause_us)
+            self.world.resume(self.follower.id)
+
     def fail_over(self) -> None:
         """Transfer the leadership to the node that is not the forwarder."""
         old = self.world.primary()

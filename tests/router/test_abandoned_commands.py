@@ -215,13 +215,28 @@ def test_write_that_waits_for_a_congested_connection_is_dropped_with_its_client(
     assert [other.replies for other in others] == [[b"OK"] * 9] * 4
 
 
+@every_forwarder
+@pytest.mark.parametrize("pause_us", [WAIT_US_MAX, WAIT_US_MAX + 100_000, 3 * SECOND])
+@pytest.mark.parametrize("has_gone", [True, False])
+def test_write_that_arrived_during_a_pause_runs_only_if_its_client_is_still_there(
+    kind, pause_us, has_gone, monkeypatch
+):
+    setup = Forwarding(kind, monkeypatch)
+    world, key, client = setup.world, setup.key, setup.client()
+    setup.pause_forwarder(pause_us)
+    client.send("INCR", key)
+    world.run(1_000)
+    if has_gone:
+        end_input(client)
+    world.run(SECOND)
+    assert setup.client().call("GET", key) == (None if has_gone else b"1")
+
+
 @pytest.mark.parametrize("has_gone", [True, False])
 def test_resumed_follower_reads_a_large_pipeline_to_see_whether_its_client_has_gone(has_gone, monkeypatch):
     setup = Forwarding("follower-python", monkeypatch)
     world, key, client = setup.world, setup.key, setup.client()
-    world.pause(setup.follower.id)
-    world.run(3 * SECOND)
-    world.resume(setup.follower.id)
+    setup.pause_forwarder(3 * SECOND)
     client.send_all(("INCR", key), *[("SET", key + "large", "x" * 300_000)] * 5)
     assert not client.paused
     if has_gone:

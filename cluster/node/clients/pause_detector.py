@@ -11,8 +11,10 @@ because its thread may resume before Python does. It also delays the commands th
 from collections.abc import Callable
 from typing import Final, Protocol
 
-RENEW_US: Final = 100_000
-PAUSE_US: Final = 500_000  # a timer that has not run for this long shows a pause
+from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
+
+RENEW_US: Final = 50_000
+PAUSE_US: Final = WAIT_US_MAX  # a timer that has not run for this long shows that commands may have waited
 # The delay is counted in timer calls, so that a busy event loop still gets enough iterations.
 POLL_US: Final = 10_000
 QUIET_POLLS: Final = 20  # without a hangup, before forwarding resumes
