@@ -111,6 +111,7 @@ class Connection:
         self.dead = False  # data was lost; a TCP stream has no gaps, so nothing more is delivered
         self.expected: deque[Pending | None] = deque()  # None: a reply that is only counted
         self._session: ClientSession | None = None
+        self._unread: deque[tuple[int, Pending, bytes]] = deque()  # with the time of arrival at the socket
         self._unsent_login = LOGIN if self._sim.setup.users else b""
         self._awaits_login = self._sim.setup.users
         self._reader = hiredis.Reader()
@@ -150,10 +151,15 @@ class Connection:
         when = self._sim.world.now
         for piece in split_at_random(data, self._sim.config.split_percent, self._sim.split_rng):
             when = self._to_node_us = max(self._to_node_us + 1, when + self._client.delay())
-            if self.process is not None:
-                self.process.at(when, partial(self._arrive, pending, piece))
+            self._send_at(when, pending, piece)
 
-    def _arrive(self, pending: Pending, data: bytes) -> None:
+    def _send_at(self, when_us: int, pending: Pending, data: bytes) -> None:
+        if self.process is not None:
+            self._unread.append((when_us, pending, data))
+            self.process.at(when_us, self._arrive)
+
+    def _arrive(self) -> None:
+        _, pending, data = self._unread.popleft()
         self.dead = self.dead or self._session is None or self.machine.id in self._sim.client_cut
         if self.open and not self.dead and self._session is not None:
             pending.came_us = pending.came_us or self._sim.world.now
@@ -279,7 +285,19 @@ class Connection:
         self._session = None
         if process is not None and process.alive and session is not None:
             unanswered = [pending for pending in dict.fromkeys(self.expected) if pending is not None]
+            if process.paused and not self.dead and self.machine.id not in self._sim.client_cut:
+                self._leave_unread(process, session)
             process.at(self._sim.world.now, partial(self._hang_up, process, session, unanswered))
+
+    def _leave_unread(self, process: SimProcess, session: ClientSession) -> None:
+        """Let a paused process read the commands in its socket when it resumes, before it sees their end."""
+        now_us = self._sim.world.now
+        for when_us, pending, data in self._unread:
+            if when_us <= now_us:
+                process.at(now_us, partial(session.receive, data))
+                self._sim.trace.marks["command_left_in_paused_socket"] += 1
+                if self._sim.settlement is not None and not pending.came_us:
+                    self._sim.settlement.abandoned.on_client_gone(self.machine.id, pending.data, when_us)
 
     def _hang_up(self, process: SimProcess, session: ClientSession, unanswered: list[Pending]) -> None:
         if self._sim.settlement is not None and unanswered and unanswered[0].came_us:
@@ -311,7 +329,7 @@ class Listener(Connection):
                 self._prefix, commands = b"P", pack([b"PSUBSCRIBE", b"*" + op.key.encode()])
             commands = pack([b"HELLO", b"3"]) * (op.number % 2) + commands
         self._to_node_us += 2  # after `_check_accepted`
-        self._send_at(self._to_node_us, self._unsent_login + commands)
+        self._send_at(self._to_node_us, self._pending, self._unsent_login + commands)
 
     def leave(self, *, is_final: bool = False) -> None:
         """End the subscription. `is_final` means that every lost message has been reported by now."""
@@ -320,12 +338,8 @@ class Listener(Connection):
         elif self.open:
             self._leaving_us, self._pending.op.final = self._sim.world.now, is_final
             self._to_node_us = max(self._to_node_us + 1, self._leaving_us + self._client.delay())
-            self._send_at(self._to_node_us, pack([self._prefix + b"UNSUBSCRIBE"]))
+            self._send_at(self._to_node_us, self._pending, pack([self._prefix + b"UNSUBSCRIBE"]))
             self._sim.world.after(self._listens_for.timeout_us, self._closed)
-
-    def _send_at(self, when_us: int, data: bytes) -> None:
-        if self.process is not None:
-            self.process.at(when_us, partial(self._arrive, self._pending, data))
 
     def write(self, data: bytes) -> None:
         replies = self._read_replies(data)

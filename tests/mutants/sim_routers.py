@@ -30,6 +30,13 @@ MUTANTS = (
         test=ROUTER_TESTS + "test_write_is_not_sent_after_its_client_has_timed_out[sharded]",
     ),
     Mutant(
+        why="a forwarder does not notice a short pause of its process",
+        file="cluster/node/clients/pause_detector.py",
+        old="PAUSE_US: Final = WAIT_US_MAX",
+        new="PAUSE_US: Final = 2 * WAIT_US_MAX",
+        test=ROUTER_TESTS + "test_write_is_not_sent_after_its_client_has_timed_out_during_a_short_pause",
+    ),
+    Mutant(
         why="a blocking command that is sent again starts its timeout again",
         file="cluster/front/session/blocking_timeout.py",
         old="max(round(timeout_ms) - waited_ms, TIMEOUT_MS_MIN)",

@@ -83,6 +83,13 @@ def test_write_is_not_sent_after_its_client_has_timed_out(forwarder) -> None:
     assert marks["write_abandoned"] > 1
 
 
+@through("follower")
+def test_write_is_not_sent_after_its_client_has_timed_out_during_a_short_pause(forwarder) -> None:
+    pauses = [PlannedFault(at_ms * MS, "pause_followers", 0, 330 * MS) for at_ms in (200, 1_100)]
+    settings = {"forwarder_checks": ("abandoned",) * 8, "raft": scaled_timing(900), "duration_us": 2 * SECOND}
+    assert marks_of(forwarder, *pauses, **settings)["command_left_in_paused_socket"] > 1
+
+
 @through("follower", "plain", "python")
 def test_blocking_pop_keeps_its_time_left_across_failovers(forwarder) -> None:
     transfers = [PlannedFault(at_ms * MS, "transfer", 0, 0) for at_ms in (350, 700)]
