@@ -15,6 +15,7 @@ which nodes of Azimuth 0.2 would ignore.
 """
 
 import re
+from functools import lru_cache
 from typing import Final
 
 ENGINE_VERSION_BYTES: Final = 3
@@ -66,6 +67,7 @@ def major_minor_text(major_minor: bytes) -> str:
     )
 
 
+@lru_cache  # a replica asks for each entry
 def can_apply(engine: bytes, stream: bytes) -> bool:
     """Return whether an engine of version `engine` can apply a replication stream that was written by version
     `stream`."""

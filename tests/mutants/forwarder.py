@@ -38,8 +38,8 @@ MUTANTS = (
     Mutant(
         why="after a pause, C sends its buffered commands before it knows which clients have gone",
         file=FORWARD_C,
-        old="    if (forward_is_paused(front)) {",
-        new="    if (false) {",
+        old="if (now_us() >= front->upstreams.forwards_until_us)",
+        new="if (false)",
         test=ABANDONED + "test_resumed_router_sends_its_unsent_write_only_if_the_client_is_still_there",
     ),
     Mutant(

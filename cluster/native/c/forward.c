@@ -17,7 +17,7 @@ enum { WAIT_US_MAX = 250000 }; /* as in cluster/front/session/abandonment.py, wh
 
 /* -- clients that have gone ------------------------------------------------------------------------------ */
 
-bool forward_is_paused(const Front *front) { return now_us() >= front->upstreams.forwards_until_us; }
+bool forward_is_paused(const Front *front) { return turn_us() >= front->upstreams.forwards_until_us; }
 
 bool forward_is_in_flight(const Client *client) {
     const Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
@@ -37,7 +37,7 @@ static bool has_abandoned_output(const Upstream *upstream) {
 /* Record that the leader has replied or has read commands. That does not end the wait of a client that has gone. */
 static void record_progress(const Front *front, Upstream *upstream) {
     Client *client = upstream->client;
-    int64_t progress_us = upstream->has_ended || forward_is_paused(front) ? 0 : now_us();
+    int64_t progress_us = upstream->has_ended || forward_is_paused(front) ? 0 : turn_us();
     if (client->ended && forward_has_waited(client))
         buffer_clear(&client->input);
     if (upstream->kind != UPSTREAM_SHARD || progress_us == 0) /* a shard's replies may have to wait for another's */
@@ -53,7 +53,7 @@ static void end_at_once(Front *front, Upstream *upstream) {
 }
 
 bool forward_admit_output(Front *front, Upstream *upstream) {
-    if (forward_is_paused(front)) {
+    if (now_us() >= front->upstreams.forwards_until_us) { /* the pause may have begun during this turn */
         upstream->progress_us = 0;
         upstream->lane.must_flush = true;
         buffer_append(&front->upstreams.delayed, &upstream->id, sizeof upstream->id);
@@ -124,7 +124,7 @@ static void submit(Front *front, Reply reply, Slice commands) {
     reply.sequence = client->answered + client->inflight;
     forward_send(front, upstream, &reply, commands);
     if (client->inflight++ == 0)
-        client->progress_us = now_us();
+        client->progress_us = turn_us();
     client->lane = &upstream->lane;
 }
 

@@ -143,7 +143,7 @@ HandoffReason sharding_dispatch(Front *front, Client *client, const Request *req
     sharded->split += record.parts > 1;
     sharded->layout = front->shards.layout;
     if (client->inflight++ == 0)
-        client->progress_us = now_us();
+        client->progress_us = turn_us();
     return REASON_NONE;
 }
 
@@ -262,7 +262,7 @@ void sharding_deliver(Front *front, Client *client) {
         client_answer(front, client, "", 0);
     }
     if (client->answered > answered && client->progress_us != 0)
-        client->progress_us = now_us();
+        client->progress_us = turn_us();
 }
 
 /* -- upstreams and clients ----------------------------------------------------------------------------- */

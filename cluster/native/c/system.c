@@ -93,6 +93,12 @@ int64_t now_us(void) {
     return (faults.clock_changes == NULL ? real_ns : faulty_ns(real_ns)) / 1000;
 }
 
+static _Thread_local int64_t turn_time_us; /* 0 until the turn has read the clock */
+
+void begin_turn(void) { turn_time_us = 0; }
+
+int64_t turn_us(void) { return turn_time_us != 0 ? turn_time_us : (turn_time_us = now_us()); }
+
 ssize_t write_at(int file, const char *data, size_t size, uint64_t position, bool syncs) {
     if (syncs && !sys()->lacks_dsync) {
         ssize_t written = sys()->pwritev2(file, data, size, position, WRITE_DSYNC);

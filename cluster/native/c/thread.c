@@ -31,6 +31,7 @@ void thread_lock(DataThread *thread) {
     pthread_mutex_unlock(&thread->turnstile);
     INVARIANT(thread->calls < CALLS_NESTED_MAX, "Python's calls are not nested deeply");
     thread->callers_systems[thread->calls++] = system_use(thread->system);
+    begin_turn();
 }
 
 bool thread_unlock(DataThread *thread) {
@@ -125,7 +126,7 @@ static void receive(DataThread *thread, Client *client) {
     size_t before = buffer_size(&client->input);
     WireState state = wire_receive(&client->wire, &client->input, READ_BYTES_MAX);
     client->bytes_in += buffer_size(&client->input) - before;
-    client->received_us = now_us();
+    client->received_us = turn_us();
     client->ended = state == WIRE_ENDED;
     if (state == WIRE_BROKEN)
         lose_client(thread, client);
@@ -389,6 +390,7 @@ void thread_turn(DataThread *thread) {
     pthread_mutex_lock(&thread->turnstile);
     pthread_mutex_unlock(&thread->turnstile);
     pthread_mutex_lock(&thread->lock);
+    begin_turn();
     take_events(thread, thread->watched);
     end_turn(thread);
     thread_prepare_wait(thread);

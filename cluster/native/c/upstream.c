@@ -75,7 +75,7 @@ void upstream_send(Front *front, Upstream *upstream, const char *data, size_t si
     if (upstream->has_ended)
         return;
     if (size > 0 && buffer_size(&upstream->lane.out) == 0)
-        upstream->progress_us = now_us();
+        upstream->progress_us = turn_us();
     buffer_append(&upstream->lane.out, data, size);
     upstream_flush_later(front, upstream);
 }

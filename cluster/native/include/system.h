@@ -61,6 +61,10 @@ SystemCalls *system_use(SystemCalls *table); /* selects the calling thread's tab
 
 /* The same clock as runtime/system/process_setup.py; it advances while the process is stopped */
 int64_t now_us(void);
+/* Return the time of the first such call since `begin_turn`. This saves several clock reads per command, and is for
+   uses where a time that is too early is safe. A turn is one of the data thread, or one call from Python. */
+int64_t turn_us(void);
+void begin_turn(void);
 /* Write like pwrite. With `syncs`, the bytes are durable on return. */
 ssize_t write_at(int file, const char *data, size_t size, uint64_t position, bool syncs);
 void signal_event(int descriptor); /* signals an eventfd */
