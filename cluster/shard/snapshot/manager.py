@@ -989,6 +989,7 @@ class ShardSnapshots:
         self._host.send(to, message)
 
     def on_received(self, snapshot: Snapshot) -> None:
+        self._raft.reclaim_log()  # the C extension may have committed past the snapshot
         if snapshot.index > self._raft.commit_index:
             self._host.install_snapshot(snapshot)
         elif snapshot.index <= self._replica.stream.index:

@@ -334,6 +334,20 @@ def test_follower_without_room_drops_entries_until_there_is_room():
     assert raft.last_index == last + 1 and guard.problems() == []
 
 
+def test_received_snapshot_is_not_installed_if_the_native_path_has_committed_its_entries():
+    follower = Forks().follower
+    follower.snapshot()
+    raft, snapshot = follower.node.raft, follower.snapshots.newest
+    committed, raft.log.commit_index = raft.commit_index, snapshot.index - 1
+
+    def reclaim():
+        raft.log.commit_index, raft.reclaim = committed, None
+
+    raft.reclaim = reclaim
+    follower.snapshots.on_received(snapshot)
+    assert not follower.node.installing and raft.commit_index == committed
+
+
 def test_full_disk_deletes_the_replaced_log_and_an_overtaken_download():
     follower, compacted = Forks().follower, []
     follower.node.disk_guard.enable(None)
