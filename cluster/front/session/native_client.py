@@ -22,8 +22,8 @@ DRAIN_INTERVAL_US = 100_000  # doubled after each drain that does not return the
 DRAIN_INTERVAL_MAX_US = 10_000_000
 DRAIN_TIMEOUT_US = 250_000
 DRAIN_POLL_US = 1_000
-# A router also drains a client whose input it has read ahead. That copies the input, and C may pass it back
-# at once. So the more there is, the longer the router waits, and the copies take a bounded share of the time.
+# A forwarder also drains a client whose input it has read ahead. That copies the input, and C may pass it
+# back at once. So the more there is, the longer it waits, and the copies take a bounded share of the time.
 READ_AHEAD_BYTES_PER_US = 50
 STREAMS_A_TURN = 16  # so that a burst of clients does not delay heartbeats
 LOST_ON_CLOSE = LostReplies(*lost_replies(CONNECTION_CLOSING))

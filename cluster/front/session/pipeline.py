@@ -248,9 +248,8 @@ class Pipeline:
 
     @property
     def has_read_ahead(self) -> bool:
-        """Whether much input waits to be parsed, because a router has read it while the client waited."""
-        reads_ahead = self._host.server_state.may_read_ahead is not None
-        return reads_ahead and self.commands.buffered > BUFFERED_BYTES_MAX
+        """Whether much input waits to be parsed, because a forwarder has read it while the client waited."""
+        return self._host.is_forwarding and self.commands.buffered > BUFFERED_BYTES_MAX
 
     def pause_parsing(self) -> None:
         """Stall before the next new command, until `resume_parsing`."""
