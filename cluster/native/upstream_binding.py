@@ -104,6 +104,13 @@ class UpstreamBinding(Guarded):
         lib.forward_until(self._front, until_us)
 
     @locked
+    def confirm_turn(self) -> bool:
+        """Return whether the data thread has had a turn since the last call, and request another turn."""
+        has_turned, self._thread.has_turned = self._thread.has_turned, False
+        lib.thread_wake(self._thread)
+        return bool(has_turned)
+
+    @locked
     def open(self, client: int, kind: UpstreamKind, leader: int, shard: int = 0) -> int | None:
         """Create an upstream, and return its id. Returns None if the client is closed or has such an
         upstream, or if C has no room for the index `shard`."""

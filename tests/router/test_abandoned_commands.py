@@ -4,6 +4,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
+from azimuth.cluster.front.session.pipeline import Pipeline
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of
 from tests.router.forwarders import PATHS, Forwarding, every_forwarder
 from tests.router.multiplexed_world import MultiplexingRouter
@@ -230,6 +231,32 @@ def test_write_that_arrived_during_a_pause_runs_only_if_its_client_is_still_ther
         end_input(client)
     world.run(SECOND)
     assert setup.client().call("GET", key) == (None if has_gone else b"1")
+
+
+@every_forwarder
+def test_forwarder_that_is_paused_again_and_again_makes_progress(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    client = setup.client()
+    for count in range(1, 5):
+        setup.pause_forwarder(WAIT_US_MAX + 20_000)
+        client.send("INCR", setup.key)
+        setup.world.run(180_000)
+        assert client.replies[-1:] == [count]
+
+
+@needs_native
+@pytest.mark.parametrize("kind", ["follower-native", "plain_router-native"])
+def test_bulk_load_returns_to_the_native_path_after_a_pause(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    client, commands = setup.client(), [("SET", setup.key, "x" * 2_000)] * 3_000
+    forwarded = []
+    start = Pipeline._start
+    monkeypatch.setattr(Pipeline, "_start", lambda self, one: (forwarded.append(one), start(self, one)))
+    setup.delay_replies(20_000)
+    setup.pause_forwarder(SECOND)
+    client.send_all(*commands)
+    setup.world.run_until(lambda: len(client.replies) == len(commands))
+    assert len(forwarded) < len(commands) // 2
 
 
 @pytest.mark.parametrize("has_gone", [True, False])

@@ -221,6 +221,10 @@ class Upstreams:
         """Let C forward commands only before the time `until_us`. With 0, it forwards nothing."""
         self._core.forward_until(until_us)
 
+    def confirm_turn(self) -> bool:
+        """Return whether the data thread has had a turn since the last call, and request another turn."""
+        return self._core.confirm_turn()
+
     def has_forwarded(self, client: UpstreamClient) -> bool:
         """Return whether C has commands of the client in flight at a leader."""
         return self._core.has_forwarded(client.native.client_id)

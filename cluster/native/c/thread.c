@@ -393,6 +393,7 @@ void thread_turn(DataThread *thread) {
     begin_turn();
     take_events(thread, thread->watched);
     end_turn(thread);
+    thread->has_turned = true;
     thread_prepare_wait(thread);
     pthread_mutex_unlock(&thread->lock);
 }

@@ -35,6 +35,7 @@ typedef struct {
     int epoll, lanes_epoll; /* for the sockets of clients, and of lanes */
     int wakes_us, wakes_python; /* eventfds that wake this thread and Python */
     bool are_woken, python_is_woken; /* whether each eventfd was signalled and not yet read */
+    bool has_turned;                 /* set by each turn, and cleared by Python */
     uint64_t boundary_reported;
     Log log;
     Disk disk;

@@ -139,7 +139,11 @@ class Forwarder:
         self.scripts: ScriptObserver | None = None  # a node needs none, because it replicates its own cache
         self.has_shards = False  # a client has a lane to each shard, and the native path chooses by slot
         self.pause_detector = PauseDetector(
-            host, self._set_native_deadline, self._read_stalled_input, self._drop_abandoned
+            host,
+            self._set_native_deadline,
+            self._read_stalled_input,
+            self._drop_abandoned,
+            self._has_read_sockets,
         )
         self._host = host
         self._view = view
@@ -185,6 +189,9 @@ class Forwarder:
     def _set_native_deadline(self, until_us: int) -> None:
         if self.upstreams is not None:
             self.upstreams.forward_until(until_us)
+
+    def _has_read_sockets(self) -> bool:
+        return self.upstreams is None or self.upstreams.confirm_turn()
 
     # -- opening connections -------------------------------------------------------------------------------
 

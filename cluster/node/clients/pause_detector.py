@@ -15,9 +15,12 @@ from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 
 RENEW_US: Final = 50_000
 PAUSE_US: Final = WAIT_US_MAX  # a timer that has not run for this long shows that commands may have waited
-# The delay is counted in timer calls, so that a busy event loop still gets enough iterations.
+# The delay is counted in polls, so that a busy event loop and a slow data thread get enough iterations.
 POLL_US: Final = 10_000
-QUIET_POLLS: Final = 20  # without a hangup, before forwarding resumes
+# Forwarding resumes after some polls without a hangup. They take a third of the pause's time, so that a
+# process that is paused again and again still makes progress.
+PAUSE_US_PER_POLL: Final = 3 * POLL_US
+QUIET_POLLS_MAX: Final = 20
 POLLS_MAX: Final = 70  # commands time out after a second
 
 
@@ -37,15 +40,20 @@ class PauseDetector:
         on_deadline: Callable[[int], None],
         on_delay_start: Callable[[], None],
         on_delay_over: Callable[[], None],
+        has_read_sockets: Callable[[], bool],
     ) -> None:
         """Start the timer. `on_deadline` receives each new deadline, or 0 when forwarding must stop.
-        The other two are called soon after a pause, and just before forwarding resumes."""
+
+        `on_delay_start` is called soon after a pause, and `on_delay_over` just before forwarding resumes.
+        `has_read_sockets` returns whether the thread that reads the sockets has run since its last call.
+        """
         self._host = host
         self._on_deadline = on_deadline
         self._on_delay_start, self._on_delay_over = on_delay_start, on_delay_over
+        self._has_read_sockets = has_read_sockets
         self._alive_us = host.now_us()
         self._is_delaying = False
-        self._polls = self._last_poll = 0
+        self._polls = self._last_poll = self._quiet_polls = 0
         host.call_later(RENEW_US, self._on_timer)
 
     @property
@@ -54,24 +62,30 @@ class PauseDetector:
 
     def check(self) -> bool:
         """Begin the delay if the process has just been paused, and return whether forwarding is delayed."""
-        now_us = self._host.now_us()
-        if now_us - self._alive_us >= PAUSE_US:
+        return self._check_at(self._host.now_us())
+
+    def _check_at(self, now_us: int) -> bool:
+        if (pause_us := now_us - self._alive_us) >= PAUSE_US:
+            polls_left = self._last_poll - self._polls if self._is_delaying else 0
+            self._quiet_polls = min(pause_us // PAUSE_US_PER_POLL, QUIET_POLLS_MAX)
             self._is_delaying = True
-            self._alive_us, self._polls, self._last_poll = now_us, 0, QUIET_POLLS
+            self._alive_us, self._polls, self._last_poll = now_us, 0, max(polls_left, self._quiet_polls)
             self._on_deadline(0)
         return self._is_delaying
 
     def on_hangup(self) -> None:
         """Extend the delay, because a client has left a command behind and more may follow."""
-        self._last_poll = min(self._polls + QUIET_POLLS, POLLS_MAX)
+        if self._is_delaying:
+            self._last_poll = max(self._last_poll, min(self._polls + self._quiet_polls, POLLS_MAX))
 
     def _on_timer(self) -> None:
-        self.check()
-        self._alive_us = self._host.now_us()
+        now_us = self._host.now_us()  # only once, or a pause between two readings would go unnoticed
+        self._check_at(now_us)
+        self._alive_us = now_us
         if self._is_delaying and self._polls < self._last_poll:
             if self._polls == 0:
                 self._on_delay_start()
-            self._polls += 1
+            self._polls += self._has_read_sockets()
             self._host.call_later(POLL_US, self._on_timer)
             return
         if self._is_delaying:
