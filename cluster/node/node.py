@@ -147,6 +147,7 @@ class Node(NodeContext):
         login with a temporary token, and `process_facts` returns the INFO fields about the process. Without
         `disk_totals`, a slow disk is not detected.
         """
+        self._bare_host = host
         if make_native_path is not None:
             host = SynchronizingHost(host, self.refresh, lambda: self.clients.publish_state())
         super().__init__(node_id, topology, settings, host, log, cluster_enabled=connect is None)
@@ -225,7 +226,7 @@ class Node(NodeContext):
             lambda: self.features.known_to_lack(self.peers, Feature.NODE_TOKEN),
         )
         view = None if connect is None else FollowerView(self, connect, tokens)
-        forwarder = None if view is None else Forwarder(host, view, sessions, turns)
+        forwarder = None if view is None else Forwarder(host, view, sessions, turns, self._bare_host)
         slow_clients = SlowClients(lambda: self.parameters.values)
         self._recorder = Recorder(self, self._wake_native_path)
         lanes = Lanes(

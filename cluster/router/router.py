@@ -92,7 +92,7 @@ class Router:
         self.cross_slot = CrossSlotPolicy(settings.cross_slot, log)
         self.lanes = self
         view = RouterView(host, routes, settings.primary_wait_us, rng)
-        self.forwarder = Forwarder(host, view, self.sessions, self.turns)
+        self.forwarder = Forwarder(host, view, self.sessions, self.turns, host)
         self.forwarder.scripts = scripts = KnownScripts(host.now_us, lambda: cast(CommandTable, self.table))
         scripts.on_ready.add(self._learn_native_digest)
         scripts.on_outdated.add(self._forget_native_scripts)

@@ -133,13 +133,20 @@ class Forwarder:
     """The owner of all connections that carry clients' commands and subscriptions to other nodes."""
 
     def __init__(
-        self, host: ForwarderHost, view: ClusterView, sessions: Mapping[int, Session], turns: Turns
+        self,
+        host: ForwarderHost,
+        view: ClusterView,
+        sessions: Mapping[int, Session],
+        turns: Turns,
+        pause_timers: Timers,
     ) -> None:
+        """Create the forwarder. The pause detector uses `pause_timers`, which run often and so should not
+        fetch the log's progress from C as the timers of a node's `host` do."""
         self.upstreams: Upstreams | None = None  # set while the native path forwards commands too
         self.scripts: ScriptObserver | None = None  # a node needs none, because it replicates its own cache
         self.has_shards = False  # a client has a lane to each shard, and the native path chooses by slot
         self.pause_detector = PauseDetector(
-            host,
+            pause_timers,
             self._set_native_deadline,
             self._read_stalled_input,
             self._drop_abandoned,
