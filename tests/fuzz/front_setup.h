@@ -17,6 +17,7 @@ static Front front;
 
 /* Replaces system.c. The time stands still, so a client has had to wait only after a lost connection. */
 int64_t now_us(void) { return 1; }
+int64_t turn_us(void) { return 1; }
 
 static CommandSpec *add_command(const char *name, int arity, CommandKind kind, CommandRule rule, int flags) {
     CommandSpec *spec = &front.table.places[table_place(&front.table, name, strlen(name))];

@@ -62,7 +62,8 @@ def test_clients_of_followers_get_every_reply(kind, is_native) -> None:
     assert marks["settlement_recorded"] + marks["settlement_absent"] and marks["settlement_resent"]
     drawn = [op for op in outcome.history if op.client < 12]  # the run does not wait for its liveness probe
     in_doubt = [op for op in drawn if op.result is Result.DOUBT]
-    assert len(in_doubt) == marks["limit_broken_link"]
+    # A client that connects after the fault may pick the paused primary, which is no follower.
+    assert len(in_doubt) == marks["limit_broken_link"] + marks["limit_own_primary"] * (kind == "pause")
 
 
 @paths
