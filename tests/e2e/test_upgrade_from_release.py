@@ -26,7 +26,8 @@ LIBRARY = (
 
 
 @pytest.mark.parametrize(
-    "release", ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.feature("operate/upgrade")), "0.4.0"]
+    "release",
+    ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.feature("operate/upgrade")), "0.4.0", "0.5.0"],
 )
 def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
     old = install_release(release, tmp_path)
@@ -63,7 +64,7 @@ def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
             with cluster.client(**login) as client:
                 load.verify(client)
                 assert client.fcall("add", 1, "counter") == 2
-            if release == "0.4.0":  # it reads every format that the current release writes
+            if release in ("0.4.0", "0.5.0"):  # these read every format that the current release writes
                 run(AZIMUTH, "snapshot", "create", "after")
                 assert run_azimuth(launcher.directory, "down").returncode == 0
                 run(old, "up")
@@ -76,18 +77,18 @@ def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
             cluster.close()
 
 
-@pytest.fixture(scope="module")
-def first_release_with_routers(tmp_path_factory):
-    return install_release("0.4.0", tmp_path_factory.mktemp("release"))
+@pytest.fixture(scope="module", params=["0.4.0", "0.5.0"])
+def release_with_routers(request, tmp_path_factory):
+    return install_release(request.param, tmp_path_factory.mktemp("release"))
 
 
 @pytest.mark.parametrize(
     "layout", [("--plain",), ("--shards", "2", "--replicas", "1")], ids=["plain", "sharded"]
 )
-def test_routers_and_nodes_of_different_releases_work_together(first_release_with_routers, layout):
+def test_routers_and_nodes_of_different_releases_work_together(release_with_routers, layout):
     """An old and a new router serve a cluster while it is old, mixed and new. A primary is killed before and
     after the upgrade, and the new router's only seed is a load balancer."""
-    old, patient = first_release_with_routers, ("--primary-wait-ms", f"{DEADLINE_S * 1000:.0f}")
+    old, patient = release_with_routers, ("--primary-wait-ms", f"{DEADLINE_S * 1000:.0f}")
     with TemporaryClusters() as temporary, ExitStack() as stack:
         launcher = temporary.launcher()
 

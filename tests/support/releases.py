@@ -9,7 +9,13 @@ from pathlib import Path
 import pytest
 
 REPOSITORY = Path(__file__).parents[2]
-COMMITS = {"0.1.0": "5243b7a", "0.2.0": "47e1f45", "0.3.0": "c4b164e", "0.4.0": "7004ee66"}
+COMMITS = {
+    "0.1.0": "5243b7a",
+    "0.2.0": "47e1f45",
+    "0.3.0": "c4b164e",
+    "0.4.0": "7004ee66",
+    "0.5.0": "8e9b66f4",
+}
 
 
 def install_release(version: str, directory: Path) -> tuple[str, ...]:
