@@ -10,7 +10,7 @@ from collections import Counter
 from dataclasses import replace
 
 from azimuth.cluster.node.native_handoff import LogHandoff
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_base_config
 from azimuth.cluster.sim.sweep import run_config
 
 times: Counter[str] = Counter()
@@ -31,7 +31,7 @@ def counting_reclaim(self: LogHandoff) -> None:
 
 LogHandoff.on_quiescent, LogHandoff.reclaim = on_quiescent, counting_reclaim
 runs = {
-    seed: run_config(replace(draw_config(int(seed), draws_routers=False), native=True))
+    seed: run_config(replace(draw_base_config(int(seed), draws_routers=False), native=True))
     for seed in sys.argv[1:]
 }
 broken = {seed: str(run.violations[0]) for seed, run in runs.items() if run.violations}

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_base_config, draw_config
 from azimuth.cluster.sim.kernel.config import WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.base import Request
@@ -25,7 +25,9 @@ def test_at_least_half_of_the_seeds_run_commands_in_c_and_a_third_in_python():
 
 @pytest.mark.parametrize("kind", ["transaction", "script", "queue"])
 def test_workload_of_a_native_seed_runs_in_c(kind, monkeypatch):
-    drawn = next(each for each in map(draw_config, range(100)) if runs_commands_in_c(each) and not each.plot)
+    drawn = next(
+        each for each in map(draw_base_config, range(100)) if runs_commands_in_c(each) and not each.plot
+    )
     workloads = (WorkloadConfig(kind, clients=2, ops_per_second=200.0, keys=2),)
     config = replace(
         drawn, workloads=workloads, faults=(), first_start=False, restless=0.0, replica_readers=0

@@ -23,7 +23,7 @@ NATIVE = pytest.mark.parametrize("native", [False, True])
 
 @pytest.mark.parametrize("seed", seeds(1, 20))
 def test_restored_data_are_the_committed_history_under_all_faults(seed: int) -> None:
-    config = swarm.draw_config(seed, draws_routers=False)
+    config = swarm.draw_base_config(seed, draws_routers=False)
     outcome = Simulation(replace(config, archive=True, snapshot_bytes=config.snapshot_bytes or 1_000)).run()
     assert outcome.violations == []
     assert outcome.marks["archive_restored"]

@@ -11,7 +11,7 @@ from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
 
-CONFIGS = [swarm.draw_config(seed, draws_routers=False) for seed in range(300)]
+CONFIGS = [swarm.draw_base_config(seed, draws_routers=False) for seed in range(300)]
 SNAPSHOTS = [config.seed for config in CONFIGS if 0 < config.snapshot_bytes <= 1_000][:60]
 # Pipelines select databases themselves. Forcing their two databases into one would show each value twice.
 SNAPSHOTS = [seed for seed in SNAPSHOTS if CONFIGS[seed].plot != "pipelines"]

@@ -19,6 +19,6 @@ def test_cluster_with_mixed_features_is_safe_and_recovers(seed: int, monkeypatch
         on_handshake(node, peer, handshake)
 
     monkeypatch.setattr(Node, "on_handshake", record)
-    config = replace(swarm.draw_config(seed), old_release_percent=50.0)
+    config = replace(swarm.draw_base_config(seed), old_release_percent=50.0)
     assert Simulation(config).run().violations == []
     assert has_list == {False, True} or seed >= 2, "the quick seeds must mix both releases"

@@ -70,7 +70,7 @@ def load_file(stage: Stage) -> None:
 
 @pytest.mark.parametrize("seed", seeds(1, 10))
 def test_followers_get_exactly_the_committed_stream_under_all_faults(seed: int) -> None:
-    config = swarm.draw_config(seed, draws_routers=False)
+    config = swarm.draw_base_config(seed, draws_routers=False)
     sim = Simulation(replace(config, followers=3, snapshot_bytes=config.snapshot_bytes or 1_000))
     assert sim.run().violations == []
     assert [follower.full_syncs > 0 for follower in sim.followers] == [True] * 3

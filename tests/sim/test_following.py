@@ -23,7 +23,7 @@ RUNS = 12
 def migration_config(seed):
     """Return a seed's random run with a migration at its start. A loaded file would make the cluster
     non-empty."""
-    config = swarm.draw_config(seed, draws_routers=False)
+    config = swarm.draw_base_config(seed, draws_routers=False)
     faults = tuple(fault for fault in config.faults if fault.kind != "load")
     return replace(config, sources=config.sources or 1 + seed % 3, faults=faults)
 

@@ -37,7 +37,7 @@ def test_only_engine_of_a_shard_restarts_without_a_backoff_unless_it_is_in_a_cra
 
 
 def test_shard_serves_in_time_if_its_only_engine_dies_when_the_faults_are_healed() -> None:
-    assert Simulation(swarm.draw_config(12440275)).run().violations == []
+    assert Simulation(swarm.draw_base_config(12440275)).run().violations == []
 
 
 def test_start_of_a_snapshot_engine_does_not_delay_the_engine_that_serves() -> None:

@@ -12,7 +12,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.shard.slot_moves.manager import SLOTS_MAX
 from azimuth.cluster.sim import replay
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_base_config
 from azimuth.cluster.sim.kernel.config import WorkloadConfig
 from azimuth.cluster.sim.result.evaluate import EXPECTATION
 from azimuth.cluster.sim.scenario.parser import parse_scenario
@@ -149,7 +149,7 @@ def test_slots_move_over_the_longest_round_trip():
 
 @pytest.mark.parametrize("seed", seeds(0, 24))
 def test_random_faults_lose_nothing_when_each_zone_is_a_distant_region(seed):
-    drawn = draw_config(seed, draws_routers=False)
+    drawn = draw_base_config(seed, draws_routers=False)
     derived = RaftConfig.for_round_trip(40)
     timing = ("election_timeout_min_ms", "election_timeout_max_ms", "heartbeat_ms", "lease_ms")
     raft = replace(

@@ -55,7 +55,7 @@ def test_random_run_has_no_violations(seed: int) -> None:
 @pytest.mark.nightly
 def test_plain_cluster_survives_client_connections_after_a_replacement() -> None:
     """The new node takes the position of the node that it replaces, which must not decide client ids."""
-    assert Simulation(swarm.draw_config(7320482)).run().violations == []
+    assert Simulation(swarm.draw_base_config(7320482)).run().violations == []
 
 
 @pytest.mark.apart
@@ -74,14 +74,14 @@ def test_every_scenario_holds(path: Path, seed: int) -> None:
 @pytest.mark.nightly
 def test_large_value_behind_a_failed_login_is_a_definite_error() -> None:
     """The seed sends AUTH and a value of 17 kB to a node whose engine is starting."""
-    assert Simulation(swarm.draw_config(12480985)).run().violations == []
+    assert Simulation(swarm.draw_base_config(12480985)).run().violations == []
 
 
 @pytest.mark.nightly
 def test_small_jumps_of_a_followers_clock_count_toward_its_wait_for_a_primary() -> None:
-    assert Simulation(swarm.draw_config(12494143)).run().violations == []
+    assert Simulation(swarm.draw_base_config(12494143)).run().violations == []
 
 
 @pytest.mark.nightly
 def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
-    assert Simulation(swarm.draw_config(12494158)).run().violations == []
+    assert Simulation(swarm.draw_base_config(12494158)).run().violations == []

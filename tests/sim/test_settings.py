@@ -27,7 +27,7 @@ class Administered(Simulation):
     """
 
     def __init__(self, seed: int) -> None:
-        super().__init__(swarm.draw_config(seed, draws_routers=False))
+        super().__init__(swarm.draw_base_config(seed, draws_routers=False))
         self.proposals: dict[str, Proposal] = {}
         self._is_over = False
 

@@ -252,7 +252,7 @@ def test_write_that_is_not_settled_without_a_limit_is_reported(
 
 def test_node_without_a_leader_may_disconnect_after_loading_during_a_migration() -> None:
     """The seed cuts a recovering follower off from its leader while the cluster follows another server."""
-    config = swarm.draw_config(7340026)
+    config = swarm.draw_base_config(7340026)
     assert config.sources
     outcome = Simulation(config).run()
     assert outcome.violations == []
@@ -263,7 +263,7 @@ def test_node_without_a_leader_may_disconnect_after_loading_during_a_migration()
 def test_farewell_that_arrives_in_pieces_is_no_reply() -> None:
     """A client's command is forwarded between two pieces of the message with which a former leader returns
     it."""
-    assert Simulation(swarm.draw_config(12310529)).run().violations == []
+    assert Simulation(swarm.draw_base_config(12310529)).run().violations == []
 
 
 @pytest.mark.skipif(native.core is None, reason="only the native path multiplexes its connections")
@@ -325,6 +325,6 @@ def test_command_is_retried_when_its_handshake_with_a_hung_leader_is_given_up(ha
 @pytest.mark.nightly
 def test_router_may_give_up_while_its_polls_are_lost_in_a_power_cut() -> None:
     """The seed cuts the power of all nodes repeatedly, and one cut comes late in the clients' wait."""
-    outcome = Simulation(swarm.draw_config(12482112)).run()
+    outcome = Simulation(swarm.draw_base_config(12482112)).run()
     assert outcome.violations == []
     assert outcome.marks["limit_no_primary"]

@@ -31,7 +31,9 @@ def test_no_counted_replica_is_stale_under_all_faults(seed, monkeypatch):
     monkeypatch.setattr(
         waiting_client, "check_wait", lambda *args: counts.append(args[-1]) or check_wait(*args)
     )
-    config = replace(swarm.draw_config(seed, draws_routers=False), replica_readers=1, engine_lag_us=20 * MS)
+    config = replace(
+        swarm.draw_base_config(seed, draws_routers=False), replica_readers=1, engine_lag_us=20 * MS
+    )
     assert Simulation(config).run().violations == []
     assert any(counts) or seed >= 1, "the quick seed must count a replica"
 

@@ -19,6 +19,7 @@ from azimuth.cluster.sim.faults.replace_node import replace_one
 from azimuth.cluster.sim.faults.routers import draw_router
 from azimuth.cluster.sim.faults.timeouts import draw_timeouts
 from azimuth.cluster.sim.faults.value_sizes import draw_value_sizes
+from azimuth.cluster.sim.faults.variations import draw_variations
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
@@ -32,9 +33,17 @@ REPLACING_SHARE = 0.2
 KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", "effects")
 
 
-def draw_config(seed: int, *, draws_routers: bool = True) -> SimConfig:
-    """Return the run configuration that `seed` generates. Without `draws_routers`, it omits the changes of
-    routers.py, for a caller that adds features of its own."""
+def draw_config(seed: int) -> SimConfig:
+    """Return the run configuration that `seed` generates."""
+    return draw_variations(draw_base_config(seed))
+
+
+def draw_base_config(seed: int, *, draws_routers: bool = True) -> SimConfig:
+    """Return the run configuration of `seed` without its variations (variations.py).
+
+    Tests that name a seed use this function, so new draws belong in a variation. Without `draws_routers`,
+    it omits the changes of routers.py, for a caller that adds features of its own.
+    """
     config = draw_archive(draw_migration(draw_first_start(profiles.apply_profile(_draw_mix(seed)))))
     return draw_value_sizes(draw_timeouts(draw_router(config) if draws_routers else config))
 

@@ -2,14 +2,14 @@
 
 import pytest
 
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_base_config
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.simulation import Simulation
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_shards_form_under_faults_and_every_node_ends_as_a_voter(seed: int) -> None:
-    drawn = draw_config(seed)
+    drawn = draw_base_config(seed)
     config = SimConfig(
         seed=seed,
         shards=1 + seed % 2,

@@ -43,7 +43,7 @@ class Maintained(Simulation):
 
     def __init__(self, seed: int) -> None:
         # Maintenance stops processes. A request that crosses the close of its connection is then in doubt.
-        drawn = replace(swarm.draw_config(seed, draws_routers=False), leaves_no_doubt=False)
+        drawn = replace(swarm.draw_base_config(seed, draws_routers=False), leaves_no_doubt=False)
         faults = tuple(fault for fault in drawn.faults if fault.kind not in ("replace", "upgrade"))
         spares = drawn.azs[:1] * SPARES
         super().__init__(replace(drawn, faults=faults, replicas=drawn.replicas or 1, spare_azs=spares))

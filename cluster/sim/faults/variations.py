@@ -1,0 +1,34 @@
+"""The variations of a random run: further inputs, limits and faults, of which each seed enables a subset.
+
+Each variation has its own random numbers, so adding one changes neither the others nor the base
+configuration (`swarm.draw_base_config`). A variation returns a configuration that it does not suit unchanged.
+"""
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from azimuth.cluster.sim.kernel.config import SimConfig
+
+
+@dataclass(frozen=True, slots=True)
+class Variation:
+    """A change that some random runs make to their base configuration."""
+
+    name: str  # also seeds its random numbers
+    share: float  # of all runs
+    apply: Callable[[random.Random, SimConfig], SimConfig]
+
+
+# They are applied in this order.
+VARIATIONS: Final[tuple[Variation, ...]] = ()
+
+
+def draw_variations(config: SimConfig) -> SimConfig:
+    """Return `config` with the variations that its seed enables."""
+    for variation in VARIATIONS:
+        rng = random.Random(f"{variation.name} {config.seed}")
+        if rng.random() < variation.share:
+            config = variation.apply(rng, config)
+    return config
