@@ -28,8 +28,6 @@ from azimuth.cluster.raft.roles import Role  # noqa: E402
 from azimuth.cluster.runtime.config import KEYS  # noqa: E402
 from azimuth.cluster.shard.replica_host import TRANSITIONS as SERVING_TRANSITIONS  # noqa: E402
 from azimuth.cluster.shard.replica_host import Serving  # noqa: E402
-from azimuth.cluster.shard.slot_moves.source import TRANSITIONS as MOVE_TRANSITIONS  # noqa: E402
-from azimuth.cluster.shard.slot_moves.source import Phase  # noqa: E402
 
 COMMON_OPTIONS = {"--help", "--dir", "--json"}
 CHART_SCHEMA = "deploy/helm/azimuth/values.schema.json"
@@ -64,14 +62,6 @@ def serving() -> str:
         if new in SERVING_TRANSITIONS[old] and new is not old
     ]
     return _state_diagram([Serving.BOOTING, Serving.JOURNAL], arrows)
-
-
-def move() -> str:
-    """Return the diagram of a slot migration's phases on the source shard."""
-    arrows: list[tuple[Enum, Enum, str]] = [
-        (old, new, "") for old in Phase for new in Phase if new in MOVE_TRANSITIONS[old]
-    ]
-    return _state_diagram([Phase.OFFER], arrows)
 
 
 def leaves(command: click.Command, name: str) -> Iterator[tuple[str, click.Command]]:
@@ -122,7 +112,6 @@ def with_chart_options(text: str) -> str:
 PARTS: dict[str, tuple[str, Callable[[], str]]] = {
     "roles": ("docs/reference/protocol.md", roles),
     "serving": ("docs/reference/protocol.md", serving),
-    "move": ("docs/reference/protocol.md", move),
     "commands": ("docs/reference/cli.md", commands),
     "options": ("docs/reference/configuration.md", options),
 }
