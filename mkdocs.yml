@@ -106,6 +106,7 @@ nav:
       - reference/performance.md
   - Internals:
       - internals/architecture.md
+      - internals/changes.md
       - internals/native-path.md
       - internals/settlement.md
       - internals/simulator.md

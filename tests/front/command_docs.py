@@ -17,8 +17,7 @@ HEAD = """# Redis commands
 
 This page lists how Azimuth handles each command of {engine}. See also the
 [differences from Valkey](differences.md), the [limits](../use/limits.md#features) and the
-[protocol](protocol.md#client-to-node). The last sections cover the
-[commands of modules](#commands-of-modules) and [unknown commands](#allow-an-unknown-command).
+[protocol](protocol.md#client-to-node).
 
 Azimuth is tested with redis-py, valkey-glide, ioredis and `redis-cli -c` (`make compat`). Of redis-py 8.2.1's
 own tests for clusters 781 pass and none fails. 36 do not apply; most of them configure the server. Replies
@@ -46,12 +45,9 @@ These concern a search index, and scripts cannot call them:
 |---|---|
 {refused}
 
-Redis Stack's modules describe some commands wrongly. Azimuth routes by the corrected description, and returns
-it from `COMMAND`, `COMMAND INFO` and `COMMAND GETKEYS`.
-
-| reason for the correction | commands |
-|---|---|
-{corrections}
+Redis Stack's modules describe some commands wrongly. Azimuth routes by the [corrected
+description](../../cluster/front/protocol/module_commands.py), and returns it from `COMMAND`,
+`COMMAND INFO` and `COMMAND GETKEYS`.
 
 ### Permissions
 
@@ -146,7 +142,6 @@ def modules_text() -> str:
         ordinary=wrapped([quoted(name) for name in sorted(module_commands.SUPPORTED - search)]),
         search=wrapped([quoted(name) for name in sorted(search)]),
         refused=rows(module_commands.REFUSED) + f"\n| {module_commands.SKIPS_SCAN} | `SKIPINITIALSCAN` |",
-        corrections=rows({name: each.reason for name, each in module_commands.CORRECTIONS.items()}),
     )
 
 

@@ -1,4 +1,4 @@
-"""Measures the numbers in docs/reference/performance.md. Run `python -m tests.service.console.figures` on an
+"""Measures what an open console costs the cluster. Run `python -m tests.service.console.figures` on an
 idle Linux machine; it takes 110 seconds.
 
 The service has 20 clusters. The first one runs with three nodes and has 1,000 events. Because a machine's
