@@ -389,6 +389,7 @@ class MessageStream:
             self._call_window += window.new_value - (window.original_value or 0)
         if (frame := changed.get(SettingCodes.MAX_FRAME_SIZE)) is not None:
             self._frame_max = frame.new_value
+        self._flush_h2()  # the peer applies its old limits until it has received the acknowledgement
         self._send_waiting()
 
     def _take_request(self, event: RequestReceived) -> None:

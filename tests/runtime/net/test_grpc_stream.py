@@ -83,6 +83,17 @@ def test_no_more_is_sent_than_the_other_side_gives_credit_for() -> None:
     assert called.receive(caller.take()) == [b"one more"]
 
 
+def test_settings_are_acknowledged_before_data_use_their_larger_window() -> None:
+    """grpcio applies its old window until the acknowledgement, and resets a call that exceeds it."""
+    caller, _ = pair()
+    caller.send(bytes(module.WINDOW_BYTES + 95))
+    caller.take()
+    caller.receive(frame(8, 0, 0, struct.pack(">L", 100)))
+    assert caller.take() == b""
+    caller.receive(frame(4, 0, 0, struct.pack(">HL", 4, module.WINDOW_BYTES + 100)))
+    assert caller.take() == frame(4, 1, 0) + frame(0, 0, 1, bytes(100))
+
+
 def test_ending_a_call_sends_its_status_to_the_peer() -> None:
     caller, called = pair()
     called.end(module.FAILED_PRECONDITION, "näh: 100 % wrong\n")

@@ -377,12 +377,13 @@ async def test_a_peer_that_does_not_read_fills_the_queue_to_its_bounds_and_no_fu
         channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
         await stream.read()
         await until(lambda: b.transport.connected(A))
-        dropped = b.transport.counters
-        while dropped["messages_dropped"] < 50:  # the peer never calls stream.read()
+        link, most_bytes = b.transport.link(A), 0
+        while b.transport.counters["messages_dropped"] < 50:  # the peer never calls stream.read()
             b.transport.send(A, big(1 << 20))
+            most_bytes = max(most_bytes, link.queued_bytes)
             await asyncio.sleep(0)
-        link = b.transport._links[A]
-        assert link.queued_bytes <= module.QUEUE_BYTES_MAX
+        assert b.transport.connected(A), b.log.events
+        assert module.QUEUE_BYTES_MAX // 2 < most_bytes <= module.QUEUE_BYTES_MAX
         await channel.close(None)
     finally:
         await b.transport.close()
