@@ -17,7 +17,7 @@ COUNTS: Final = (
     ("unanswered", "Lost with their connection"),
     ("disconnects", "Idle connections closed by a node"),
     ("connections", "Connections"),
-    ("longest_pause_ms", "Longest pause"),
+    ("longest_pause_ms", "Longest pause, ms"),
     ("failovers", "Failovers of its shards"),
 )
 

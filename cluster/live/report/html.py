@@ -9,6 +9,7 @@ import base64
 import hashlib
 import html
 import json
+import re
 from typing import Any
 
 VOID = frozenset({"br", "hr", "img", "input", "link", "meta"})
@@ -50,6 +51,12 @@ def tag(name: str, *children: Child, **attributes: object) -> Html:
     if name in VOID:
         return Html(opening)
     return Html(f"{opening}{join(*children)}</{name}>")
+
+
+def with_code(text: str) -> Html:
+    """Escape a message, and show its parts between backticks as code."""
+    parts = re.split(r"`([^`]+)`", text)
+    return join(*(tag("code", part) if number % 2 else part for number, part in enumerate(parts)))
 
 
 def json_for_script(value: Any) -> Html:

@@ -30,7 +30,7 @@ from azimuth.cluster.live.app.report import program_sections
 from azimuth.cluster.live.report import node_states as lanes
 from azimuth.cluster.live.report import plots
 from azimuth.cluster.live.report.figure import AZ_COLORS, PALETTE
-from azimuth.cluster.live.report.html import Child, Html, content_hash, join, json_for_script, tag
+from azimuth.cluster.live.report.html import Child, Html, content_hash, join, json_for_script, tag, with_code
 from azimuth.cluster.live.report.latency import latency
 from azimuth.cluster.live.report.run_section import brand, drawing, field, plot, run_details, states_seen
 from azimuth.cluster.live.report.text import (
@@ -201,8 +201,8 @@ def verdict_section(result: Result) -> Html:
         "section",
         drawing(found.verdict.value),
         tag("h2", found.title, id="verdict"),
-        tag("p", found.text),
-        *(tag("p", line, class_="deviation") for line in deviations(result)),
+        tag("p", with_code(found.text)),
+        *(tag("p", with_code(line), class_="deviation") for line in deviations(result)),
         class_=f"verdict {found.verdict.value}",
         aria_labelledby="verdict",
     )

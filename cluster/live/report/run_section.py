@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 
 from azimuth.cluster.live.report import node_states as lanes
-from azimuth.cluster.live.report.html import Child, Html, join, tag
+from azimuth.cluster.live.report.html import Child, Html, join, tag, with_code
 from azimuth.cluster.live.report.text import (
     MARKS,
     Result,
@@ -110,7 +110,7 @@ def expectations(run: Result) -> Html:
         found = verdict_of(each, "met")
         word, class_ = EXPECTATION_WORDS[found]
         mark = tag("span", f"{MARKS[found]} {word}", class_=class_)
-        rows.append(tag("tr", tag("td", mark), tag("td", expectation_text(each))))
+        rows.append(tag("tr", tag("td", mark), tag("td", with_code(expectation_text(each)))))
     shown = tag("table", tag("tbody", *rows)) if rows else tag("p", "The file names none.", class_="note")
     return join(tag("h3", "Expected"), shown)
 
@@ -120,7 +120,7 @@ def step_outcomes(run: Result) -> Html | None:
         tag(
             "tr",
             tag("th", f"line {each.get('line')}, {each.get('action')}", scope="row"),
-            tag("td", step_text(each)),
+            tag("td", with_code(step_text(each))),
         )
         for each in run.get("step_outcomes") or ()
     ]

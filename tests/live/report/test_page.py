@@ -19,7 +19,7 @@ import pytest
 from azimuth.cluster.live.report import figure as report_sheet
 from azimuth.cluster.live.report import node_states as lanes
 from azimuth.cluster.live.report import plots
-from azimuth.cluster.live.report.html import Html, escaped, json_for_script, tag
+from azimuth.cluster.live.report.html import Html, escaped, json_for_script, tag, with_code
 from azimuth.cluster.live.report.latency import latency
 from azimuth.cluster.live.report.page import page, write_report
 from azimuth.cluster.live.report.text import value_at, verdict
@@ -324,6 +324,10 @@ def test_text_and_attributes_are_escaped() -> None:
     assert escaped(tag("b", "x")) == "<b>x</b>"
     assert tag("p", tag("br"), None, 3, hidden=True, lang=None) == "<p hidden><br>3</p>"
     assert isinstance(tag("p"), Html)
+
+
+def test_commands_in_a_message_are_shown_as_code() -> None:
+    assert with_code("run `a <b>` & `c") == "run <code>a &lt;b&gt;</code> &amp; `c"
 
 
 def test_embedded_json_cannot_close_its_script_element() -> None:
