@@ -3,10 +3,12 @@
 An exit code of 0 counts only if the program met a fault and worked through it. A fault must have reached a
 node that the program used, the program must have tried to use that shard meanwhile, and the shard must have
 answered it again. If any fault hit a primary, only such faults count, and the answer must follow the failover
-or the fault's end. A silent fault must also have dropped the reply to the program's riskiest kind of write.
+or the fault's end. A program that has only waited for the repair, although the shard had a new primary, has
+not worked through the fault. A silent fault must also have dropped the reply to the program's riskiest kind
+of write.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -17,13 +19,14 @@ from azimuth.cluster.live.faults.silence import RECENT_S
 from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.result.observations import AppFigures, Observations
 from azimuth.cluster.sim.result.verdict import Check, Verdict
-from azimuth.cluster.sim.scenario.effects import StepDone
+from azimuth.cluster.sim.scenario.effects import REPAIRS, StepDone
 from azimuth.cluster.types import NodeId, ShardId
 
 FAULT_US_LEAST: Final = 1_000_000  # a shorter fault, such as a planned failover, still has effects this long
 SERIES: Final[tuple[Event, ...]] = ("answered", "errors", "unanswered")
 ATTEMPTS: Final[tuple[Event, ...]] = ("sent", "refused")
 IN_USE_US: Final = 1_000_000  # a node is in use if it answered at most this long before its shard last did
+RECONNECT_US: Final = 2_000_000  # how long a program may need to find a new primary
 SHARDS_NAMED_MAX: Final = 8
 AIM: Final = 'aim a fault at the program with a target such as "primary_az:app" or "primary:key=KEY"'
 KEEP_RUNNING: Final = "keep it working until the file $AZIMUTH_DONE_FILE exists"
@@ -97,9 +100,12 @@ def exposure_check(app: ProgramRun, run: Observations, done_us: int | None = Non
     when it was told that the scenario is over."""
     what = "the program meets a fault and works through it"
     reason = _why_unused(app, [period_of(fault) for fault in run.faults])
-    met = _faults_met(app.traffic, run)
+    each_met = list(_faults_met(app.traffic, run))
+    met = dict(each_met)  # the last fault of each shard
     reason = reason or _why_not_exposed(app.traffic, run, met)
     reason = reason or _why_hanging(app.traffic, met)
+    for shard, fault in each_met:
+        reason = reason or _why_waited_for_repair(app.traffic, run, fault, shard)
     if reason := reason or _why_retry_untested(app.traffic, run, done_us):
         return Check("app_traffic", what, Verdict.NOT_VERIFIED, reason)
     answered = sum(
@@ -178,6 +184,58 @@ def _why_hanging(traffic: Traffic, met: Mapping[ShardId, StepDone]) -> str:
     )
 
 
+def _why_waited_for_repair(traffic: Traffic, run: Observations, fault: StepDone, shard: ShardId) -> str:
+    """Return a reason if the program could not use the new primary that `shard` had during `fault`, or "" if
+    it could, or if there was none.
+
+    A repair never ends the wait on a silent connection, so there the program's own timeout may come later.
+    """
+    failover_us, repair_us = _recovered_us(run, fault, shard), _repair_us(run, fault)
+    if shard not in fault.hit or failover_us >= repair_us:
+        return ""
+    reconnect_us = round(RECONNECT_US * run.timeouts_scaled_by)
+    is_served = traffic.shards("answered", failover_us, repair_us)[shard] > 0
+    is_long = repair_us - failover_us > reconnect_us
+    if any(
+        wait.place.node in fault.nodes
+        and wait.place.shard == shard
+        and wait.from_us <= failover_us < repair_us <= wait.until_us
+        and (not is_served or (is_long and not wait.is_blocking))
+        for wait in traffic.waits
+    ):
+        return (
+            f"a command for shard {shard} waited until the fault was over, although the shard had a new "
+            "primary; it needs a timeout on every connection, and the fault must last longer than that"
+        )
+    timeouts_us = (at_us for at_us, timed_out in traffic.timeouts if timed_out == shard)
+    timeout_us = min((at_us for at_us in timeouts_us if at_us > fault.began_us), default=0)
+    due_us = max(failover_us, timeout_us) + reconnect_us
+    kept_trying = any(traffic.shards(event, due_us, repair_us)[shard] for event in ATTEMPTS)
+    is_idle = due_us < repair_us and not traffic.shards("answered", failover_us, run.ended_us)[shard]
+    if not is_served and (kept_trying or is_idle):
+        return (
+            f"the new primary of shard {shard} answered none of its commands before the fault was over; it "
+            "must find that primary and go on working"
+        )
+    return ""
+
+
+def _repair_us(run: Observations, fault: StepDone) -> int:
+    """Return when the repair of `fault` began, or when another fault began if that was earlier."""
+    others_us = (
+        other.began_us
+        for other in run.steps
+        if other.began_us > fault.began_us
+        and (other.is_fault or (other.step.action in REPAIRS and _overlaps(other.nodes, fault.nodes)))
+    )
+    return min(period_of(fault).until_us - fault.overrun_us, run.ended_us, *others_us)
+
+
+def _overlaps(repaired: Collection[NodeId], nodes: Collection[NodeId]) -> bool:
+    """Return whether a repair concerns any of `nodes`. A repair without nodes concerns all."""
+    return not repaired or any(node in nodes for node in repaired)
+
+
 def _why_retry_untested(traffic: Traffic, run: Observations, done_us: int | None) -> str:
     """Return a reason if the silent faults missed a write that may not be idempotent, or "" if they did not.
 
@@ -251,16 +309,15 @@ def _effects_end_us(fault: StepDone) -> int:
     return max(until_us, from_us + FAULT_US_LEAST)
 
 
-def _faults_met(traffic: Traffic, run: Observations) -> dict[ShardId, StepDone]:
-    """Return, for each shard, the last fault that reached the program while it tried to use that shard."""
-    met: dict[ShardId, StepDone] = {}
+def _faults_met(traffic: Traffic, run: Observations) -> Iterator[tuple[ShardId, StepDone]]:
+    """Yield each fault that reached the program while it tried to use a shard, together with that shard."""
     for fault in _decisive_faults(run):
         period, until_us = period_of(fault), _effects_end_us(fault)
         attempts = traffic.shards("unanswered", fault.began_us - BUCKET_US, until_us)
         for event in ATTEMPTS:
             attempts += traffic.shards(event, period.from_us, until_us)
-        met |= dict.fromkeys(sorted(_shards_reached(traffic, run, fault) & attempts.keys()), fault)
-    return met
+        for shard in sorted(_shards_reached(traffic, run, fault) & attempts.keys()):
+            yield shard, fault
 
 
 def interference(traffic: Traffic, run: Observations, until_us: int) -> str:

@@ -20,6 +20,7 @@ from azimuth.cluster.live.faults.silence import Silence
 from azimuth.cluster.types import NodeId, ShardId
 
 BUCKET_US: Final = 10_000
+WAIT_US_LEAST: Final = 250_000
 ERROR_KINDS_MAX: Final = 20  # scripts can return any error code
 ERROR_CODE_BYTES_MAX: Final = 24
 
@@ -53,6 +54,15 @@ class Write(NamedTuple):
     is_reply_dropped: bool
 
 
+class Wait(NamedTuple):
+    """The time in which a command had no reply, and its connection stayed open."""
+
+    place: Place
+    from_us: int
+    until_us: int
+    is_blocking: bool
+
+
 @dataclass(slots=True)
 class Traffic:
     """The number of events of each kind, by their place and the start of their time bucket in
@@ -67,6 +77,8 @@ class Traffic:
     # The shards for which a command still waited on a silent connection when they last answered.
     hanging: set[ShardId] = field(default_factory=set)
     writes: set[Write] = field(default_factory=set)
+    waits: list[Wait] = field(default_factory=list)  # of WAIT_US_LEAST or more, not on silent connections
+    timeouts: list[tuple[int, ShardId]] = field(default_factory=list)  # when it closed a silent connection
 
     def add(self, event: Event, at_us: int, place: Place) -> None:
         self.buckets[event][at_us - at_us % BUCKET_US, place] += 1
@@ -157,7 +169,15 @@ class TrafficMeter:
         shards of those commands that it lost on a silent connection."""
         with self._lock:
             self._traffic.hanging.update(hanging)
+            self._traffic.timeouts += [(self.now_us(), shard) for shard in hanging]
             self._traffic.longest_pause_us = max(self._traffic.longest_pause_us, self.now_us() - since_us)
+
+    def end_wait(self, command: Pending) -> None:
+        """Record that `command` has received any reply, or that its connection has closed."""
+        if (now_us := self.now_us()) - command.sent_us >= WAIT_US_LEAST:
+            wait = Wait(command.place, command.sent_us, now_us, command.kind.is_blocking)
+            with self._lock:
+                self._traffic.waits.append(wait)
 
     def _extend_pause(self, command: Pending, *, ends: bool) -> None:
         now_us, shard = self.now_us(), command.place.shard
@@ -299,6 +319,8 @@ class ConnectionObserver:
 
     def _count_reply(self, command: Pending, reply: bytes) -> None:
         kind, is_error = command.kind, reply[:1] == b"-"
+        if not self._is_silent:
+            self._meter.end_wait(command)
         if reply.startswith(NOT_EXECUTED):
             return
         # A script that fails keeps its earlier writes.
@@ -336,6 +358,8 @@ class ConnectionObserver:
         self._in_use = None
 
     def on_closed(self) -> None:
+        if self._waiting and not self.is_silent():
+            self._meter.end_wait(self._waiting[0])
         self._abandon_commands()
         if self._lost_us is not None:
             self._meter.add_wait(self._lost_us, self._hanging)

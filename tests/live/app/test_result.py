@@ -31,7 +31,7 @@ def kill(from_s, until_s, nodes=("0001-001", "0002-003"), hit=("0001",), took_us
     return StepDone(from_s * SECOND, until_s * SECOND, step, nodes, hit, took_us=took_us)
 
 
-def observed(*faults):
+def observed(*faults, ended_s=12):
     """Return a run in which shard 0001 fails over after 4 seconds."""
     primaries = [
         PrimarySeen(0, *PRIMARY),
@@ -39,7 +39,14 @@ def observed(*faults):
         PrimarySeen(4 * SECOND, "0001", "0001-002"),
     ]
     scenario = Scenario("s", "t", "s", 10_000)
-    return Observations(scenario=scenario, seed=1, topology=TOPOLOGY, steps=list(faults), primaries=primaries)
+    return Observations(
+        scenario=scenario,
+        seed=1,
+        topology=TOPOLOGY,
+        steps=list(faults),
+        primaries=primaries,
+        ended_us=ended_s * SECOND,
+    )
 
 
 FAULTS = observed(kill(3, 5), kill(7, 7))
@@ -179,6 +186,70 @@ def test_the_summary_of_a_run_through_a_router_names_what_was_not_tested():
     run = {"application": {**app.as_json(), "failovers": 1}, "expectations": [check.as_json()]}
     shown = "\n".join(line.plain for line in program_lines(run))
     assert "timeouts and retries are untested" in shown and "no fault in shard 0002" in shown
+
+
+NEW_PRIMARY = Place("0001", "0001-002")
+
+
+def paused_run(until_s, ended_s):
+    """Return a run whose primary is paused after 3 seconds. The repair takes a second."""
+    fault = replace(kill(3, until_s + 1), step=Step(1, Trigger(at_ms=0), "pause", None), overrun_us=SECOND)
+    return observed(fault, ended_s=ended_s)
+
+
+def program_that_waits(until_s, *answered_s, command="INCR b", is_closed=False):
+    """Return a program whose command waits at the old primary, and which uses the new one at `answered_s`."""
+    meter, silence = Meter(), Silence()
+    old, new = meter.observe(PRIMARY, silence), meter.observe(NEW_PRIMARY, silence)
+    events = [
+        (1, old.on_request_bytes, commands("GET b")),
+        (1, old.on_reply_bytes, b":1\r\n"),
+        (3.5, old.on_request_bytes, commands(command)),
+        (until_s, old.on_closed) if is_closed else (until_s, old.on_reply_bytes, b"-MOVED 1 a:1\r\n"),
+    ]
+    for at_s in answered_s:
+        events += [(at_s, new.on_request_bytes, commands("GET b")), (at_s, new.on_reply_bytes, b":1\r\n")]
+    for at_s, call, *arguments in sorted(events, key=lambda event: event[0]):
+        meter.at_ms = int(at_s * 1000)
+        call(*arguments)
+    return ProgramRun(ending(), meter.take())
+
+
+@pytest.mark.parametrize(("until_s", "ended_s"), [(12, 12), (9, 12), (5, 12), (5, 5)])
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_program_that_only_the_repair_releases_is_not_verified(until_s, ended_s, is_closed):
+    frozen = program_that_waits(until_s + 0.1, until_s + 0.2, is_closed=is_closed)
+    check = exposure_check(frozen, paused_run(until_s, ended_s))
+    assert check.verdict is Verdict.NOT_VERIFIED and "waited until the fault was over" in check.found
+    with_timeout = program_that_waits(4.5, 4.6, is_closed=is_closed)
+    assert exposure_check(with_timeout, paused_run(until_s, ended_s)).verdict is Verdict.HELD
+
+
+@pytest.mark.parametrize(
+    ("command", "verdict"), [("INCR b", Verdict.NOT_VERIFIED), ("BLPOP b 30", Verdict.HELD)]
+)
+def test_a_working_thread_does_not_verify_a_frozen_one(command, verdict):
+    program = program_that_waits(9.1, 5, 6, 10, command=command)
+    assert exposure_check(program, paused_run(9, 12)).verdict is verdict
+
+
+def test_a_program_that_waits_for_a_shard_without_a_new_primary_is_verified():
+    run = paused_run(9, 12)
+    run.primaries = [seen for seen in run.primaries if seen.at_us == 0]
+    assert exposure_check(program_that_waits(9.1, 10.1), run).verdict is Verdict.HELD
+
+
+@pytest.mark.parametrize(
+    ("program", "verdict"),
+    [
+        (run_of([1, 10], refused=[3.5, 5, 7, 8.5]), Verdict.NOT_VERIFIED),  # it tries only the dead node
+        (run_of([1, 13], refused=[3.5]), Verdict.NOT_VERIFIED),  # it only reads back after the scenario
+        (run_of([1, 10], refused=[3.5]), Verdict.HELD),  # it has a long backoff
+        (run_of([1, 8, 10], refused=[3.5, 5, 7]), Verdict.HELD),
+    ],
+)
+def test_a_program_must_find_the_new_primary_of_a_killed_one(program, verdict):
+    assert exposure_check(program, observed(kill(3, 9))).verdict is verdict
 
 
 def test_a_run_without_faults_is_not_verified():
