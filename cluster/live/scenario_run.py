@@ -11,7 +11,8 @@ step that never began would have tested nothing.
 
 The phases of a run: start the cluster, start the clients, wait for a first acknowledgement in each client
 process, run the steps for `duration_ms`, stop the clients, heal everything, wait until every shard serves and
-all nodes have caught up, read every key back, check the history, and compare the replicas' digests.
+all nodes have caught up, read every key back, check the history, compare the replicas' digests, and look for
+nodes that have crashed.
 
 However a run ends, even by Ctrl-C or SIGKILL, its processes, namespaces, mounts and files are removed.
 """
@@ -49,6 +50,7 @@ from azimuth.cluster.live.timers import ConcurrentTimers, Timers
 from azimuth.cluster.runtime.config import Durability
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.sim.checkers import check_digests, check_history
+from azimuth.cluster.sim.kernel.environment import BUG
 from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState
 from azimuth.cluster.sim.scenario.schema import Scenario, Step
 from azimuth.cluster.sim.scenario.steps import StepRunner
@@ -467,6 +469,7 @@ class LiveRun:
         self._compare_digests(cluster, record)
         if not record.why_unverifiable:
             record.violations += check_history(record.history, record.clock_skew_us)
+        record.violations += [Violation(BUG, node, f"{node} {text}") for node, text in cluster.bugs()]
         record.versions = versions(watch.answers)
 
     def _tick(self, scene: LiveScene, cluster: LiveCluster, workers: Workers, end_us: int) -> None:
@@ -495,7 +498,9 @@ class LiveRun:
 
     def _supervise(self, cluster: LiveCluster, timers: Timers) -> None:
         """Restart nodes that exited without being killed by a step, as a process supervisor would."""
-        for node in cluster.ended():
+        ended = cluster.ended()
+        cluster.record_exits()
+        for node in ended:
             last = self._restarted.get(node, 0.0)
             has_step = node in cluster.down or timers.is_reserved(node)
             if time.monotonic() - last >= RESTART_PAUSE_S and not has_step:

@@ -53,6 +53,7 @@ from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.faults.shim_control import ShimControl
 from azimuth.cluster.live.faults.silence import Silence
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
+from azimuth.cluster.live.harness.crashes import logged_bugs, unreported_crash
 from azimuth.cluster.live.harness.maintenance import Draining, Scaling, Upgrading, Work
 from azimuth.cluster.live.harness.resharding import Emptying
 from azimuth.cluster.live.harness.setup import configured, create_users, with_announced_ports
@@ -182,6 +183,7 @@ def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
 
 class LiveLauncher(Launcher):
     reachable = True  # False if the nodes' ports are in other network namespaces and cannot be checked
+    killed: set[ProcessRef]  # by `strike`
 
     def _check_ports(self, nodes: Sequence[NodeId]) -> None:
         if self.reachable:
@@ -211,7 +213,9 @@ class LiveLauncher(Launcher):
 
         Such an operation holds the cluster directory's lock, so this method does not take that lock.
         """
-        kill_families([ref for node, ref in self.running().items() if node in nodes])
+        processes = [ref for node, ref in self.running().items() if node in nodes]
+        self.killed |= set(processes)
+        kill_families(processes)
 
 
 class LiveCluster:
@@ -241,6 +245,9 @@ class LiveCluster:
         self._power_cuts = itertools.count(seed)  # every second one loses all unsynced data
         self._ports = ports
         self.launcher = LiveLauncher(directory, argv_of=self._argv)
+        self.launcher.killed = set()
+        self._exits: dict[ProcessRef, tuple[NodeId, str]] = {}  # that no step caused; "" if it was no crash
+        self._filled: set[NodeId] = set()  # nodes whose log may lack lines, because their disk was full
         self._supervisor = copy(self.launcher)
         self._supervisor.lock_timeout_s = 0
         self.known: dict[NodeId, NodeSpec] = {}  # every node that has ever been a member
@@ -431,6 +438,25 @@ class LiveCluster:
         running = self.launcher.running()
         return [node.id for node in self.topology.nodes if node.id not in {*running, *self.down}]
 
+    def record_exits(self) -> None:
+        """Record why nodes have exited by themselves. Call this before they are started again."""
+        for node, ref in self.launcher.state().nodes.items():
+            if not (is_alive(ref) or ref in self.launcher.killed or ref in self._exits or self.works):
+                is_logged = self.durability == "journal" and node not in self._filled
+                self._exits[ref] = node, unreported_crash(self._log_of(node)) if is_logged else ""
+
+    def bugs(self) -> list[tuple[NodeId, str]]:
+        """Return each node that has crashed or logged a bug so far, with a description of that."""
+        self.record_exits()
+        logged = [(node, text) for node in sorted(self.known) for text in logged_bugs(self._log_of(node))]
+        return list(dict.fromkeys([*logged, *((node, text) for node, text in self._exits.values() if text)]))
+
+    def _log_of(self, node: NodeId) -> str:
+        try:
+            return self.launcher.log_path(node).read_text(encoding="utf-8", errors="replace")
+        except OSError:  # the node has been removed
+            return ""
+
     # -- processes -------------------------------------------------------------------------------------
 
     def restart(self, node: NodeId) -> bool:
@@ -453,6 +479,7 @@ class LiveCluster:
         return lambda: self.start(nodes)
 
     def start(self, nodes: Sequence[NodeId]) -> None:
+        self.record_exits()
         self.down.difference_update(nodes)
         self.launcher.start_concurrently(nodes)
         self.silence.repair("start", nodes)
@@ -567,6 +594,7 @@ class LiveCluster:
             # Space that the WAL has preallocated stays writable on a full tmpfs, so use the shim as well.
             self._controls[node].disk_full(True)
             if node in self._disks:
+                self._filled.add(node)
                 self._disks[node].fill()
         return lambda: self.disk_heal(nodes)
 

@@ -1,0 +1,52 @@
+"""Finds the bugs of a live run's nodes in their logs.
+
+The runner restarts a node that has exited, and the other members hide its absence from the clients. Without
+this check, a run would hold although a node had crashed.
+"""
+
+import json
+from collections.abc import Iterator
+from typing import Any, Final
+
+from azimuth.cluster.front.engine import client_errors
+
+BUG_EVENTS: Final = {"bug": "crashed", client_errors.EVENT: "closed a connection because of a bug"}
+EXIT_EVENTS: Final = frozenset({"bug", "disk_failed", "log_lost", "newer_format", "node_stopped"})
+MESSAGE_PREFIX: Final = "azimuth: "  # of the last line of a node that cannot start, or that C has ended
+FATAL_PREFIX: Final = f"{MESSAGE_PREFIX}fatal: "
+TRACEBACK: Final = "Traceback (most recent call last):"
+
+
+def _event_of(line: str) -> dict[str, Any]:
+    """Return the fields of a log event, or no fields if `line` is other text."""
+    try:
+        fields = json.loads(line)
+    except ValueError:
+        return {}
+    return fields if isinstance(fields, dict) else {}
+
+
+def logged_bugs(log: str) -> Iterator[str]:
+    """Yield a description of each bug that a node has reported in `log`."""
+    for line in log.splitlines():
+        fields = _event_of(line)
+        if (outcome := BUG_EVENTS.get(fields.get("event", ""))) is not None:
+            cause = str(fields.get("exception") or fields.get("message")).strip()
+            yield f"{outcome}: {cause.splitlines()[-1]}"
+        elif line.startswith(FATAL_PREFIX):
+            yield f"crashed: {line.removeprefix(FATAL_PREFIX)}"
+
+
+def unreported_crash(log: str) -> str:
+    """Describe the crash of a node that has just exited by itself, or return "" if the end of its `log` gives
+    a reason for the exit."""
+    lines = log.strip().splitlines()
+    for line in reversed(lines):
+        event = _event_of(line).get("event")
+        if line.endswith(TRACEBACK):
+            return f"crashed: {lines[-1]}"
+        if event in EXIT_EVENTS or line.startswith(MESSAGE_PREFIX):
+            return ""
+        if event == "node_started":
+            break
+    return "exited without logging a reason, as after a segmentation fault or a kill for lack of memory"

@@ -1,0 +1,64 @@
+"""A live run does not hold if a node has crashed."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from azimuth.cluster.live.harness.cluster import LiveCluster
+from azimuth.cluster.live.harness.crashes import logged_bugs, unreported_crash
+from azimuth.cluster.live.scenario_run import LiveRun
+from azimuth.cluster.sim.result.verdict import Verdict
+from tests.sim.result.runs import scenario, step
+
+
+def event(name, **fields):
+    return json.dumps({"event": name, **fields})
+
+
+STARTED = event("node_started")
+TRACE = 'Traceback (most recent call last):\n  File "node.py", line 1\nKeyError: 7\n'
+FATAL = "azimuth: fatal: a bug broke an invariant at log.c:1: n > 0"
+
+
+def test_every_logged_bug_is_found_also_before_a_restart():
+    lines = [event("bug", exception=TRACE), STARTED, "[1]", FATAL, STARTED, event("disk_failed")]
+    lines += [event("client_error_contained", exception="  File\nValueError"), event("bug", message="lost")]
+    assert list(logged_bugs("\n".join(lines))) == [
+        "crashed: KeyError: 7",
+        "crashed: a bug broke an invariant at log.c:1: n > 0",
+        "closed a connection because of a bug: ValueError",
+        "crashed: lost",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("lines", "found"),
+    [
+        ([STARTED, event("disk_failed"), event("engine_died")], ""),
+        ([STARTED, event("node_stopped")], ""),
+        ([STARTED, "azimuth: no space left on the device"], ""),
+        ([STARTED, event("node_stopped"), TRACE], "crashed: KeyError: 7"),
+        ([STARTED, event("disk_failed"), STARTED, event("became_leader")], "exited without logging a reason"),
+    ],
+)
+def test_an_exit_is_a_crash_unless_the_last_process_has_logged_its_reason(lines, found):
+    assert unreported_crash("\n".join(lines)).partition(", as after")[0] == found
+
+
+@pytest.mark.e2e
+@pytest.mark.feature("use/scenarios")
+def test_a_run_is_broken_by_a_crash_that_no_client_notices(monkeypatch):
+    kill = LiveCluster.kill
+
+    def kill_and_crash_another(cluster, nodes, **options):
+        os.kill(cluster.launcher.running()["0001-003"].pid, signal.SIGSEGV)
+        return kill(cluster, nodes, **options)
+
+    monkeypatch.setattr(LiveCluster, "kill", kill_and_crash_another)
+    result = LiveRun(scenario(step(500, "kill", "az-b", for_ms=300), ms=2000), seed=1).run().result()
+    assert [(each.kind, each.key) for each in result.violations if each.kind == "bug"] == [
+        ("bug", "0001-003")
+    ]
+    assert {check.name: check.verdict for check in result.checks}["invariants"] is Verdict.BROKEN
