@@ -24,8 +24,9 @@ from azimuth.cluster.control.snapshots.create import create_set
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.valkey.binary import can_defragment, find_engine
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.parameters import NO_DEFRAG, checked
+from azimuth.cluster.runtime.valkey.trial import can_defragment
 from azimuth.cluster.service.access import apply_acl
 from azimuth.cluster.service.registry import Registry
 from azimuth.cluster.types import ShardId, Slot

@@ -114,6 +114,12 @@ def valkey_binary() -> str:
     return str(find_engine(None))
 
 
+def conda_valkey_binary() -> str | None:
+    """Return the path of the Valkey server that `make valkey` installs, or None if it is not installed."""
+    path = Path(sys.prefix) / "valkey" / "bin" / "valkey-server"
+    return str(path) if path.exists() else None
+
+
 def redis_binary() -> str | None:
     """Return the path of `redis-server` (Debian's Redis 7), or None if it is not installed."""
     return shutil.which("redis-server")

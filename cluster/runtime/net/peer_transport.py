@@ -65,7 +65,7 @@ from azimuth.cluster.types import Log, NodeId, Subscribers
 
 PATH = "/azimuth.raft.Peer/Exchange"
 GRPC_BYTES_MAX = 80 << 20
-MESSAGE_BYTES_MAX = 76 << 20  # an entry of 64 MB plus a margin
+MESSAGE_BYTES_MAX = 76 << 20  # an entry of 72 MB (ENTRY_BYTES_MAX) plus a margin
 FRAME_BYTES_MAX = 4 << 20  # messages are batched into a frame up to this size
 NATIVE_MESSAGE_BYTES_MAX = 1000 << 10  # the C extension cannot split a message over HTTP/2 frames
 QUEUE_BYTES_MAX = 16 << 20  # a message larger than a frame is accepted if a frame would fit

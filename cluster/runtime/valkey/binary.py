@@ -14,6 +14,7 @@ from pathlib import Path
 
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.rdb.encoding import is_known_version
 from azimuth.cluster.runtime.system.directory import expanded
 from azimuth.cluster.runtime.valkey.modules import ModuleFile, module_options
 
@@ -28,7 +29,7 @@ BACKLOG = "10mb"
 # most 17 MB.
 ENGINE_ENVIRONMENT = {"GLIBC_TUNABLES": "glibc.malloc.tcache_count=2048:glibc.malloc.tcache_max=512"}
 GUARD = "signal" if sys.platform == "linux" else "pipe"  # see guard.py
-BULK_BYTES_MAX = 64 * 1024 * 1024  # the largest value; also the limit for a log entry
+BULK_BYTES_MAX = 64 * 1024 * 1024  # the largest value; a log entry may have 72 MB (ENTRY_BYTES_MAX)
 
 # The smallest RDB that Valkey 8-9 and Redis 7 load: magic and format version 9 (Redis 5's, read by all),
 # the opcode EOF, and eight zero bytes where the CRC-64 would be, which means "no checksum".
@@ -94,14 +95,16 @@ def check_engine(path: Path) -> str:
     return checked_version(found[1], found[2])
 
 
-def can_defragment(path: Path) -> bool:
-    """Return whether the engine at `path` is built with jemalloc, which `activedefrag` needs."""
-    try:
-        return (
-            b"malloc=jemalloc" in subprocess.run([path, "--version"], capture_output=True, timeout=10).stdout
+def check_rdb_version(function_dump: object) -> None:
+    """Raise EngineError if the engine writes an RDB format that Azimuth cannot read, because every snapshot
+    would then be rejected. `function_dump` is the engine's reply to FUNCTION DUMP, which has that version."""
+    if not isinstance(function_dump, bytes):
+        raise EngineError(f"the engine does not answer FUNCTION DUMP: {function_dump}")
+    if not is_known_version(version := int.from_bytes(function_dump[-10:-8], "little")):
+        raise EngineError(
+            f"the engine writes RDB version {version}, which this version of azimuth cannot read, so no "
+            "snapshot would be accepted: upgrade azimuth, or use an older engine"
         )
-    except (OSError, subprocess.TimeoutExpired):
-        return False
 
 
 def checked_version(product: str, version: str) -> str:

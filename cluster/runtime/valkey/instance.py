@@ -39,7 +39,13 @@ from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.front.search.rescan import COMMANDS_TO_RESCAN
 from azimuth.cluster.runtime.memory.engine import EngineMemory
 from azimuth.cluster.runtime.valkey import rdb_version
-from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, command_line, parse_info, version_in_info
+from azimuth.cluster.runtime.valkey.binary import (
+    EMPTY_RDB,
+    check_rdb_version,
+    command_line,
+    parse_info,
+    version_in_info,
+)
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.module_loading import sync_modules
@@ -173,6 +179,7 @@ class EngineInstance:
         """
         info = parse_info(await self._ask("INFO", "server", "memory"))
         version = version_in_info(info)
+        check_rdb_version(await self._ask("FUNCTION", "DUMP"))
         self._shrinks_in_place = info.get("mem_allocator") == "libc" and sys.platform == "linux"
         await self._ask("CONFIG", "SET", "masterauth", self.secret)
         self._version = version.split()[-1]

@@ -24,7 +24,7 @@ AUTO: Final = "auto"  # for `maxmemory`: computed by each node (runtime/memory/n
 _INT_MAX: Final = 2**31 - 1
 _HZ_MAX: Final = 500
 _OUTPUT_LIMITS: Final = "the node has fixed limits for clients that do not read their replies"
-NO_DEFRAG: Final = "the engine is built without jemalloc, so it cannot defragment"
+NO_DEFRAG: Final = "the engine is not built with its own jemalloc, so it cannot defragment"
 
 
 class Parameter(NamedTuple):
@@ -39,7 +39,9 @@ class Parameter(NamedTuple):
 
 _SINCE_0_2: Final[dict[str, Parameter]] = {
     "activedefrag": Parameter(
-        "no", "defragment while serving; needs an engine with jemalloc, unlike the bundled one", _YES_NO
+        "no",
+        "defragment while serving; needs an engine with its own jemalloc, unlike the bundled one",
+        _YES_NO,
     ),
     "active-expire-effort": Parameter("1", "how eagerly expired keys are looked for", least=1, most=10),
     "busy-reply-threshold": Parameter("5000", "ms after which a script can be killed, and others hear BUSY"),

@@ -23,6 +23,7 @@ from azimuth.cluster.runtime.valkey.binary import (
     GUARD,
     MAXCLIENTS,
     SOCKET_PATH_BYTES_MAX,
+    check_rdb_version,
     command_line,
     describe_exit,
     guarded,
@@ -49,11 +50,12 @@ def try_engine(
     """Check that the Valkey executable `path` works with `modules`, by starting it, sending PING and stopping
     it. Returns the modules with the names and versions that they report.
 
-    This takes about 0.1 s. Raises EngineError, with Valkey's reason, if Valkey does not answer. Without
-    modules, the check is skipped if the temporary directory's path is too long for a Unix socket.
+    This takes about 0.1 s. Raises EngineError if Valkey does not answer, or writes an unknown RDB format.
+    Without modules, the check is skipped if the temporary directory's path is too long for a Unix socket.
     """
     try:
         with trial_engine(path, timeout_s, modules) as socket_path:
+            check_rdb_version(ask(socket_path, b"FUNCTION", b"DUMP"))
             return listed_modules(ask(socket_path, b"MODULE", b"LIST"), modules) if modules else ()
     except _PathTooLong:
         if modules:
@@ -89,6 +91,16 @@ def trial_engine(path: Path, timeout_s: float, modules: Sequence[ModuleFile]) ->
 def identify_modules(engine: Path, modules: Sequence[ModuleFile]) -> tuple[InstalledModule, ...]:
     """Return `modules` with their names and versions. Calls `try_engine` unless there are no modules."""
     return try_engine(engine, IDENTIFY_TIMEOUT_S, modules=modules) if modules else ()
+
+
+def can_defragment(path: Path) -> bool:
+    """Return whether the engine at `path` accepts `activedefrag yes`. That needs the modified jemalloc of the
+    engine's sources, which `--version` does not distinguish from a distribution's jemalloc."""
+    try:
+        with trial_engine(path, IDENTIFY_TIMEOUT_S, ()) as socket_path:
+            return ask(socket_path, b"CONFIG", b"SET", b"activedefrag", b"yes") == b"OK"
+    except EngineError:
+        return False
 
 
 def ask(socket_path: Path, *words: bytes) -> object:

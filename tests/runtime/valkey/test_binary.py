@@ -1,5 +1,6 @@
 """Test finding and checking the engine's executable."""
 
+import re
 import tempfile
 from pathlib import Path
 
@@ -7,9 +8,11 @@ import psutil
 import pytest
 
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.rdb import encoding
 from azimuth.cluster.runtime.valkey.binary import check_engine, checked_version, find_engine
-from azimuth.cluster.runtime.valkey.trial import try_engine
-from tests.support.engine_driver import fake_engine
+from azimuth.cluster.runtime.valkey.trial import can_defragment, try_engine
+from tests.support.engine_driver import Recorder, fake_engine, new_engine
+from tests.support.stock_engine import redis8_binary, redis_binary, stock_engine, valkey_binary
 
 
 def test_bundled_engine_is_found_and_accepted() -> None:
@@ -78,6 +81,30 @@ def test_program_that_cannot_run_raises_engine_error(tmp_path: Path) -> None:
 
 def test_bundled_engine_passes_the_trial_start() -> None:
     try_engine(find_engine(None))
+
+
+async def test_engine_with_an_unknown_rdb_version_is_refused_at_its_start(tmp_path, monkeypatch):
+    monkeypatch.setattr(encoding, "VALKEY_VERSION_MAX", encoding.VALKEY_VERSION - 1)
+    complaint = r"writes RDB version 8\d, which this version of azimuth cannot read"
+    with pytest.raises(EngineError, match=complaint):
+        try_engine(find_engine(None))
+    recorder = Recorder()
+    engine = new_engine("valkey", tmp_path / "engine", recorder)
+    engine.boot()
+    _, reason = await recorder.until_event("died")
+    await engine.wait_ended()
+    assert re.search(complaint, reason)
+
+
+@pytest.mark.parametrize("find_binary", [valkey_binary, redis_binary, redis8_binary])
+def test_engine_can_defragment_only_if_it_accepts_activedefrag(find_binary):
+    """Debian's Redis reports jemalloc in its version, and refuses the parameter nevertheless."""
+    if (binary := find_binary()) is None:
+        pytest.skip("this engine is not installed")
+    with stock_engine(binary) as engine, engine.connect() as connection:
+        connection.call(b"CONFIG", b"SET", b"activedefrag", b"yes")
+        is_on = connection.call(b"CONFIG", b"GET", b"activedefrag")[1] == b"yes"
+    assert can_defragment(Path(binary)) == is_on
 
 
 @pytest.mark.parametrize(
