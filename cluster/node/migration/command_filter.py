@@ -122,6 +122,7 @@ class CommandFilter:
         except Err:
             raise CannotFollow(
                 f"{describe(name, words[1:2])} is a command that this cluster's engine does not have"
+                + (" with these arguments" if self._table.name_of(words) or name in _REBUILT else "")
             ) from None
         keys = spec.keys(words)
         if not keys:
@@ -152,7 +153,7 @@ class CommandFilter:
         if name == b"publish":
             return [words] if self._publishes else []
         if name == b"spublish":
-            is_ours = len(words) == 3 and self._scope.owns(words[1]) and not words[1].startswith(_INTERNAL)
+            is_ours = len(words) > 1 and self._scope.owns(words[1]) and not words[1].startswith(_INTERNAL)
             return [words] if is_ours else []
         if name in _SCRIPTS:
             count = int(words[2]) if len(words) > 2 and words[2].isdigit() else 0
@@ -226,6 +227,7 @@ class CommandFilter:
 
 
 _SPECIAL: Final = frozenset({b"function", b"publish", b"spublish", *_RESHARDING, *_SCRIPTS, *_WITHOUT_EFFECT})
+_REBUILT: Final = frozenset({*EMULATIONS, *REWRITES})
 _ADAPTED: Final = frozenset({"restore", "move", "copy", *_REPLACED})
 
 

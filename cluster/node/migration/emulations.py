@@ -7,6 +7,8 @@
 | XCFGSET, XIDMPRECORD | nothing: they concern idempotent producers, which a copy leaves out too |
 | BITOP DIFF, DIFF1, ANDOR and ONE | several BITOP commands, if the destination can hold the steps |
 
+A command with an unknown option is not emulated, so the engine executes or refuses it as it is.
+
 Only the effects of a script reach the log, so replicas, followers and the archive never see these names.
 """
 
@@ -39,23 +41,30 @@ def _strategy(options: Words) -> bytes:
     return next((option for option in options if option in _STRATEGIES), b"keepref")
 
 
-def _xdelex(words: Words) -> list[Words]:
+def _xdelex(words: Words) -> list[Words] | None:
     ids, options = _ids_and_options(words[2:])
+    if any(option not in _STRATEGIES for option in options):
+        return None
     if _strategy(options) == b"keepref":
         return [[b"XDEL", words[1], *ids]]
     return [_script(_DELETE_LUA, words[1], _strategy(options), b"0", b"", *ids)]
 
 
-def _xackdel(words: Words) -> list[Words]:
+def _xackdel(words: Words) -> list[Words] | None:
     ids, options = _ids_and_options(words[3:])
+    if any(option not in _STRATEGIES for option in options):
+        return None
     return [_script(_DELETE_LUA, words[1], _strategy(options), b"1", words[2], *ids)]
 
 
-def _xnack(words: Words) -> list[Words]:
+def _xnack(words: Words) -> list[Words] | None:
     ids, (mode, *options) = _ids_and_options(words[3:])
     count = _DELIVERIES_MAX if mode == b"fatal" else b""
-    if b"retrycount" in options:
-        count = options[options.index(b"retrycount") + 1]
+    while b"retrycount" in options:
+        at = options.index(b"retrycount")
+        count, options = options[at + 1], options[:at] + options[at + 2 :]
+    if mode not in (b"silent", b"fail", b"fatal") or any(option != b"force" for option in options):
+        return None
     return [_script(_RELEASE_LUA, words[1], words[2], mode, count, b"%d" % (b"force" in options), *ids)]
 
 
@@ -63,9 +72,10 @@ def _trim(words: Words) -> list[Words] | None:
     """Emulate XADD or XTRIM with DELREF or ACKED. rewrites.py has removed their other new options."""
     end = stream_options_end(words)
     options = [word.lower() for word in words[2:end]]
-    if (strategy := _strategy(options)) == b"keepref":
+    adds = words[0].lower() == b"xadd"
+    if (strategy := _strategy(options)) == b"keepref" or (not adds and end < len(words)):
         return None
-    commands = [[*words[:2], *words[end:]]] if words[0].lower() == b"xadd" else []
+    commands = [[*words[:2], *words[end:]]] if adds else []
     if limit := [word for word in options if word not in (strategy, b"nomkstream", b"=", b"~")]:
         commands.append(_script(_TRIM_LUA, words[1], strategy, *limit))
     return commands

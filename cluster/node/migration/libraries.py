@@ -15,6 +15,10 @@ from azimuth.cluster.node.migration.rewrites import Words
 _NAME: Final = re.compile(rb"#![^\n]*?\s(?i:name)=[\"']?(\w+)")
 
 
+def _are_among(options: Words, *known: bytes) -> bool:
+    return all(option.lower() in known for option in options)
+
+
 class Libraries:
     def __init__(
         self,
@@ -34,13 +38,13 @@ class Libraries:
         """Return the commands that carry out the source's FUNCTION command `words`. Raises CannotFollow if it
         is not understood."""
         match [word.lower() for word in words[1:2]], words[2:]:
-            case [b"load"], [*_, code]:
+            case [b"load"], [*options, code] if _are_among(options, b"replace"):
                 return self._load([code])
             case [b"delete"], [name]:
                 return self._delete([name])
-            case [b"flush"], _:
+            case [b"flush"], options if _are_among(options, b"async", b"sync"):
                 return self.replace([])
-            case [b"restore"], [payload, *policy]:
+            case [b"restore"], [payload, *policy] if _are_among(policy, b"append", b"flush", b"replace"):
                 try:
                     codes = self._links.libraries_in(payload)
                 except ValueError as error:
@@ -48,7 +52,7 @@ class Libraries:
                 flushes = [word.lower() for word in policy] == [b"flush"]
                 return self.replace(codes) if flushes else self._load(codes)
             case _:
-                raise CannotFollow(f"{describe(b' '.join(words[:2]), [])} is not supported")
+                raise CannotFollow(f"{describe(b' '.join(words[:2]), [])} is not supported in this form")
 
     def replace(self, codes: Sequence[bytes]) -> list[Words]:
         """Return the commands that replace all libraries of this source with `codes`."""

@@ -19,6 +19,12 @@ def _set(words: Words) -> Words:
     return words
 
 
+def _delex(words: Words) -> Words:
+    """Turn DELEX (Redis 8.4) into DEL, unless it has an option other than a condition on the value."""
+    is_known = len(words) == 2 or (len(words) == 4 and words[2].lower() in _SET_CONDITIONS)
+    return [b"DEL", words[1]] if is_known else words
+
+
 def _stream_option_size(words: Words, at: int) -> int:
     """Return the number of words in the option of XADD or XTRIM at `at`, or 0 if no option is there."""
     match words[at].lower() if at < len(words) else b"":
@@ -73,7 +79,7 @@ REWRITES: Final[dict[bytes, Callable[[Words], Words]]] = {
     b"xtrim": _stream_options,
     b"hsetex": lambda words: _fields_last(words, 2),
     b"hpexpireat": lambda words: _fields_last(words, 1),
-    b"delex": lambda words: [b"DEL", *words[1:2]],  # Redis 8.4
+    b"delex": _delex,
     b"msetnx": lambda words: [b"MSET", *words[1:]],
     b"restore-asking": lambda words: [b"RESTORE", *words[1:]],  # sent by MIGRATE
 }

@@ -28,6 +28,14 @@ _NOT_WRITES: Final = frozenset({b"multi", b"exec", b"select", b"ping", b"replcon
 _ANY_DATABASE: Final = -1
 
 
+def _has_unknown_option(name: bytes, words: Words) -> bool:
+    """Return whether a command of `_CONTROL` has an argument that the parser would ignore. The conditions of
+    an EXEC in the stream are known to have held."""
+    if name in (b"flushall", b"flushdb"):
+        return any(word.lower() not in (b"async", b"sync") for word in words[1:])
+    return name != b"exec" and len(words) > (2 if name == b"select" else 1)
+
+
 @dataclass(slots=True)
 class Segment:
     """A part of the stream that the shard commits atomically, together with `position`."""
@@ -153,6 +161,10 @@ class StreamParser:
             target.commands.append((database, command))
 
     def _on_control(self, name: bytes, words: Words) -> None:
+        if _has_unknown_option(name, words):
+            raise CannotFollow(
+                f"{describe(name, [])} has an option that this version of azimuth does not know"
+            )
         if name == b"select":
             self._database = int(words[1])
         elif name == b"multi":

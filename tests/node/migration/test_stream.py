@@ -63,6 +63,10 @@ def kept(parser, *commands):
         ("SPUBLISH azimuth.following.{b} x", []),
         ("SPUBLISH azimuth.time.{b} x", []),
         ("FLUSHALL", ["flushall"]),
+        ("FLUSHALL async", ["flushall"]),
+        ("DELEX b IFEQ x", ["DEL b"]),
+        ("SPUBLISH b x NEW", ["SPUBLISH b x NEW"]),
+        ("XTRIM b MAXLEN = 5 DELREF NEW", ["XTRIM b MAXLEN = 5 DELREF NEW"]),
     ],
 )
 def test_shard_keeps_its_part_of_a_command(table, command, expected):
@@ -82,6 +86,16 @@ def test_shard_keeps_its_part_of_a_command(table, command, expected):
         (["RESTORE b 0 unreadable"], "RESTORE 'b' cannot be converted: it has an unknown type"),
         (["HPEXPIREAT b 9 FIELDS 1 " + "f" * 70_000], "HPEXPIREAT 'b' exceeds a limit"),
         (["DEBUG RELOAD"], "DEBUG has no keys"),
+        (["FLUSHALL MATCH b*"], "FLUSHALL has an option that this version of azimuth does not know"),
+        (["SELECT 0 NEW"], "SELECT has an option"),
+        (["MULTI NEW"], "MULTI has an option"),
+        (["FUNCTION FLUSH NEW"], "FUNCTION FLUSH is not supported in this form"),
+        (["FUNCTION LOAD NEW code"], "FUNCTION LOAD is not supported in this form"),
+        (["FUNCTION RESTORE payload NEW"], "FUNCTION RESTORE is not supported in this form"),
+        (["DELEX b NEW x"], "DELEX 'b' .* with these arguments"),
+        (["XDELEX b NEW IDS 1 1-1"], "XDELEX 'b' .* with these arguments"),
+        (["XACKDEL b g NEW IDS 1 1-1"], "XACKDEL 'b' .* with these arguments"),
+        (["XNACK b g FAIL IDS 1 1-1 RETRYCOUNT 2 NEW"], "XNACK 'b' .* with these arguments"),
         (["SELECT x"], "invalid command at offset 0"),
     ],
 )
