@@ -54,6 +54,14 @@ def test_cursor_belongs_to_its_user_and_needs_the_right_to_read(node):
     assert node.ask(f"DEL idx {number}") == b"OK"
 
 
+@pytest.mark.parametrize("action", ["READ", "DEL", "GC"])
+def test_unknown_option_is_refused(node, action):
+    _, number = node.open()
+    with pytest.raises(Err, match="argument"):
+        node.ask(f"{action} idx {number} NEW")
+    assert node.ask(f"DEL idx {number}") == b"OK"
+
+
 def test_idle_cursor_expires(node):
     _, number = node.open(b"COUNT 1 MAXIDLE 10")
     node.now_us += 9_000

@@ -22,6 +22,13 @@ SAFE_FILTERS = [
 ]
 
 
+def test_ft_drop_with_an_unknown_option_is_refused():
+    for options in ([], [b""], [b"dd"], [b"KEEPDOCS"]):
+        check_definition([b"FT.DROP", b"i", *options])
+    with pytest.raises(Err, match="Unknown argument"):
+        check_definition([b"FT.DROP", b"i", b"KEEPDOC"])
+
+
 def with_filter(expression: str) -> list[bytes]:
     return as_words(["FT.CREATE", "i", "FILTER", expression, "SCHEMA", "a", "TAG", "b", "TAG"])
 

@@ -169,7 +169,8 @@ def test_extreme_input_is_merged(engines):
     for key in "abc":
         shards.write("HSET", key, "n", "1e308")
     assert shards.call("FT.AGGREGATE idx * GROUPBY 0 REDUCE SUM 1 @n AS s") == [1, [b"s", b"inf"]]
-    assert as_map(shards.call("FT.INFO idx _WITH_INDEX_ERROR_TIME"))[b"num_docs"] == 3
+    assert as_map(shards.call("FT.INFO idx local"))[b"num_docs"] == 3
+    assert_error(shards.call("FT.INFO idx _WITH_INDEX_ERROR_TIME"), "Unknown argument")
     assert_error(shards.call("FT.SEARCH", "idx", "*=>[KNN 3 @" + "v" * 1_000_000), "This KNN clause")
 
 

@@ -70,7 +70,7 @@ class Cursors:
     ) -> bytes:
         """Answer FT.CURSOR READ, DEL or GC. `authorize(prefixes)` must raise an error if the user may no
         longer read the documents. Raises Err if the arguments are invalid or the user has no such cursor."""
-        if len(args) < 4:
+        if len(args) < 4 or (len(args) > 4 and args[1].upper() in (b"DEL", b"GC")):
             raise Err("wrong number of arguments for 'ft.cursor' command")
         action, number = args[1].upper(), whole_number(args[3], b"FT.CURSOR")
         expired = self.remove_expired()

@@ -177,7 +177,14 @@ def prefixes_to_create(args: Sequence[bytes]) -> list[bytes]:
 
 
 def check_definition(args: Sequence[bytes]) -> None:
-    """Raise Err if a command is an FT.CREATE, FT.ALTER or FT.SYNUPDATE that must not reach the log."""
+    """Raise Err if a command is an FT.CREATE, FT.ALTER or FT.SYNUPDATE that must not reach the log, or an
+    FT.DROP with an unknown option, which would delete the documents without regard to that option."""
+    if (
+        args[0].upper() == b"FT.DROP"
+        and deletes_documents(args)
+        and b"".join(args[2:]).upper() not in (b"", b"DD")
+    ):
+        raise Err("Unknown argument of FT.DROP: use KEEPDOCS, or no option to delete the documents")
     if args[0].upper() in (b"FT.CREATE", b"FT.ALTER", b"FT.SYNUPDATE") and skips_initial_scan(args):
         raise Err(f"SKIPINITIALSCAN is refused: {SKIPS_SCAN}")
     if args[0].upper() == b"FT.CREATE":

@@ -9,7 +9,7 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_set
 from azimuth.cluster.front.search import replies
 from azimuth.cluster.front.search.options import AGGREGATE_OPTIONS, SEARCH_OPTIONS, split_options
-from azimuth.cluster.front.search.plan import Plan, check_row_count, not_mergeable, only_reply
+from azimuth.cluster.front.search.plan import Plan, check_row_count, not_mergeable, only_reply, quoted
 from azimuth.cluster.front.search.rows import as_number
 
 # How the numbers in FT.INFO are merged. All others are added up, except in `_DEFINITION`.
@@ -17,10 +17,16 @@ _AVERAGED: Final = (b"_avg", b"percent_indexed", b"average_cycle_time_ms")  # by
 _HIGHEST: Final = (b"indexing", b"cleaning", b"max_doc_id", b"last_run_time_ms", b"index_capacity")
 _DEFINITION: Final = (b"index_name", b"index_options", b"index_definition", b"attributes", b"stopwords_list")
 _TEXTS: Final = (b"identifier", b"attribute", b"last indexing error", b"last indexing error key")
+# The options with which valkey-search selects the shards to ask. The node always asks all of them.
+_INFO_SCOPES: Final = b"LOCAL PRIMARY CLUSTER ALLSHARDS SOMESHARDS CONSISTENT INCONSISTENT".split()
 _NO_ERROR: Final = b"N/A\r\n"
 
 
 def plan_info(args: Sequence[bytes], protocol: int) -> Plan:
+    """Plan FT.INFO. Raises Err for an unknown option, which could change the shape of the reply."""
+    for word in args[2:]:
+        if word.upper() not in _INFO_SCOPES:
+            raise Err(f"Unknown argument {quoted(word)} of FT.INFO")
     return Plan(tuple(args[:2]), partial(_merge_statistics, protocol=protocol))
 
 
