@@ -699,6 +699,7 @@ def test_config_set_applies_to_all_nodes(world: World, primary: Member, client: 
         (["appendonly", "yes", "save", ""], "OK"),
         (["appendonly", "no"], "argument 'appendonly'"),
         (["timeout", "soon", "maxmemory", "1"], "argument 'timeout'"),
+        (["timeout", "soon", "timeout", "5"], "argument 'timeout'"),
         (["nonsense", "1"], "Unknown option"),
         (["two\r\nlines", "1"], "Unknown option"),
         (["maxmemory", "1" * 1000], "too long"),

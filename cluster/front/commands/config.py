@@ -127,16 +127,15 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
     foreign = [word for word, _ in pairs if _name(word) not in {**parameters.values, **parameters.facts}]
     if foreign:
         return encode_command([b"CONFIG", b"GET", foreign[0]]), partial(_refusal, name=foreign[0])
-    requested = {_name(word): value.decode("utf-8", "replace") for word, value in pairs}
-    errors = list(
-        filter(
-            None, (_validation_error(name, requested[name], parameters.facts.get(name)) for name in requested)
-        )
-    )
+    # A parameter may be named twice. Each of its values is validated, and the last one applies.
+    given = [(word, _name(word), value.decode("utf-8", "replace")) for word, value in pairs]
+    requested = {name: value for _, name, value in given}
+    faults = (_validation_error(name, value, parameters.facts.get(name)) for _, name, value in given)
+    errors = list(filter(None, faults))
     engine_pairs = [
-        (word, safe_value(_name(word), engine_value(_name(word), requested[_name(word)])).encode())
-        for word, _ in pairs
-        if not errors and _name(word) not in parameters.facts
+        (word, safe_value(name, engine_value(name, value)).encode())
+        for word, name, value in given
+        if not errors and name not in parameters.facts
     ]
     if (
         engine_pairs

@@ -83,7 +83,13 @@ class Relay:
 
 def redirect_at(args: list[bytes]) -> int:
     """Return the position of REDIRECT in CLIENT TRACKING, or 0 if the option or its value is missing."""
-    return next((at for at in range(3, len(args) - 1) if args[at].lower() == b"redirect"), 0)
+    at = 3
+    while at < len(args) - 1:
+        option = args[at].lower()
+        if option == b"redirect":
+            return at
+        at += 2 if option == b"prefix" else 1  # a prefix may be named "redirect"
+    return 0
 
 
 def as_message(frame: bytes) -> bytes:

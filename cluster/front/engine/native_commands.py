@@ -57,7 +57,7 @@ def _describe(spec: CommandSpec, table: CommandTable) -> NativeCommand:
     )
     return NativeCommand(
         name,
-        spec.arity,
+        spec.known_arity or spec.arity,  # C leaves a call with another arity to Python, which refuses it
         _flags(spec, knows_keys=key_specs is not None),
         _kind(spec) if is_described else Kind.PYTHON,
         needed[0] if needed else Rule.NONE,

@@ -18,7 +18,11 @@ _SECONDS_AT: Final = {
     **dict.fromkeys((b"blmpop", b"bzmpop"), 1),
 }
 _MILLISECONDS_AT: Final = {b"wait": -1, b"waitaof": -1}
-_STREAM_OPTION_WORDS: Final = {b"block": 2, b"count": 2, b"group": 3, b"noack": 1}
+_STREAM_OPTION_WORDS: Final = {
+    **dict.fromkeys((b"block", b"claim", b"count", b"maxcount", b"maxsize"), 2),
+    b"group": 3,
+    b"noack": 1,
+}
 _SECONDS: Final = re.compile(rb"\+?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?")
 _MILLISECONDS: Final = re.compile(rb"[1-9]\d*")
 _TIMEOUT_MS_MAX: Final = 1 << 53  # a greater timeout is left alone, so that the engine can refuse it

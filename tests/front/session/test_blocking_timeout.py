@@ -22,6 +22,10 @@ from azimuth.cluster.front.session.stream_positions import StreamPositions
             "XREADGROUP GROUP block 9000 NOACK BLOCK 2000 STREAMS s >",
             "XREADGROUP GROUP block 9000 NOACK BLOCK 500 STREAMS s >",
         ),
+        (
+            "XREADGROUP GROUP g c CLAIM 9000 MAXCOUNT 5 MAXSIZE 9 BLOCK 2000 STREAMS s >",
+            "XREADGROUP GROUP g c CLAIM 9000 MAXCOUNT 5 MAXSIZE 9 BLOCK 500 STREAMS s >",
+        ),
         ("WAIT 2 2000", "WAIT 2 500"),
         ("WAITAOF 0 2 2000", "WAITAOF 0 2 500"),
     ],
