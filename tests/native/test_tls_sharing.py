@@ -7,19 +7,23 @@ import ssl
 import subprocess
 import sys
 import weakref
+from collections.abc import Iterator
 from functools import partial
+from typing import NamedTuple
+from unittest.mock import Mock, call
 
 import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.control import certificates
-from azimuth.cluster.runtime.security.tls_layer import Tls
+from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
 from tests.runtime.security.planned_nodes import planned
 
 pytestmark = pytest.mark.skipif(
     native.core is None or not native.core.HAS_OPENSSL, reason="the core or Python's OpenSSL is missing"
 )
 
+BIO_C_GET_BUF_MEM_PTR = 115
 # A Python whose ssl module does not give the caller's buffers to OpenSSL.
 OTHER_BUFFERS = """
 import ssl
@@ -63,10 +67,21 @@ def test_a_connection_that_cannot_be_identified_is_refused() -> None:
             native.make_core().adopt(-1, tls)
 
 
-def test_close_notify_ends_only_the_input_of_a_connection(tmp_path) -> None:
-    from azimuth.cluster.native._native import ffi, lib  # they need the C extension
-    from azimuth.cluster.native.calls import append, as_wire, free
+class Ends(NamedTuple):
+    """Both ends of a TLS connection after the handshake."""
 
+    server: Tls
+    client: Tls
+    at_server: socket.socket
+    at_client: socket.socket
+
+    def send_and_close(self, data: bytes) -> None:
+        """Send `data` and close_notify from the client in one piece."""
+        self.at_client.sendall(self.client.encrypt(data) + self.client.end())
+
+
+@pytest.fixture
+def ends(tmp_path) -> Iterator[Ends]:
     certificates.ensure_certificates(tmp_path, planned())
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "0001-001.crt", tmp_path / "0001-001.key")
@@ -80,13 +95,60 @@ def test_close_notify_ends_only_the_input_of_a_connection(tmp_path) -> None:
         at_server.setblocking(False)
         at_client.setblocking(False)
         asyncio.run(shake_hands())
-        with pytest.raises(ssl.SSLWantReadError):
-            client.object.unwrap()
-        at_client.sendall(client._outgoing.read())
-        wire, buffer = ffi.new("Wire *", as_wire(at_server.fileno(), server.for_core)), ffi.new("Buffer *")
-        assert lib.wire_receive(wire, buffer, 1000) == lib.WIRE_ENDED
-        append(buffer[0], b"+OK\r\n")
+        yield Ends(server, client, at_server, at_client)
+
+
+@pytest.mark.parametrize("command", [b"", b"PING\r\n"])
+def test_close_notify_ends_only_the_input_of_a_connection(ends, command) -> None:
+    from azimuth.cluster.native._native import ffi, lib  # they need the C extension
+    from azimuth.cluster.native.calls import append, as_wire, free, take
+
+    ends.send_and_close(command)
+    wire = ffi.new("Wire *", as_wire(ends.at_server.fileno(), ends.server.for_core))
+    buffer = ffi.new("Buffer *")
+    assert lib.wire_receive(wire, buffer, 1000) == lib.WIRE_ENDED
+    assert take(buffer[0]) == command
+    append(buffer[0], b"+OK\r\n")
+    assert lib.wire_send(wire, buffer)
+    free(buffer[0])
+    ends.client._incoming.write(ends.at_client.recv(10_000))
+    assert ends.client.object.read() == b"+OK\r\n"
+
+
+@pytest.mark.parametrize("stays_open", [False, True])
+def test_python_reports_close_notify_behind_a_command_once(ends, stays_open) -> None:
+    inner, tcp = Mock(**{"eof_received.return_value": stays_open}), Mock(**{"is_closing.return_value": False})
+    layer = TlsLayer(ends.server, inner)
+    layer.connection_made(tcp)
+    ends.send_and_close(b"PING\r\n")
+    layer.data_received(ends.at_server.recv(10_000))
+    assert layer.eof_received() == stays_open
+    assert inner.mock_calls[1:] == [call.data_received(b"PING\r\n"), call.eof_received()]
+    assert tcp.close.called != stays_open
+
+
+def test_buffers_for_encrypted_data_are_released_and_stay_usable(ends) -> None:
+    from azimuth.cluster.native._native import ffi, lib  # they need the C extension
+    from azimuth.cluster.native.calls import append, as_wire, free, take
+
+    wire = ffi.new("Wire *", as_wire(ends.at_server.fileno(), ends.server.for_core))
+    buffer, storage, value = ffi.new("Buffer *"), ffi.new("BioStorage **"), bytes(range(256)) * 200
+
+    def capacity() -> int:
+        total = 0
+        for get_bio in (lib.openssl.SSL_get_rbio, lib.openssl.SSL_get_wbio):
+            lib.openssl.BIO_ctrl(get_bio(wire.tls), BIO_C_GET_BUF_MEM_PTR, 0, storage)
+            total += storage[0].capacity
+        return total
+
+    for _ in range(2):
+        append(buffer[0], value)
         assert lib.wire_send(wire, buffer)
-        free(buffer[0])
-        client._incoming.write(at_client.recv(10_000))
-        assert client.object.read() == b"+OK\r\n"
+        assert ends.client.decrypt(ends.at_client.recv(100_000)) == value
+        assert capacity() < len(value) // 2
+        ends.at_client.sendall(ends.client.encrypt(value))
+        assert lib.wire_receive(wire, buffer, 100_000) == lib.WIRE_OPEN
+        assert take(buffer[0]) == value
+        lib.wire_shrink_tls(wire)
+        assert capacity() == 0
+    free(buffer[0])

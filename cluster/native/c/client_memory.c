@@ -99,6 +99,7 @@ static void shrink(Buffer *buffer) {
 static void shrink_wire(const Wire *wire) {
     if (wire->stream != NULL)
         shrink(&wire->stream->received);
+    wire_shrink_tls(wire);
 }
 
 static void shrink_lane(Lane *lane) {

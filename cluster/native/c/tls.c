@@ -7,9 +7,13 @@ enum {
     WANT_READ = 2,   /* SSL_ERROR_… */
     ZERO_RETURN = 6, /* the same; the other side has sent close_notify */
     MEMORY_INFO = 3, /* BIO_CTRL_… */
+    SET_STORAGE = 114, /* BIO_C_SET_BUF_MEM */
+    GET_STORAGE = 115, /* BIO_C_GET_BUF_MEM_PTR */
+    OWNS_STORAGE = 1,  /* BIO_CLOSE */
     KIND_SSL = 0,    /* CRYPTO_EX_INDEX_… */
     RECORD_BYTES = 16 << 10,
     SEND_BYTES_MAX = 1 << 20, /* per turn */
+    STORAGE_BYTES_KEPT = 4 << 10,
 };
 
 OpenSsl openssl;
@@ -63,6 +67,7 @@ static ssize_t send_some(const Wire *wire, const char *data, size_t size) {
     if (!flush(wire))
         return -1;
     openssl.ERR_clear_error();
+    size = size < RECORD_BYTES ? size : RECORD_BYTES; /* the rest stays where the memory budget counts it */
     int taken = size > 0 ? openssl.SSL_write(wire->tls, data, (int)size) : 0;
     if (taken < 0 || (size > 0 && taken == 0)) {
         errno = EPROTO;
@@ -87,19 +92,24 @@ bool wire_send(const Wire *wire, Buffer *out) {
     return true;
 }
 
-static ssize_t receive_unencrypted(const Wire *wire, Buffer *buffer, size_t size) {
+/* Return the state of a socket after `recv` has returned `count`. */
+static WireState state_after(ssize_t count) {
+    return count == 0 ? WIRE_ENDED : count > 0 || may_try_again() ? WIRE_OPEN : WIRE_BROKEN;
+}
+
+static WireState receive_unencrypted(const Wire *wire, Buffer *buffer, size_t size) {
     ssize_t count = sys()->recv(wire->socket, buffer_reserve(buffer, size), size, MSG_DONTWAIT);
     if (count > 0)
         buffer_added(buffer, (size_t)count);
-    return count;
+    return state_after(count);
 }
 
-static ssize_t receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) {
+static WireState receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) {
     char encrypted[4 * RECORD_BYTES], *rest;
     void *incoming = openssl.SSL_get_rbio(wire->tls);
-    size_t before = buffer_size(buffer);
     ssize_t count = sys()->recv(wire->socket, encrypted, size < sizeof encrypted ? size : sizeof encrypted, MSG_DONTWAIT);
-    int error = errno, result = 0;
+    WireState socket_state = state_after(count);
+    int result = 0;
     if (count > 0 && openssl.BIO_write(incoming, encrypted, (int)count) != count)
         fail_allocation((size_t)count); /* a memory BIO refuses bytes for no other reason */
     openssl.ERR_clear_error();
@@ -109,17 +119,31 @@ static ssize_t receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) 
     } while (result > 0 && held_in(incoming, &rest) > 0);
     int state = result > 0 ? WANT_READ : openssl.SSL_get_error(wire->tls, result);
     flush(wire); /* TLS may have generated a response of its own */
-    if (buffer_size(buffer) > before)
-        return (ssize_t)(buffer_size(buffer) - before);
-    errno = state != WANT_READ ? EPROTO : count > 0 ? EAGAIN : error;
-    return count == 0 || state == ZERO_RETURN ? 0 : -1;
+    return state == WANT_READ ? socket_state : state == ZERO_RETURN || count == 0 ? WIRE_ENDED : WIRE_BROKEN;
 }
 
 WireState wire_receive(const Wire *wire, Buffer *buffer, size_t size) {
     if (wire->stream != NULL)
         return stream_read(wire->stream, buffer, size) ? WIRE_OPEN : WIRE_ENDED;
-    ssize_t count = wire->tls == NULL ? receive_unencrypted(wire, buffer, size) : receive_encrypted(wire, buffer, size);
-    return count == 0 ? WIRE_ENDED : count > 0 || may_try_again() ? WIRE_OPEN : WIRE_BROKEN;
+    return wire->tls == NULL ? receive_unencrypted(wire, buffer, size) : receive_encrypted(wire, buffer, size);
+}
+
+/* Replace the storage of an empty memory BIO if it is large, because OpenSSL never shrinks it. */
+static void shrink_storage(void *memory) {
+    char *data;
+    BioStorage *storage = NULL;
+    if (held_in(memory, &data) > 0)
+        return;
+    openssl.BIO_ctrl(memory, GET_STORAGE, 0, &storage);
+    if (storage != NULL && storage->capacity > STORAGE_BYTES_KEPT && (storage = openssl.BUF_MEM_new()) != NULL)
+        openssl.BIO_ctrl(memory, SET_STORAGE, OWNS_STORAGE, storage);
+}
+
+void wire_shrink_tls(const Wire *wire) {
+    if (wire->tls != NULL) {
+        shrink_storage(openssl.SSL_get_rbio(wire->tls));
+        shrink_storage(openssl.SSL_get_wbio(wire->tls));
+    }
 }
 
 void wire_end(const Wire *wire) {

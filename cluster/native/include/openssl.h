@@ -3,7 +3,16 @@
 
 #pragma once
 
+#include <stddef.h>
 #include <stdint.h>
+
+/* The storage of a memory BIO, which OpenSSL's public headers define as BUF_MEM. */
+typedef struct {
+    size_t length;
+    char *data;
+    size_t capacity;
+    unsigned long flags;
+} BioStorage;
 
 /* Called for each new SSL object, if it was registered with CRYPTO_get_ex_new_index. */
 typedef void (*OnCreated)(void *object, void *data, void *all_data, int index, long number, void *argument);
@@ -20,6 +29,7 @@ typedef struct {
     int (*BIO_read)(void *memory, void *data, int size);
     int (*BIO_write)(void *memory, const void *data, int size);
     long (*BIO_ctrl)(void *memory, int what, long number, void *answer);
+    BioStorage *(*BUF_MEM_new)(void);
     void (*ERR_clear_error)(void); /* clears the calling thread's error queue */
     void *(*EVP_CIPHER_CTX_new)(void);
     void (*EVP_CIPHER_CTX_free)(void *cipher);

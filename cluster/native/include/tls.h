@@ -19,9 +19,11 @@ void *tls_take_created(void);
 
 typedef enum { WIRE_OPEN, WIRE_ENDED, WIRE_BROKEN } WireState;
 
-/* Append the available data to `buffer`, up to `size` bytes or slightly more. Does not block. */
+/* Append the available data to `buffer`, up to `size` bytes or slightly more. Does not block. The call that
+   reports the end of the input may also append its last bytes. */
 WireState wire_receive(const Wire *wire, Buffer *buffer, size_t size);
 /* Sends what the socket accepts without blocking; returns false on error */
 bool wire_send(const Wire *wire, Buffer *out);
 bool wire_has_unsent(const Wire *wire, const Buffer *out);
+void wire_shrink_tls(const Wire *wire); /* frees the unused capacity of the buffers for encrypted data */
 void wire_end(const Wire *wire); /* sends the TLS close notification, or closes the stream */

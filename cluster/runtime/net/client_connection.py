@@ -69,9 +69,8 @@ class ClientConnection(asyncio.Protocol, SocketTransport):
 
     def eof_received(self) -> bool:
         """Handle EOF from the client, and return whether to keep the connection half-open for pending
-        replies. Always returns False with TLS."""
-        encrypted = self._transport is None or self._transport.get_extra_info("ssl_object") is not None
-        return self._session is not None and not encrypted and bool(self._session.end_of_input())
+        replies."""
+        return self._session is not None and bool(self._session.end_of_input())
 
     def close(self) -> None:
         if self._transport is not None and not self._transport.is_closing():

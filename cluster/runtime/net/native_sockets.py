@@ -104,9 +104,8 @@ def adopt_socket(
 ) -> None:
     """Give a new client's socket to the data thread. If `tls` is given, its handshake must be complete."""
     first = b"" if tls is None else tls.decrypt(b"")
-    if first is None:  # the client has closed again
-        connection.close()
-        return
+    if tls is not None and tls.has_ended:
+        connection.shutdown(socket.SHUT_RD)  # so that the data thread finds the end of the input
     adopt_client(native_path, owner, address, connection.detach(), tls and tls.for_core, first)
 
 
@@ -140,8 +139,7 @@ class SocketDialer:
         reply = b""
         while not reply.endswith(b"\r\n") and len(reply) < REPLY_BYTES_MAX:
             received = await self._loop.sock_recv(peer, REPLY_BYTES_MAX)
-            text = tls.decrypt(received) if tls is not None and received else received or None
-            if text is None:
+            reply += received if tls is None else tls.decrypt(received)
+            if not (reply.endswith(b"\r\n") or (received and not (tls and tls.has_ended))):
                 raise ConnectionResetError("closed during the handshake")
-            reply += text
         return reply

@@ -13,7 +13,9 @@ from typing import Any, cast
 
 from azimuth.cluster import native
 
-READ_BYTES = 256 << 10
+READ_BYTES = 16 << 10  # one TLS record
+# A memory BIO never shrinks, so data pass through it in pieces of this size.
+PIECE_BYTES = 8 << 10
 
 
 class Tls:
@@ -21,6 +23,7 @@ class Tls:
     and None on the server side."""
 
     def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
+        self.has_ended = False  # the peer has sent close_notify
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         wrap_bio = partial(
             context.wrap_bio,
@@ -56,24 +59,29 @@ class Tls:
                 raise ConnectionResetError("closed during the TLS handshake")
             self._incoming.write(received)
 
-    def decrypt(self, data: bytes) -> bytes | None:
-        """Decrypt the received bytes `data`, and return all plaintext that is now available. Returns None if
-        the peer has closed the TLS session. Raises OSError."""
-        self._incoming.write(data)
+    def decrypt(self, data: bytes) -> bytes:
+        """Decrypt the received bytes `data`, and return all plaintext that is now available. Sets `has_ended`
+        if the peer has closed the TLS session behind that plaintext. Raises OSError."""
         parts = []
-        with suppress(ssl.SSLWantReadError):
-            while part := self.object.read(READ_BYTES):
-                parts.append(part)
-            if not parts:
-                return None
+        for start in range(0, len(data) or 1, PIECE_BYTES):
+            self._incoming.write(data[start : start + PIECE_BYTES])
+            try:
+                while part := self.object.read(READ_BYTES):
+                    parts.append(part)
+            except ssl.SSLWantReadError:
+                continue
+            self.has_ended = True
+            break
         return b"".join(parts)
 
     def encrypt(self, data: bytes) -> bytes:
         """Encrypt `data` and return the bytes to write to the socket. The result also includes earlier
         pending output, such as TLS control records or bytes that the C extension did not send."""
-        if data:
-            self.object.write(data)
-        return self._outgoing.read()
+        parts = []
+        for start in range(0, len(data), PIECE_BYTES):
+            self.object.write(data[start : start + PIECE_BYTES])
+            parts.append(self._outgoing.read())
+        return b"".join(parts) or self._outgoing.read()
 
     def end(self) -> bytes:
         with suppress(ssl.SSLError):
@@ -90,6 +98,7 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self.tls = tls
         self._inner: asyncio.BaseProtocol = inner
         self._tcp: asyncio.Transport
+        self._stays_open: bool | None = None  # the answer of `inner` to the end of the input
 
     # -- the protocol ------------------------------------------------------------------------------------
 
@@ -99,16 +108,25 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
         self.data_received(b"")  # process data that arrived with the end of the handshake
 
     def data_received(self, data: bytes) -> None:
+        if self._stays_open is not None:
+            return
         try:
             received = self.tls.decrypt(data)
         except OSError:
             self._tcp.abort()
             return
         self.write(b"")
-        if received is None:
-            self.close()
-        elif received:
+        if received:
             cast(asyncio.Protocol, self._inner).data_received(received)
+        if self.tls.has_ended and not self.eof_received():
+            self.close()
+
+    def eof_received(self) -> bool:
+        """Report the end of the input once, whether close_notify or TCP shows it. Returns whether the
+        connection stays open for output."""
+        if self._stays_open is None:
+            self._stays_open = bool(cast(asyncio.Protocol, self._inner).eof_received())
+        return self._stays_open
 
     def pause_writing(self) -> None:
         self._inner.pause_writing()
