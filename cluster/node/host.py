@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.forks import DumpCheck, EngineForks
@@ -21,8 +21,11 @@ from azimuth.cluster.shard.snapshot.manager import MissingLogBytes, SnapshotPoli
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.shard.snapshot.store import Opened, SnapshotFiles
 from azimuth.cluster.types import Index, NodeId
+from azimuth.cluster.wal.format import Directory
 
 CLOCK_SKEW_MS_MAX = 2_000  # a larger offset between two members' wall clocks is a fault
+
+_T = TypeVar("_T")
 
 
 class Host(Protocol):
@@ -59,10 +62,12 @@ class Host(Protocol):
 
 class SynchronizingHost:
     """The `Host` of a node with a native path. It keeps Python and C in step for all parts of the node: a
-    timer sees C's progress, and C has the node's state before a message leaves."""
+    timer and a callback see C's progress, and C has the node's state before a message leaves."""
 
-    def __init__(self, host: Host, refresh: Callable[[], None], publish: Callable[[], None]) -> None:
-        self._host, self._refresh, self._publish = host, refresh, publish
+    def __init__(
+        self, host: Host, refresh: Callable[[], None], fetch: Callable[[], None], publish: Callable[[], None]
+    ) -> None:
+        self._host, self._refresh, self._fetch, self._publish = host, refresh, fetch, publish
         self.now_us, self.call_soon = host.now_us, host.call_soon
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
@@ -77,6 +82,13 @@ class SynchronizingHost:
         callback()
         self._publish()
 
+    def run_callback(self, callback: Callable[..., None], *arguments: object) -> None:
+        """Run a callback from the engine or from file work. Unlike before a timer, no entries are applied
+        first, because that could make the callback obsolete."""
+        self._fetch()
+        callback(*arguments)
+        self._publish()
+
     def persist(
         self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
     ) -> None:
@@ -87,6 +99,17 @@ class SynchronizingHost:
 
     def on_topology(self, topology: Topology) -> None:
         self._host.on_topology(topology)
+
+
+@dataclass(frozen=True, slots=True)
+class SynchronizedFiles:
+    """The `SnapshotFiles` whose callbacks pass through a `SynchronizingHost`."""
+
+    files: SnapshotFiles
+    host: SynchronizingHost
+
+    def run(self, work: Callable[[Directory], _T], on_done: Callable[[_T | Exception], None]) -> None:
+        self.files.run(work, partial(self.host.run_callback, on_done))
 
 
 class SnapshotShell(Protocol):

@@ -31,7 +31,7 @@ from azimuth.cluster.shard.settings import (
     Values,
     decode_record,
 )
-from azimuth.cluster.shard.snapshot.store import save_settings
+from azimuth.cluster.shard.snapshot.store import SnapshotFiles, save_settings
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.format import Directory
 
@@ -65,7 +65,11 @@ class ClusterSettings(Part):
     """A node's copy of the cluster-wide settings, which it keeps in step with the other nodes."""
 
     def __init__(
-        self, context: NodeContext, setup: SnapshotSetup | None, send: Callable[[NodeId, bytes], None]
+        self,
+        context: NodeContext,
+        setup: SnapshotSetup | None,
+        files: SnapshotFiles | None,
+        send: Callable[[NodeId, bytes], None],
     ) -> None:
         """Start from the settings that `setup` found on disk. If `setup` is None, the log is never compacted
         and nothing is saved. `send(peer, update)` sends gossip that carries `update`."""
@@ -73,7 +77,7 @@ class ClusterSettings(Part):
         self.commit_observers: list[Callable[[], None]] = []  # called after each change of `committed`
         self.save_failure = ""  # why the last attempt to save the record failed
         self._context = context
-        self._files = None if setup is None else setup.shell.files
+        self._files = files
         self._send = send
         self._local = self._saved = LocalSettings() if setup is None else setup.found.settings
         self._is_save_queued = False

@@ -57,4 +57,11 @@ MUTANTS = (
         new="log_receive(log, peer, log->received_us = now_us());",
         test=DATA_LOOP_TESTS + "test_leader_is_elected_after_all_followers_have_hung",
     ),
+    Mutant(
+        why="a callback of file work sees an old log",
+        file="cluster/node/host.py",
+        old="self.files.run(work, partial(self.host.run_callback, on_done))",
+        new="self.files.run(work, on_done)",
+        test=DATA_LOOP_TESTS + "test_callbacks_of_file_work_see_the_progress_of_the_data_thread",
+    ),
 )

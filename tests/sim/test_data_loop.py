@@ -34,6 +34,10 @@ def test_python_learns_of_commits_later_than_the_clients():
     assert max(lags) > 1 and sim.violations == []
 
 
+def test_callbacks_of_file_work_see_the_progress_of_the_data_thread():
+    run(replace(BASE, snapshot_bytes=2_000))
+
+
 @pytest.mark.parametrize("encrypted", [False, True])
 def test_batch_counts_as_durable_only_after_its_sync(encrypted):
     run(replace(BASE, encrypted=encrypted, split_percent=50.0, sync_max_us=2_000))

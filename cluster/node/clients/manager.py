@@ -786,7 +786,7 @@ class Clients(Part):
         if any(a is not b for a, b in zip_longest(rules, self._native_slot_inputs)):
             self._native_slot_inputs = rules
             native_path.own(self.shard_map.slots_of(context.shard.id), held)
-        native_path.set_policy(self._native_policy())
+        native_path.set_policy(self.native_policy())
 
     def _native_route(self) -> NativeRoute | None:
         """Return where the native path runs commands. Returns None if this node's engine serves no
@@ -797,7 +797,8 @@ class Clients(Part):
             return NativeRoute.LEADER
         return NativeRoute.REPLICA if self._context.replica.serving is Serving.REPLICA else None
 
-    def _native_policy(self) -> Policy:
+    def native_policy(self) -> Policy:
+        """Derive from the node's state which commands the native path may run."""
         context, replica = self._context, self._context.replica
         return Policy(
             holds_commands=context.installing

@@ -1,5 +1,6 @@
 """Snapshot files on a simulated disk. They are stored beside the log, and their I/O takes time."""
 
+import operator
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -30,6 +31,7 @@ class ProcessFiles:
         self._disk = disk
         self._kill_point = kill_point
         self._when_disk_done = when_disk_done
+        self.deliver: Callable[..., None] = operator.call  # runs a callback; a checker may replace it
         self.directory: Directory = Subdirectory(disk, SNAPSHOTS_NAME)
         if keys is not None:
             # Transfer chunks are whole encryption blocks, as in production.
@@ -45,7 +47,7 @@ class ProcessFiles:
         if self._disk.misread_next and isinstance(result, bytes) and result:
             self._disk.misread_next = False
             result = bytes([result[0] ^ 1]) + result[1:]
-        self._when_disk_done(partial(on_done, result))
+        self._when_disk_done(partial(self.deliver, on_done, result))
 
     def read(self, name: str) -> bytes:
         file = self.directory.open(name)

@@ -151,11 +151,14 @@ class AzimuthNode:
 
     def _use_data_loop(self, process: SimProcess, data_loop: "DataLoop") -> None:
         """Let clients and peers reach the node through the sockets of its data thread."""
+        from azimuth.cluster.sim.invariants.native_state import NativeStateCheck  # it needs the C extension
+
         node, native_path = self.inner, self.inner.clients.native_path
         assert native_path is not None and self._engine is not None
         self._clients = data_loop.accept_for(native_path, node.clients)
         links = data_loop.enable_handoff(node, self._engine, self._deliver)
         process.transmit, self._receive = links.send, links.receive
+        NativeStateCheck(process, node, data_loop.core)
         native_path.upstreams.accept_connections(node.identity_of(process.id), node.clients.tokens)
         if process.sim.config.plain:
             native_path.upstreams.enable_multiplexing(data_loop.dial, node.identity_of, node.clients.tokens)
