@@ -19,6 +19,9 @@ static Front front;
 int64_t now_us(void) { return 1; }
 int64_t turn_us(void) { return 1; }
 
+/* Replaces tls.c. No connection has TLS here. */
+void wire_shrink_tls(const Wire *wire) { INVARIANT(wire->tls == NULL, "the front is tested without TLS"); }
+
 static CommandSpec *add_command(const char *name, int arity, CommandKind kind, CommandRule rule, int flags) {
     CommandSpec *spec = &front.table.places[table_place(&front.table, name, strlen(name))];
     *spec = (CommandSpec){.name_size = (int)strlen(name), .arity = arity, .kind = kind, .rule = rule, .flags = flags};
