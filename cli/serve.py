@@ -5,6 +5,7 @@ import os
 import socket
 import ssl
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import click
 from azimuth.cli.options import DEFAULT_DIRECTORY, GivenFile, GivenPath
 from azimuth.cli.password_file import read_first_password
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.system.text_files import read_pem
+from azimuth.cluster.runtime.security.pem import anonymous_file, read_pem_text, read_private_key
 
 HOST = "127.0.0.1"
 EVERY_ADDRESS = ("0.0.0.0", "::")
@@ -94,8 +95,7 @@ def serve(
     password = read_first_password(password_file) if password_file else ""
     if password_file and not password:
         raise ConfigError("--password-file: the file has no password")
-    for path in filter(None, (certificate, key)):
-        read_pem(path)  # OpenSSL's errors name neither the file nor the cause
+    pem_texts = [read_pem_text(certificate), read_private_key(key or certificate)] if certificate else []
     listener = listen(host, port)
     service = Service(root or default_root(), list(adopt), host_of_clusters(host, names) if is_open else "")
     try:
@@ -113,11 +113,13 @@ def serve(
             server_header=False,
             proxy_headers=False,  # else any local client could choose the address that is logged for it
             timeout_graceful_shutdown=2 * GRACE_S,
-            ssl_certfile=certificate,
-            ssl_keyfile=key,
         )
         try:
-            config.load()
+            with ExitStack() as files:
+                if pem_texts:
+                    paths = [files.enter_context(anonymous_file(text)) for text in pem_texts]
+                    config.ssl_certfile, config.ssl_keyfile = paths
+                config.load()
         except ssl.SSLError:
             raise ConfigError(
                 f"{certificate} and {key} are not a certificate and its key in PEM format"

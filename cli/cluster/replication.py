@@ -29,7 +29,7 @@ from azimuth.cluster.control.migration.target import open_target
 from azimuth.cluster.control.migration.url import parse_url
 from azimuth.cluster.errors import ConfigError, clipped
 from azimuth.cluster.runtime.migration.config import SourceConfig
-from azimuth.cluster.runtime.system.text_files import read_pem
+from azimuth.cluster.runtime.security.pem import read_pem_text
 
 PASSWORD_VARIABLE: Final = "AZIMUTH_SOURCE_PASSWORD"
 PAUSE_S: Final = 600
@@ -194,7 +194,7 @@ def _source_config(
 def _pem_text(path: Path | None) -> str:
     if path is None:
         return ""
-    text = read_pem(path).decode("ascii", errors="ignore")  # only comments can have other characters
+    text = read_pem_text(path)
     if "-----BEGIN " not in text:
         raise ConfigError(f"{path}: is not a certificate or key in PEM form")
     return text

@@ -58,6 +58,7 @@ from azimuth.cluster.live.clients.redis_py import connect
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.security.pem import read_pem_text
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.types import Az, NodeId, ShardId
 
@@ -250,7 +251,7 @@ class Demo:
         launcher, options = self._launcher, dict[str, Any]()
         if launcher.config.tls:
             authority = launcher.config.tls_in(launcher.directory) / f"{AUTHORITY}.crt"
-            options |= {"ssl": True, "ssl_ca_certs": str(authority.absolute())}
+            options |= {"ssl": True, "ssl_ca_data": read_pem_text(authority)}
         if self._login is not None:
             options |= {"username": self._login.user, "password": self._login.password}
         return options

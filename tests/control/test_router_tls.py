@@ -35,3 +35,17 @@ def test_seed_that_the_certificate_does_not_name_is_explained(tmp_path, host, au
     cause = asyncio.run(connect())
     assert cause.startswith("the TLS handshake failed: ")
     assert (REMEDY in cause, f"'{host}'" in cause) == (has_remedy, has_remedy)
+
+
+@pytest.mark.parametrize("has_tls", [True, False])
+def test_router_without_a_ca_detects_whether_a_node_uses_tls(tmp_path, has_tls):
+    topology, context = make_topology(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ensure_certificates(tmp_path, topology)
+    context.load_cert_chain(tmp_path / "0001-001.crt", tmp_path / "0001-001.key")
+
+    async def probe() -> bool:
+        tls = context if has_tls else None
+        async with await asyncio.start_server(lambda _, out: out.close(), "127.0.0.1", 0, ssl=tls) as server:
+            return await LoopHost(None, NullLog()).has_tls(server.sockets[0].getsockname())
+
+    assert asyncio.run(probe()) == has_tls

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -29,7 +30,7 @@ from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen, prepare
 from azimuth.cluster.runtime.net.native_sockets import SocketDialer, ThreadIo, adopt_socket
 from azimuth.cluster.runtime.net.resolver import Resolver
-from azimuth.cluster.runtime.security.tls import Identity, Reloaded, read_tls_file
+from azimuth.cluster.runtime.security.tls import Identity, Reloaded, load_authority
 from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.runtime.system.process_setup import JsonLog, leave_no_core, now_us, raise_descriptors
 from azimuth.cluster.runtime.valkey.connections import LaneLink
@@ -40,6 +41,7 @@ POLL_S: Final = 0.01
 FAILURE_CHECK_S: Final = 1.0
 _NAME_MISMATCHES: Final = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and IP_ADDRESS_MISMATCH
 HANDSHAKE_S: Final = 5.0
+TLS_PROBE_S: Final = 2.0  # between the checks for TLS, while no node has answered
 OWN_DESCRIPTORS: Final = 256  # for polling, and for the interpreter
 SHARDS_EXPECTED: Final = 8  # a client has a connection to each shard that it uses
 
@@ -102,11 +104,7 @@ def _client_context(authority: Path, log: Log) -> Reloaded:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        read_tls_file(authority)  # OpenSSL's errors name neither the file nor the cause
-        try:
-            context.load_verify_locations(authority)
-        except ssl.SSLError:
-            raise ConfigError(f"tls: {authority} is not a certificate in PEM form") from None
+        load_authority(context, authority)
         return context
 
     return Reloaded(_GivenFiles(authority.parent, "", "", authority, authority), make, log)
@@ -160,6 +158,16 @@ class LoopHost:
             await tls.handshake(connection)
             on_error.pop_all()
         return connection, tls
+
+    async def has_tls(self, address: Address) -> bool:
+        """Return whether the server at `address` answers a TLS handshake with a certificate."""
+        try:
+            async with asyncio.timeout(TLS_PROBE_S):
+                with await self.open_socket(address) as connection:
+                    await Tls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), address[0]).handshake(connection)
+        except OSError as error:  # the context trusts no certificate
+            return isinstance(error, ssl.SSLCertVerificationError)
+        return True
 
     async def _dial(self, link: LaneLink, address: Address) -> None:
         tls: dict[str, Any] = {}
@@ -227,10 +235,13 @@ async def _serve(
             bound = stack.enter_context(bind(*ports.monitoring))
             monitoring = ports.monitoring[0], bound.getsockname()[1]
             stack.callback((await MonitoringPort(partial(_status, router, listeners)).start(bound)).close)
+        probe = None if tls.authority else loop.create_task(_stop_if_tls(host, settings.seeds, stopped))
         while not router.has_contact:  # so that an open port means a usable router
             if (await asyncio.wait([stopped], timeout=POLL_S))[0]:
                 stopped.result()
                 return
+        if probe is not None:
+            probe.cancel()
         connect, check = partial(ClientConnection, router), router.connection_limit.check
         for bound, context in contexts.items():
             listen(bound)
@@ -263,6 +274,17 @@ def _stop_if_failed(
         stopped.get_loop().call_later(FAILURE_CHECK_S, _stop_if_failed, router, stopped, why_outdated)
     elif not stopped.done():
         stopped.set_exception(ConfigError(failure))
+
+
+async def _stop_if_tls(host: LoopHost, seeds: tuple[Address, ...], stopped: "asyncio.Future[None]") -> None:
+    """End a router that has no CA with a ConfigError as soon as one of its `seeds` proves to use TLS. Such a
+    node closes other connections without a reply."""
+    while True:
+        await asyncio.sleep(TLS_PROBE_S)
+        found = list(compress(seeds, await asyncio.gather(*map(host.has_tls, seeds))))
+        if found and not stopped.done():
+            message = f"the node at {format_address(found[0])} uses TLS: give the cluster's ca.crt with --ca"
+            stopped.set_exception(ConfigError(message))
 
 
 def _attach_data_thread(

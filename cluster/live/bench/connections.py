@@ -21,6 +21,7 @@ from azimuth.cluster.live.bench.workloads import (
     joined,
     key_name,
 )
+from azimuth.cluster.runtime.security.pem import client_context
 from azimuth.cluster.shard.routing.slots import key_slot
 
 OPERATIONS_PREPARED = 4096  # by all connections together
@@ -42,7 +43,7 @@ def command(*words: str) -> Request:
 
 @cache
 def _tls_context(authority: str) -> ssl.SSLContext:
-    return ssl.create_default_context(cafile=authority)
+    return client_context(authority)
 
 
 def _login(load: Load, number: int) -> list[Request]:

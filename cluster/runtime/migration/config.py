@@ -1,16 +1,13 @@
 """The address and credentials of a migration's source, in the form that each shard stores in its log."""
 
 import json
-import os
 import ssl
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from functools import cached_property
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.security.pem import anonymous_file
 
 FORMAT_VERSION: Final = 1
 
@@ -71,7 +68,7 @@ class SourceConfig:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if self.certificate:
             try:
-                with _anonymous_file(self.certificate) as certificate, _anonymous_file(self.key) as key:
+                with anonymous_file(self.certificate) as certificate, anonymous_file(self.key) as key:
                     context.load_cert_chain(certificate, key, password="")  # never prompt for one
             except ssl.SSLError:
                 raise ConfigError(
@@ -92,13 +89,3 @@ def decode_config(data: bytes) -> SourceConfig:
         return SourceConfig(**values)
     except (ValueError, TypeError, KeyError, AttributeError):
         raise ConfigError("the source's settings are malformed") from None
-
-
-@contextmanager
-def _anonymous_file(text: str) -> Iterator[str]:
-    """Yield a path from which `text` can be read, for OpenSSL. On Linux the text never reaches a disk."""
-    in_memory = hasattr(os, "memfd_create")
-    with open(os.memfd_create("pem"), "w+b") if in_memory else tempfile.TemporaryFile() as file:
-        file.write(text.encode())
-        file.seek(0)
-        yield f"/dev/fd/{file.fileno()}"

@@ -26,7 +26,7 @@ import grpc
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.system.text_files import read_pem
+from azimuth.cluster.runtime.security.pem import anonymous_file, read_pem_text, read_private_key
 from azimuth.cluster.types import Log
 
 if TYPE_CHECKING:
@@ -81,7 +81,8 @@ class Identity:
     def read(self) -> tuple[bytes, bytes, bytes]:
         """Return the contents of three files: the CA certificate, this identity's certificate, and its
         private key."""
-        return read_tls_file(self.authority), read_tls_file(self.certificate), read_tls_file(self.key)
+        key = read_tls_file(self.key, read_private_key)
+        return read_tls_file(self.authority), read_tls_file(self.certificate), key
 
     def changed(self) -> tuple[int, ...]:
         """Return the modification times of the CA certificate, the certificate and the private key, so that a
@@ -130,10 +131,10 @@ class Identity:
         return context
 
     def _load_into(self, context: ssl.SSLContext) -> None:
-        for path in (self.certificate, self.key):
-            read_tls_file(path)  # OpenSSL's errors name neither the file nor the cause
+        certificate, key = read_tls_file(self.certificate), read_tls_file(self.key, read_private_key)
         try:
-            context.load_cert_chain(self.certificate, self.key)
+            with anonymous_file(certificate.decode()) as chain_path, anonymous_file(key.decode()) as key_path:
+                context.load_cert_chain(chain_path, key_path, password="")  # never prompt for one
         except (OSError, ssl.SSLError) as error:
             reason = error.strerror or error.__class__.__name__
             raise ConfigError(f"tls: {self.certificate} and its key cannot be used: {reason}") from None
@@ -143,12 +144,7 @@ class Identity:
         HTTP/2 as gRPC requires."""
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.set_alpn_protocols(["h2"])
-        read_tls_file(self.authority)
-        try:
-            context.load_verify_locations(self.authority)
-        except (OSError, ssl.SSLError) as error:
-            reason = error.strerror or error.__class__.__name__
-            raise ConfigError(f"tls: {self.authority} cannot be used: {reason}") from None
+        load_authority(context, self.authority)
 
     # -- callers -------------------------------------------------------------------------------------------
 
@@ -182,10 +178,21 @@ def names_of(transport: asyncio.BaseTransport) -> frozenset[str]:
     return frozenset(value for kind, value in (certificate or {}).get("subjectAltName", ()) if kind == "DNS")
 
 
-def read_tls_file(path: Path) -> bytes:
-    """Return the contents of a PEM file. Raises ConfigError if it is unreadable or has a wrong encoding."""
+def load_authority(context: ssl.SSLContext, path: Path) -> None:
+    """Make `context` trust the certificates in the file `path`. Raises ConfigError if it has none."""
     try:
-        return read_pem(path)
+        with anonymous_file(read_tls_file(path).decode()) as converted:
+            context.load_verify_locations(converted)
+    except ssl.SSLError:
+        raise ConfigError(f"tls: {path} is not a certificate in PEM form") from None
+    except OSError as error:
+        raise ConfigError(f"tls: {path} cannot be used: {error.strerror}") from None
+
+
+def read_tls_file(path: Path, read: Callable[[Path], str] = read_pem_text) -> bytes:
+    """Return the contents of a PEM file, as `read` converts them. Raises ConfigError if it is unusable."""
+    try:
+        return read(path).encode()
     except ConfigError as error:
         raise ConfigError(f"tls: {error}") from None
 

@@ -69,7 +69,7 @@ def wide_encoding(data: bytes) -> str | None:
 def read_pem(path: Path) -> bytes:
     """Return the contents of a certificate or key file, without byte order marks and with "\\n" line endings.
 
-    OpenSSL and the users' clients open the same file themselves. So this function raises ConfigError for the
+    The users' clients open the same file themselves. So this function raises ConfigError for the
     forms that they cannot read, such as UTF-16, and also if the file is unreadable.
     """
     data, source = _read_file(path, PEM_BYTES_MAX, "certificate or key"), one_line(str(path))

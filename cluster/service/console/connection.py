@@ -6,7 +6,6 @@ of a long string. It stops reading a reply that exceeds its limits, and then clo
 
 import select
 import socket
-import ssl
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from typing import Final, NamedTuple, TypeAlias
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.runtime.security.pem import client_context
 
 CONNECT_S: Final = 2.0
 RECEIVE_BYTES: Final = 1 << 16
@@ -83,7 +83,7 @@ class Connection:
         self._bytes_left = self._items_left = 0
         self._is_truncated = False
         try:
-            context = ssl.create_default_context(cafile=authority) if authority else None
+            context = client_context(authority) if authority else None
             self._socket = socket.create_connection((host, port), CONNECT_S * slowness())
             if context is not None:
                 self._socket = context.wrap_socket(self._socket, server_hostname=host)

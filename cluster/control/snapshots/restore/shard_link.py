@@ -16,6 +16,7 @@ import redis
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.runtime.security.pem import read_pem_text
 
 RETRY_S: Final = 30.0  # give up after this long without progress
 PAUSE_S: Final = 0.05
@@ -234,5 +235,5 @@ def _connect(address: tuple[str, int], login: Login | None, authority: Path | No
         socket_connect_timeout=3,
         retry=Retry(NoBackoff(), 0),
         single_connection_client=True,
-        **({} if authority is None else {"ssl": True, "ssl_ca_certs": str(authority)}),
+        **({} if authority is None else {"ssl": True, "ssl_ca_data": read_pem_text(authority)}),
     )
