@@ -71,7 +71,13 @@ class Ending:
 
 
 def complain(text: str) -> None:
-    print(f"azimuth: {' '.join(text.split())}", file=sys.stderr)
+    """Print an error on one line, without the logins of any URLs in it."""
+    from azimuth.cluster.runtime.logs.url_logins import without_logins
+
+    if text.startswith("Got unexpected extra argument") and any("://" in word for word in sys.argv):
+        # The shell may have split a password, so these arguments are not shown.
+        text = "Got unexpected extra arguments; put a URL in quotes if it contains spaces"
+    print(f"azimuth: {' '.join(without_logins(text).split())}", file=sys.stderr)
 
 
 def notes_of(error: BaseException | None) -> str:

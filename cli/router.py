@@ -29,16 +29,21 @@ PEM_FILE = GivenPath(exists=True, dir_okay=False, readable=True)
 
 
 def _parse_addresses(context: click.Context, param: click.Parameter, texts: tuple[str, ...]) -> list[Address]:
-    addresses = []
-    for text in " ".join(texts).replace(",", " ").split():
+    addresses, given = [], " ".join(texts)
+    # A password may contain commas and spaces, so no part of such arguments is quoted.
+    if re.search("[@/=]", given):
+        raise click.BadParameter(
+            "give each node as HOST:PORT, for example 10.0.0.1:7001, not as a URL; the router needs no "
+            "password, because each client logs in by itself"
+        )
+    for text in given.replace(",", " ").split():
         try:
             parts = urlsplit(f"//{text}")
             host, port = parts.hostname, parts.port
         except ValueError:
             host = port = None
-        if not host or not port or "@" in text or "/" in text:
-            shown = text.rpartition("@")[2]  # without a password
-            raise click.BadParameter(f"{shown!r} is not a node's HOST:PORT, for example 10.0.0.1:7001")
+        if not host or not port:
+            raise click.BadParameter(f"{text!r} is not a node's HOST:PORT, for example 10.0.0.1:7001")
         addresses.append((host, port))
     return addresses
 

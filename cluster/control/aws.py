@@ -10,6 +10,7 @@ from typing import Any
 from azimuth.cluster.errors import AzimuthError, ConfigError, one_line
 from azimuth.cluster.runtime.aws_client import AwsClient
 from azimuth.cluster.runtime.aws_errors import is_transient
+from azimuth.cluster.runtime.logs.url_logins import without_logins
 
 
 class NotSent(AzimuthError):
@@ -17,7 +18,7 @@ class NotSent(AzimuthError):
     message is one line. `is_transient` is True for an outage or throttling, which a retry can outlast."""
 
     def __init__(self, message: str, *, is_transient: bool = False) -> None:
-        super().__init__(message)
+        super().__init__(without_logins(message))
         self.is_transient = is_transient
 
 

@@ -22,6 +22,7 @@ from azimuth.cluster.control.operations.users import change_access
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.shard.routing.slots import key_slot
+from tests.cli.in_process import azimuth as azimuth_in_process
 from tests.e2e.plain_clients import plain_client
 from tests.support.load_balancer import load_balancer
 from tests.support.programs import run_azimuth
@@ -199,9 +200,15 @@ def test_pipeline_is_read_while_its_replies_are_not(cluster: RunningCluster, ord
         ("--cluster-id 5d41402a", "a directory has its own id"),
         ("--unix-socket-mode 999", "not a file mode"),
         ("--host 0.0.0.0", "give --certificate and --key"),
-        ("redis://app:secret@localhost:7001", "'localhost:7001' is not a node's HOST:PORT"),
+        ("redis://app:secret@localhost:7001", "not as a URL"),
     ],
 )
 def test_wrong_arguments_are_explained(tmp_path, arguments: str, message: str) -> None:
     done = run_azimuth(tmp_path, "router", *arguments.split())
     assert done.returncode and message in done.stderr and "secret" not in done.stderr
+
+
+def test_router_without_a_ca_names_the_missing_option(make_cluster, tmp_path) -> None:
+    node = make_cluster(shards=1, tls=True).launcher.topology.nodes[0]
+    done = azimuth_in_process("router", f"{node.host}:{node.port}", "--port", "0", cwd=tmp_path)
+    assert done.returncode == 1 and "uses TLS: give the cluster's ca.crt with --ca" in done.stderr

@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from azimuth.cluster.runtime.logs.events import History
+from azimuth.cluster.runtime.logs.url_logins import without_logins
 from azimuth.cluster.runtime.settings.schema import without_secret
 from azimuth.cluster.types import Log
 
@@ -45,12 +46,11 @@ BY, ACT = "azimuth-by-bin", "azimuth-act"  # gRPC metadata keys
 SYNC_S: Final = 1.0  # a hung disk must not block administration
 TEXT_MAX: Final = 200  # maximum characters of any text from a caller
 _SECRET: Final = re.compile(r"(^|\s)([<>#!])\S+")  # in an access string: a password, or its hash
-_LOGIN: Final = re.compile(r"(?<=://)[^/@\s]+@")  # in a URL
 
 
 def without_secrets(text: str) -> str:
     """Return `text` with passwords and URL credentials masked, shortened to TEXT_MAX characters."""
-    text = _LOGIN.sub("…@", _SECRET.sub(r"\1\2…", text))
+    text = _SECRET.sub(r"\1\2…", without_logins(text))
     return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}…"
 
 
