@@ -99,9 +99,12 @@ class S3Repository:
 
     def read(self, key: str) -> bytes:
         with self._translated_errors(key):
-            answer = self._client.get_object(Bucket=self._bucket, Key=self._prefix + key)
-            data: bytes = answer["Body"].read(OBJECT_BYTES_MAX + 1)
-        return checked_size(key, data)
+            body = self._client.get_object(Bucket=self._bucket, Key=self._prefix + key)["Body"]
+            data = bytearray()
+            # botocore detects a broken download only in the read that returns nothing.
+            while len(data) <= OBJECT_BYTES_MAX and (piece := body.read(OBJECT_BYTES_MAX + 1 - len(data))):
+                data += piece
+        return checked_size(key, bytes(data))
 
     def write(self, key: str, data: bytes) -> None:
         with self._translated_errors(key):

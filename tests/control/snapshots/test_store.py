@@ -6,6 +6,7 @@ import os
 import stat
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from azimuth.cluster.control.snapshots import s3, store
 from azimuth.cluster.control.snapshots.catalog import list_sets, no_report
 from azimuth.cluster.control.snapshots.locations import file_from, open_repository
+from azimuth.cluster.control.snapshots.s3 import S3Repository
 from azimuth.cluster.control.snapshots.store import (
     DirectoryRepository,
     ObjectExists,
@@ -255,3 +257,15 @@ def test_unreadable_folder_does_not_fail_the_list_of_snapshots(
     (tmp_path / "foreign").mkdir()
     make_unreadable(tmp_path / "foreign", monkeypatch)
     assert list_sets(DirectoryRepository(tmp_path)).sets == []
+
+
+def test_broken_download_is_an_error_of_the_store() -> None:
+    streaming_body = pytest.importorskip("botocore.response").StreamingBody
+
+    def repository(sent: bytes) -> S3Repository:
+        client = SimpleNamespace(get_object=lambda **_: {"Body": streaming_body(io.BytesIO(sent), 8)})
+        return S3Repository(client, "bucket", "")
+
+    assert repository(b"complete").read("a/manifest.json") == b"complete"
+    with pytest.raises(StoreError, match="total bytes expected is 8"):
+        repository(b"comp").read("a/manifest.json")
