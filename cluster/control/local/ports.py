@@ -6,7 +6,7 @@ if the kernel had assigned the port to another process's outgoing connection, it
 
 import socket
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import psutil
 
@@ -94,18 +94,29 @@ def _has_address_here(node: NodeSpec) -> bool:
 
 
 def port_is_free(host: str, port: int) -> bool:
-    """Return whether `port` can be bound on `host`.
+    """Return whether `host` has an IPv4 or IPv6 address on this machine, and `port` can be bound on each such
+    address."""
+    try:
+        found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    except (OSError, UnicodeError):
+        return False
+    local = [(family, address) for family, _, _, _, address in found if _can_bind(family, address, 0)]
+    return bool(local) and all(_can_bind(family, address, port) for family, address in local)
+
+
+def _can_bind(family: socket.AddressFamily, address: tuple[Any, ...], port: int) -> bool:
+    """Return whether a socket can be bound to `port` at `address`, which is a result of getaddrinfo.
 
     The test socket never listens, because that would make the port look taken to another command that tests
     it at the same time.
     """
-    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError:
-            return False
-        return True
+    try:
+        with socket.socket(family, socket.SOCK_STREAM) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind((address[0], port, *address[2:]))
+    except OSError:
+        return False
+    return True
 
 
 def _only_linger(ports: Sequence[int]) -> bool:
