@@ -171,7 +171,8 @@ def events(follow: bool, since: str | None, directory: Path, as_json: bool) -> N
     members, moved slots, snapshots.
 
     Every node keeps its last few thousand events, also across restarts. The events of an
-    unreachable node on another host are missing until it returns.
+    unreachable node on another host are missing until it returns. Only --json lists a flush that
+    follows the same user's last one within a minute.
 
     \b
     Examples:
@@ -183,15 +184,24 @@ def events(follow: bool, since: str | None, directory: Path, as_json: bool) -> N
 
     launcher = Launcher(directory)
     printed: set[Event] = set()
+    has_noted_repetitions = False
     warn_about_missing_events(launcher, follow=follow)
     while True:
         history = read_history(launcher)
         # Hold back the newest events: nodes that were polled earlier may not have reported them yet.
         settled = (datetime.now(UTC) - SETTLED).isoformat() if follow else "9"
-        for event in history:
-            if event not in printed and (since or "") <= event.at < settled:
-                printed.add(event)
-                print_json(event.as_json()) if as_json else click.echo(f"{event.at[:19]}Z  {event.message}")
+        fresh = [
+            it for it in dict.fromkeys(history) if it not in printed and (since or "") <= it.at < settled
+        ]
+        printed.update(fresh)
+        for event in fresh:
+            if as_json:
+                print_json(event.as_json())
+            elif not event.is_repetition:
+                click.echo(f"{event.at[:19]}Z  {event.message}")
+        if not (as_json or has_noted_repetitions) and any(event.is_repetition for event in fresh):
+            has_noted_repetitions = True
+            click.echo("azimuth: repeated flushes are left out; --json lists each of them", err=True)
         if not follow:
             return
         time.sleep(FOLLOW_INTERVAL_S)

@@ -19,6 +19,7 @@ from azimuth.cluster.runtime.logs.events import read_events
 from azimuth.cluster.types import NodeId
 
 Line = Mapping[str, Any]
+FLUSH_SERIES_GAP_MS: Final = 60_000  # the longest time between two flushes of one series
 _PRIMARY_FIRST: Final = {"primary": 0}
 # Why a primary hands its shard over, by the `reason` in its log. Nodes of release 0.2.0 log no reason.
 _FAILOVER_REASONS: Final = {
@@ -57,6 +58,8 @@ class Event:
     message: str
     shard: str = ""
     node: str = ""
+    # A flush that continues a series, as from a test suite. Views for people leave it out.
+    is_repetition: bool = False
 
     def as_json(self) -> dict[str, str | None]:
         return {
@@ -152,6 +155,8 @@ class _History:
         self._has_served: set[str] = set()
         self._stopped: set[str] = set()  # nodes that were shut down in order, and have not started since
         self._members: dict[str, list[str]] = {}
+        self._returning_zones: set[str] = set()  # zones that were lost, and still have an unreachable node
+        self._flushed_ms: dict[tuple[str, str, str], int] = {}  # the last time, by shard, command and user
 
     def add(self, at: str, line: Line) -> None:
         shard, node, kind = line["shard"], line["node"], line["event"]
@@ -218,7 +223,9 @@ class _History:
             case "mismatch_repaired":
                 key = f"Key {line['key']}" if line["key"] else "A key that differed"
                 add_event("mismatch_repaired", f"{key} is the same on all members of shard {shard} again")
-            case name if name == "flushed" or name.startswith("archive_"):
+            case "flushed":
+                self._on_flushed(at, line)
+            case name if name.startswith("archive_"):
                 add_event(kind, archive_message(line))
             case "snapshot_taken":
                 add_event("snapshot_made", f"Node {node} made a snapshot of shard {shard}")
@@ -228,6 +235,12 @@ class _History:
                 add_event("snapshot_failed", f"A snapshot of node {node} failed: {line.get('reason')}")
             case "daily_snapshot_failed":
                 add_event("snapshot_failed", f"The daily snapshot failed: {line.get('reason')}")
+
+    def _on_flushed(self, at: str, line: Line) -> None:
+        series = line["shard"], line["command"], line["user"]
+        last_ms, self._flushed_ms[series] = self._flushed_ms.get(series), line["began_ms"]
+        repeats = last_ms is not None and line["began_ms"] - last_ms <= FLUSH_SERIES_GAP_MS
+        self.events.append(Event(at, "flushed", archive_message(line), line["shard"], line["node"], repeats))
 
     def _on_stopped(self, shard: str, node: str) -> None:
         """Record an orderly shutdown. After a whole shard was shut down, its next primary is no failover."""
@@ -262,9 +275,9 @@ class _History:
     def _on_missed(self, at: str, shard: str, node: str, *, is_lost: bool) -> None:
         """Add a history event for a node that has become unreachable (`is_lost`) or reachable again.
 
-        Also adds a zone event if the whole zone has become unreachable, or if this is the zone's first node
-        to return. Does nothing if the node's state is already known, because each new leader reports the
-        unreachable nodes again.
+        Also adds a zone event if the whole zone has become unreachable, or if this is the zone's first or
+        last node to return. Does nothing if the node's state is already known, because each new leader
+        reports the unreachable nodes again.
         """
         if (node in self._lost) == is_lost:
             return
@@ -282,3 +295,7 @@ class _History:
             gone = "was stopped" if zone <= self._stopped else "is lost"
             event, what = ("zone_lost", gone) if is_lost else ("zone_found", "is coming back")
             self.events.append(Event(at, event, f"Zone {spec.az} {what}"))
+            self._returning_zones.add(spec.az)
+        if spec is not None and spec.az in self._returning_zones and zone.isdisjoint(self._lost):
+            self._returning_zones.remove(spec.az)
+            self.events.append(Event(at, "zone_recovered", f"Zone {spec.az} is back"))

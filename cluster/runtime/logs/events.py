@@ -3,11 +3,12 @@
 | file | contents | read by |
 |---|---|---|
 | `events.jsonl` | the cluster's history as this node saw it | `azimuth events` |
+| `flushes.jsonl` | each FLUSHALL and FLUSHDB | `azimuth events` |
 | `audit.jsonl` | administrative requests | `azimuth logs --audit` |
 | `refused.jsonl` | refused connections and logins | `azimuth logs --audit` |
 
 A line reaches the disk within a second or two, and an audit event before its request is answered. Refusals
-have their own file, so that a flood of them cannot rotate audit events away.
+and flushes have their own files, so that a flood of them cannot rotate other events away.
 
 Contained client errors are also appended to the file that `CLIENT_ERRORS_VARIABLE` names, if it is set. The
 test suite finds them there, however a cluster was started and even after its directory is deleted.
@@ -24,6 +25,8 @@ from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of
 from azimuth.cluster.types import Subscribers
 
 NAME: Final = "events.jsonl"
+FLUSHES_NAME: Final = "flushes.jsonl"
+HISTORY_NAMES: Final = (NAME, FLUSHES_NAME)
 AUDIT_NAME: Final = "audit.jsonl"
 REFUSED_NAME: Final = "refused.jsonl"
 CLIENT_ERRORS_VARIABLE: Final = "AZIMUTH_CLIENT_ERRORS_FILE"
@@ -51,7 +54,6 @@ NOTABLE: Final = frozenset(
         "following_link_broken",
         "following_started",
         "following_stopped",
-        "flushed",
         "member_slow",
         "member_slow_ended",
         "members_changed",
@@ -87,6 +89,7 @@ class History:
         self._durable = {audit: self._make_writer(audit), refused: self._make_writer(refused)}
         self._writers = (
             dict.fromkeys(NOTABLE, self._make_writer(LineFile(directory / NAME, BYTES_MAX)))
+            | {"flushed": self._make_writer(LineFile(directory / FLUSHES_NAME, BYTES_MAX))}
             | dict.fromkeys(AUDITED, self._durable[audit])
             | dict.fromkeys(REFUSED, self._durable[refused])
         )
@@ -120,10 +123,11 @@ class History:
 
 
 def read_events(directory: Path) -> bytes:
-    """Return a node's events as JSON lines, oldest first, or b"" if it has none. Some lines may be
-    incomplete."""
+    """Return a node's events as JSON lines, or b"" if it has none. Some lines may be incomplete."""
     data = b""
-    for path in (old_of(directory / NAME), directory / NAME):
-        with suppress(OSError):
-            data += path.read_bytes()
+    for name in HISTORY_NAMES:
+        for path in (old_of(directory / name), directory / name):
+            with suppress(OSError):
+                lines = path.read_bytes()
+                data += lines + b"\n" if lines and not lines.endswith(b"\n") else lines
     return data

@@ -35,7 +35,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import PolledStatus, describe, poll_status
 from azimuth.cluster.control.monitoring.events import Event, merge_events, parsed, read_history
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.logs.events import read_events
+from azimuth.cluster.runtime.logs.events import HISTORY_NAMES, read_events
 from azimuth.cluster.runtime.node_status import SERVING_ROLES, ServingState
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.service.console.database import authority_of, connection_line
@@ -126,17 +126,17 @@ class History:
             if time.monotonic() - self._asked_at < REMOTE_EVENTS_S:
                 return []
             self._asked_at = time.monotonic()
-            return read_history(launcher)
+            return [event for event in read_history(launcher) if not event.is_repetition]
         stats = []
-        for directory in directories:
+        for path in (directory / name for directory in directories for name in HISTORY_NAMES):
             with suppress(OSError):
-                stat = (directory / "events.jsonl").stat()
+                stat = path.stat()
                 stats.append((stat.st_ino, stat.st_size))
         if stats == self._seen:
             return []
         self._seen = stats
         lines = (line for directory in directories for line in parsed(read_events(directory)))
-        return merge_events(lines, launcher.topology)[-EVENTS:]
+        return [it for it in merge_events(lines, launcher.topology) if not it.is_repetition][-EVENTS:]
 
 
 class Watch:

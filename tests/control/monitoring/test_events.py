@@ -7,11 +7,15 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import free_base_port
 from azimuth.cluster.control.monitoring.events import merge_events, parsed
+from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.logs import events
 from azimuth.cluster.runtime.logs.events import read_events
 from azimuth.cluster.runtime.logs.rotating_file import LineFile
 from azimuth.cluster.types import Az
+from tests.cli.in_process import azimuth
 from tests.support.topologies import make_topology
 
 AZS = (Az("az-a"), Az("az-b"), Az("az-c"))
@@ -106,8 +110,45 @@ def test_lost_zone_is_reported_once_although_each_new_leader_logs_it() -> None:
         line(5, C, "node_found", peer=A),
     ]
     assert [event.event for event in merge_events(lines, TOPOLOGY)] == [
-        "node_lost", "zone_lost", "node_found", "zone_found"
+        "node_lost", "zone_lost", "node_found", "zone_found", "zone_recovered"
     ]  # fmt: skip
+
+
+def test_zone_is_back_when_its_last_node_answers() -> None:
+    topology = make_topology(shards=2)
+    first, second = (node.id for node in topology.nodes if node.az == "az-a")
+    kinds = [("node_lost", first), ("node_lost", second), ("node_found", first), ("node_found", second)]
+    kinds += [("node_lost", first), ("node_found", first)]  # one node is not the zone
+    history = merge_events([line(at, B, kind, peer=peer) for at, (kind, peer) in enumerate(kinds)], topology)
+    assert [(event.at[-3:], event.message) for event in history if event.event.startswith("zone")] == [
+        ("01Z", "Zone az-a is lost"),
+        ("02Z", "Zone az-a is coming back"),
+        ("03Z", "Zone az-a is back"),
+    ]
+
+
+def test_series_of_flushes_hides_no_other_event(tmp_path: Path) -> None:
+    launcher = Launcher(tmp_path)
+    launcher.create(ClusterConfig(make_topology(base_port=free_base_port(1, 2, AZS))))
+    history = events.History(launcher.node_directory(A))
+
+    def flush(second: int, user: str = "tests") -> None:
+        fields = {"command": "FLUSHDB", "user": user, "address": "x" * 5000, "before_ms": 0}
+        history.note("flushed", json.dumps(line(0, A, "flushed", began_ms=second * 1000, **fields)))
+        history.flush()
+
+    history.note("node_started", json.dumps(line(0, A, "node_started")))
+    for second in range(3 * events.BYTES_MAX // 5000):  # enough to rotate a file twice
+        flush(second)
+    flush(301, "operator")
+    flush(1000)
+    listed = azimuth("events", "--dir", str(tmp_path), "--json").stdout.splitlines()
+    shown = azimuth("events", "--dir", str(tmp_path))
+    assert len(listed) > 50 and "--json lists each" in shown.stderr
+    assert [text.split()[1:5] for text in shown.stdout.splitlines()] == [
+        *(["FLUSHDB", "by", "user", user] for user in ("tests", "operator", "tests")),
+        ["Node", A, "started,", "version"],
+    ]
 
 
 def test_events_after_a_torn_line_are_read(tmp_path: Path) -> None:
