@@ -3,15 +3,18 @@ systemd."""
 
 import sys
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from shlex import quote
 
 import click
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.control.local.cluster_directory import unit_name
+from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME, unit_name
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.plan_hosts import DATA, pack
+from azimuth.cluster.control.operations.plan_hosts import pack, pack_all
+from azimuth.cluster.control.operations.systemd_unit import DATA, shared_directory
+from azimuth.cluster.runtime.config import ClusterConfig
 
 # Shell commands to run as root. The systemd unit is enabled where it was copied.
 # The service's user may only read /etc/azimuth, because systemd loads the units there as root.
@@ -25,6 +28,7 @@ def print_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
     """Collect the files for the host of the new `node`, and print the commands that start the node there."""
     packed = pack(launcher.config_path, node.host)
     start = f"{PREPARE}; systemctl enable --now /etc/azimuth/{unit_name(node.id)}"
+    start = with_store(start, launcher.config)
     key = launcher.config.encryption
     needs = f" Its host needs the master key {key}." if key else ""
     print(  # not click.echo: the progress bar has replaced stderr, and would overwrite these lines
@@ -45,6 +49,36 @@ def copy_steps(folders: Iterable[Path]) -> list[str]:
         for packed in folders
         for step in (_copy(packed), f"ssh root@{packed.name} {quote(SET_PERMISSIONS)}")
     ]
+
+
+def with_store(start: str, config: ClusterConfig) -> str:
+    """Extend the commands `start`, which begin with PREPARE, so that they create a missing store. The nodes
+    cannot do that, because its parent directory is read-only for them."""
+    store = shared_directory(config)
+    return start.replace(PREPARE, f"{PREPARE}; {_create_store(store)}") if store else start
+
+
+def _create_store(store: str) -> str:
+    return f"[ -d {quote(store)} ] || install -d -o azimuth {quote(store)}"
+
+
+def store_steps(launcher: Launcher, store: str) -> list[str]:
+    """Write a new `store` into the files of a cluster from `azimuth node plan`, and return the commands that
+    let its nodes write there. Returns [] for any other cluster, and if the units need no change."""
+    if not (launcher.directory / HOSTS_NAME).is_dir():
+        return []
+    with launcher.locked():
+        old = launcher.config
+        launcher.change(new := replace(old, snapshots=replace(old.snapshots, store=store)))
+        folders = pack_all(launcher.config_path)
+    if shared_directory(new) in ("", shared_directory(old)):
+        return []
+    steps, create = copy_steps(folders), _create_store(shared_directory(new))
+    for node in new.topology.nodes:
+        restart = f"{create}; systemctl daemon-reload; systemctl restart {unit_name(node.id)}"
+        steps.append(f"ssh root@{node.host} {quote(restart)}")
+        steps.append(f"azimuth status --wait --dir {quote(str(launcher.directory))}")
+    return steps
 
 
 def stop_steps(gone: Iterable[NodeSpec]) -> list[str]:

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import click
 
-from azimuth.cli.cluster.host_steps import START, START_RESTORED, copy_steps, print_last_steps
+from azimuth.cli.cluster.host_steps import START, START_RESTORED, copy_steps, print_last_steps, with_store
 from azimuth.cli.options import GivenPath, config_flags, dir_option, json_option, region_options
 from azimuth.cli.output import print_json
 from azimuth.cluster.az.regions import Region, Regions
@@ -24,12 +24,12 @@ from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import DEFAULT_PORT, counted
 from azimuth.cluster.control.operations.placement import hosts_by_zone
 from azimuth.cluster.control.operations.plan_hosts import (
-    DATA,
     pack_all,
     plan_hosts,
     write_out,
     write_out_seeded,
 )
+from azimuth.cluster.control.operations.systemd_unit import DATA, shared_directory
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, ClusterConfig, flag_values, load, render
 from azimuth.cluster.runtime.node_status import SERVING_ROLES
@@ -167,6 +167,7 @@ def plan(
         (packed, data), then = write_restored(config, out, restore, store), START_RESTORED
     if out is not None:
         config = Launcher(out).config
+    then = with_store(then, config)
     if as_json:
         by_host = [{path.name: str(path) for path in paths} for paths in (packed, data)]
         print_json({"config": render(config), "hosts": by_host[0], "data": by_host[1], "then": then})
@@ -178,6 +179,10 @@ def plan(
         click.echo(f"copy {path} to {path.name}, as /etc/azimuth")
     for path in data:
         click.echo(f"move {path} to {path.name}, as {DATA}; never give a node these files a second time")
+    if directory := shared_directory(config):
+        click.echo(
+            f"the user azimuth must have the same id on all hosts, and be able to write to {directory}"
+        )
     click.echo(f"then, on each: {then}")
 
 

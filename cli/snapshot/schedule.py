@@ -4,9 +4,11 @@ from pathlib import Path
 
 import click
 
+from azimuth.cli.cluster.host_steps import store_steps
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import progress
 from azimuth.cli.settings import show_change, show_settings
+from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.settings import read_settings, set_schedule
@@ -75,6 +77,16 @@ def schedule(
         text += f"\nthe log is archived there for {counted(now.archive_days, 'day')}"
     elif archive_days is not None:
         text += "\nthe log is not archived; an existing archive stays in the store"
+    then = [] if store is None else store_steps(launcher, now.store)
+    if then:
+        text += "\n    ".join(["\nThe nodes' systemd units must allow writes to this store. Run:", *then])
+    is_shared = now.store.startswith(("s3://", "/"))
+    if (now.retention_days or now.archive_days) and not is_shared and (directory / HOSTS_NAME).is_dir():
+        click.echo(
+            "azimuth: under systemd, nodes cannot write beside cluster.toml; give a --store that all hosts "
+            "share: s3://BUCKET/PREFIX, or an absolute path",
+            err=True,
+        )
     (show_change if is_change else show_settings)(
         settings,
         {
@@ -82,6 +94,7 @@ def schedule(
             "retention_days": now.retention_days,
             "store": now.store,
             "archive_days": now.archive_days,
+            **({"then": then} if then else {}),
         },
         text,
         as_json=as_json,

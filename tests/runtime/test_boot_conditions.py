@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.control.operations.plan_hosts import UNIT
+from azimuth.cluster.control.operations.systemd_unit import TEMPLATE
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.main import serve
@@ -17,7 +17,7 @@ from azimuth.cluster.runtime.system.directory import RealDirectory
 from azimuth.cluster.runtime.system.process_setup import EXIT_DISK, exit_code_of
 from tests.support.topologies import make_topology
 
-FINAL = set(map(int, re.findall(r"^RestartPreventExitStatus=(.*)$", UNIT.read_text(), re.M)[0].split()))
+FINAL = set(map(int, re.findall(r"^RestartPreventExitStatus=(.*)$", TEMPLATE.read_text(), re.M)[0].split()))
 
 
 class Host:
