@@ -30,7 +30,8 @@ def dash(value: object) -> str:
 def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType:
     """Render the output of `azimuth status`: the cluster's health, and one row per node. Some columns are
     dropped if the console is too narrow."""
-    verdict = Text(f"{overview['verdict']}: {overview['reason']}", style=VERDICT_STYLES[overview["verdict"]])
+    style = "bold" if overview["stopped"] else VERDICT_STYLES[overview["verdict"]]
+    verdict = Text(f"{overview['verdict']}: {overview['reason']}", style=style)
     columns = [name for name in STATUS_COLUMNS if name != "region" or "regions" in overview]
     table = status_table(overview, columns)
     if console.measure(table, options=console.options.update(width=WIDE)).maximum > console.width:
@@ -44,8 +45,8 @@ def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType
 
 def region_lines(overview: Mapping[str, Any]) -> list[Text]:
     """Render whether the cluster would survive the loss of a region. Returns no lines if it has no
-    regions."""
-    if "regions" not in overview:
+    regions, or is stopped."""
+    if "regions" not in overview or overview["stopped"]:
         return []
     if not overview["survives_region_loss"]:
         return [Text(risk, style="yellow") for risk in overview["region_risks"]]
@@ -58,7 +59,7 @@ def region_lines(overview: Mapping[str, Any]) -> list[Text]:
 def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
     """Build the table of nodes for `azimuth status`.
 
-    To save width, slot ranges appear below the shard's id, and engine versions appear in the caption.
+    To save width, slot ranges appear below the shard's id, and versions appear in the caption.
     """
     table = Table(title=f"{overview['name']} ({overview['cluster_id']})", box=None, padding=(0, 1, 0, 0))
     table.title_justify = table.caption_justify = "left"
@@ -83,7 +84,7 @@ def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
                 "node": node["id"],
                 "region": node.get("region", ""),
                 "AZ": Text(node["az"], style="yellow" if node["az"] in overview["isolated"] else ""),
-                "role": role_text(node),
+                "role": Text("stopped", style="dim") if overview["stopped"] else role_text(node),
                 "term": dash(node["term"]),
                 "commit": dash(node["commit_offset"]),
                 "applied": dash(node["applied_offset"]),
@@ -91,18 +92,32 @@ def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
                 "address": dash(node["address"]),
             }
             table.add_row(*(row[name] for name in columns), end_section=index == len(shard["nodes"]) - 1)
-    captions = [f"engine: {', '.join(sorted(engines))}"] if engines else []
+    captions = version_captions([node for shard in overview["shards"] for node in shard["nodes"]])
+    captions += [f"engine: {', '.join(sorted(engines))}"] if engines else []
     captions += module_captions(overview["shards"])
     if overview["plain"]:
         captions.append("plain: every address is the same Redis")
     if paths:
         captions.append(f"{' and '.join(sorted(paths))} path")
     if served:
-        captions.append(f"nodes took {min(served) / 1000:.1f} to {max(served) / 1000:.1f} s to start")
+        seconds = dict.fromkeys(f"{time_ms / 1000:.1f}" for time_ms in (min(served), max(served)))
+        captions.append(f"nodes took {' to '.join(seconds)} s to start")
     if overview["isolated"]:
         captions.append(f"isolated: {', '.join(overview['isolated'])}")
     table.caption = "; ".join([*captions, *problems])
     return table
+
+
+def version_captions(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the release of Azimuth that the answering `nodes` run. If they differ, returns each release with
+    its nodes."""
+    by_version: dict[str, list[str]] = {}
+    for node in nodes:
+        if node["role"] is not None:
+            by_version.setdefault(node["version"] or "of an unknown version", []).append(node["id"])
+    if len(by_version) == 1:
+        return [f"Azimuth {version}" for version in by_version]
+    return [f"Azimuth {version} on {', '.join(ids)}" for version, ids in sorted(by_version.items())]
 
 
 def storage_notes(node: Mapping[str, Any]) -> list[str]:

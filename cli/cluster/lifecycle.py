@@ -39,8 +39,9 @@ from azimuth.cluster.control.local.up import (
 from azimuth.cluster.control.local.up import (
     up as bring_up,
 )
+from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, SNAPSHOTS_NAME
+from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
 
 WATCH_INTERVAL_S = 0.5
 
@@ -163,11 +164,15 @@ def print_up_result(launcher: Launcher, result: UpResult) -> None:
 @click.command()
 @click.option("--wipe", is_flag=True, help="Also delete the cluster and all its data.")
 @dir_option
-def down(wipe: bool, directory: Path) -> None:
+@json_option
+def down(wipe: bool, directory: Path, as_json: bool) -> None:
     """Stop every node and keep the data. (An asynchronous cluster has none on disk.)
 
     A log archive is completed first. If that fails, the nodes stop anyway, nothing is deleted, and the exit
     code is 1.
+
+    --wipe also deletes the certificates and keys that were made for the cluster. It keeps backups, a master
+    key that they may need, and your own files, and names each of them.
 
     \b
     Examples:
@@ -175,21 +180,34 @@ def down(wipe: bool, directory: Path) -> None:
         azimuth down --wipe
     """
     launcher = Launcher(directory)
+    result: dict[str, Any] = {"dir": str(launcher.directory), "stopped": [], "deleted": False, "kept": []}
     if wipe and not launcher.directory.exists():
-        click.echo(f"nothing in {directory}")
+        print_json(result) if as_json else click.echo(f"nothing in {directory}")
         return
-    with progress("stopping") as on_progress, archive_completed(launcher, on_progress, wipe=wipe):
+    config = effective_config(launcher) if wipe else None  # only the nodes know the current store
+    with (
+        progress("stopping") as on_progress,
+        archive_completed(launcher, on_progress, wipe=wipe, as_json=as_json),
+    ):
         ended = bring_down(launcher, wipe)
-    if ended:
+    if ended and not as_json:
         click.echo(f"stopped {counted(len(ended), 'node')}")
-    if not wipe:
+    kept = []
+    if config is None:
         launcher.check_unsupervised()
+    else:
+        from azimuth.cluster.control.local.leftovers import list_kept  # slow to import
+
+        kept = list_kept(launcher.directory if as_json else directory, config)
+    if as_json:
+        print_json(result | {"stopped": ended, "deleted": wipe, "kept": [each._asdict() for each in kept]})
+        return
     if not ended:
         click.echo("no node was running")
     if wipe:
         click.echo(f"deleted the cluster in {directory}")
-        if (launcher.directory / SNAPSHOTS_NAME).is_dir():
-            click.echo(f"kept the snapshots in {directory / SNAPSHOTS_NAME}")
+    for each in kept:
+        click.echo(f"kept the {each.what} in {each.path}: {each.reason}")
 
 
 @click.command()

@@ -35,11 +35,13 @@ def absolute_store(context: click.Context, parameter: click.Parameter, store: st
 
 
 @contextmanager
-def archive_completed(launcher: Launcher, on_progress: Progress, *, wipe: bool) -> Iterator[None]:
+def archive_completed(
+    launcher: Launcher, on_progress: Progress, *, wipe: bool, as_json: bool = False
+) -> Iterator[None]:
     """Complete the log archive of a cluster on this machine, for a block that stops the cluster.
 
     If that fails, stops the nodes instead of running the block, and raises ClickException. `wipe` is whether
-    the block would have deleted the data.
+    the block would have deleted the data. With `as_json`, nothing is printed on standard output.
     """
     if launcher.config.durability == "async" or launcher.supervised():
         yield
@@ -61,7 +63,7 @@ def archive_completed(launcher: Launcher, on_progress: Progress, *, wipe: bool) 
     is_unverified = complete_ms is None and _archives(launcher)
     yield
     if complete_ms:
-        click.echo(f"the log archive is complete, up to {time_text(complete_ms)}")
+        click.echo(f"the log archive is complete, up to {time_text(complete_ms)}", err=as_json)
     elif is_unverified:
         click.echo(
             "azimuth: no node answered, so the log archive was not completed now. It may lack the last "

@@ -7,6 +7,7 @@ Certificates from the user's own authority also work, if they have the same file
 import ipaddress
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import zip_longest
 from pathlib import Path
@@ -182,7 +183,7 @@ def _authority(directory: Path, cluster_id: str) -> tuple[x509.Certificate, ec.E
     if (directory / f"{AUTHORITY}.crt").exists():
         raise ConfigError(f"tls: {path} is missing, so no certificates can be made here")
     key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"azimuth {cluster_id}")])
+    name = _authority_name(cluster_id)
     usage = x509.KeyUsage(
         digital_signature=True, key_cert_sign=True, crl_sign=True, content_commitment=False,
         key_encipherment=False, data_encipherment=False, key_agreement=False, encipher_only=False,
@@ -196,6 +197,38 @@ def _authority(directory: Path, cluster_id: str) -> tuple[x509.Certificate, ec.E
     )
     _write_pair(directory, AUTHORITY, made, key)
     return made, key
+
+
+def _authority_name(cluster_id: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"azimuth {cluster_id}")])
+
+
+def generated_files(directory: Path, cluster_id: str) -> list[Path]:
+    """Return the certificates and keys in `directory` that this module has made for one cluster, including
+    those of removed nodes. A file to which the user has added certificates does not count."""
+    found = []
+    for path in sorted(directory.glob("*.crt")):
+        with suppress(ConfigError):
+            chain, key = load_chain(path), path.with_suffix(".key")
+            ours = [each for each in chain if _is_generated(each, path.stem, cluster_id)]
+            found += [path] if ours == chain else []
+            found += [key] if any(_key_matches(key, each) for each in ours) else []
+    return [path for path in found if not path.is_symlink()]
+
+
+def _is_generated(certificate: x509.Certificate, name: str, cluster_id: str) -> bool:
+    """Return whether this module has made `certificate` as the certificate `name` of a cluster.
+
+    Another authority's certificates have the same names, but not the exact lifetime of `_builder`.
+    """
+    if certificate.issuer == _authority_name(cluster_id):
+        return name == AUTHORITY or certificate.subject.rfc4514_string() == f"CN={name}"
+    lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+    return lifetime == timedelta(days=LEAF_DAYS) + CLOCKS_APART and any(
+        isinstance(each.value, x509.SubjectAlternativeName)
+        and x509.DNSName(identity(cluster_id, name)) in each.value
+        for each in certificate.extensions
+    )
 
 
 def _all_names(topology: Topology, name: str, extra_hosts: Sequence[str]) -> list[x509.GeneralName]:

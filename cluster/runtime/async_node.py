@@ -41,6 +41,7 @@ from typing import Any, Final
 import grpc
 import uvloop
 
+from azimuth import __version__
 from azimuth.cluster.az.topology import redis_node_id
 from azimuth.cluster.errors import AzimuthError, ConfigError, EngineError, ServiceError
 from azimuth.cluster.runtime.async_failover import (
@@ -339,6 +340,7 @@ class AsyncAdmin(_Base):  # type: ignore[misc]  # its base is Any, see above
             shard=node.shard.id,
             az=node.spec.az,
             raft_role="follower",
+            version=__version__,
             engine_version=node.version,
             engine_pid=node.engine_pid,
             engine_trouble=node.trouble,

@@ -10,6 +10,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict
 
+from azimuth.cluster.control.key_uses import LOG_ARCHIVE, record_use
 from azimuth.cluster.control.snapshots.data_files import (
     MasterKeyUnavailable,
     WrappedKey,
@@ -139,6 +140,7 @@ class StoredKey:
         """Store the opened key, or else a new one, unless another shard is first."""
         key, wrapped = self._key or os.urandom(KEY_BYTES), self._wrapped
         if wrapped is None or wrapped.provider == self._provider:  # the master key may have been rotated
+            record_use(self._provider, LOG_ARCHIVE)
             wrapped = WrappedKey(wrap_verified(self._provider, key), self._provider)
         self._store.create(self._name, _encode(self._name, wrapped, key))
 
@@ -151,6 +153,7 @@ def rewrap_key(
     if not _read_id(store, cluster_id):
         trusted = without_other_commands(key, trusted)
     name, plain = key_object(cluster_id), unwrap_archive_key(store, cluster_id, key, trusted)
+    record_use(provider, LOG_ARCHIVE)
     changed = WrappedKey(wrap_verified(provider, plain), provider)
     store.write(name, _encode(name, changed, plain))
     if read_key(store, cluster_id) != changed:

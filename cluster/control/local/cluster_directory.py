@@ -82,6 +82,7 @@ class State:
     isolated: list[Az] = field(default_factory=list)  # AZs whose links to all others are cut
     # For each unfinished command: the initial value of each node or shard that it changes.
     begun: dict[str, dict[str, int]] = field(default_factory=dict)
+    is_stopped: bool = False  # a command has stopped all nodes, and none was started since
 
     @classmethod
     def read(cls, path: Path) -> "State":
@@ -96,7 +97,8 @@ class State:
                 NodeId(node): ProcessRef(int(ref["pid"]), str(ref["born"]))
                 for node, ref in raw["nodes"].items()
             }
-            return cls(nodes, [Az(az) for az in raw["isolated"]], dict(raw.get("begun", {})))
+            isolated = [Az(az) for az in raw["isolated"]]
+            return cls(nodes, isolated, dict(raw.get("begun", {})), bool(raw.get("stopped")))
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             return cls()
 
@@ -107,6 +109,7 @@ class State:
             "nodes": {node: {"pid": ref.pid, "born": ref.born} for node, ref in sorted(self.nodes.items())},
             "isolated": sorted(self.isolated),
             **({"begun": self.begun} if self.begun else {}),
+            **({"stopped": True} if self.is_stopped else {}),
         }
         temporary = path.with_suffix(".tmp")
         try:

@@ -185,7 +185,7 @@ class Launcher(ClusterDirectory):
             try:
                 for begin in range(0, len(missing), SPAWN_BATCH_MAX):
                     for node, process in self._spawn(missing[begin : begin + SPAWN_BATCH_MAX]):
-                        state.nodes[node] = process
+                        state.nodes[node], state.is_stopped = process, False
                         started.append(node)
                         self._write_state(state)
             except BaseException as error:
@@ -406,6 +406,7 @@ class Launcher(ClusterDirectory):
             kill_families([ref for ref in alive.values() if is_alive(ref)])
             # An engine normally exits with its node. Kill any that did not.
             signal_all(members, signal.SIGKILL)
+            state.is_stopped |= set(self.node_ids()) <= set(nodes)
             self._forget(state, list(refs), wait_gone(members, TERM_TIMEOUT_S))
             return sorted(alive)
 
@@ -468,15 +469,21 @@ class Launcher(ClusterDirectory):
         return {node: running[node] for node in nodes if node in running}
 
     def wipe(self) -> None:
-        """Delete the cluster's files, and the directory if it is then empty. No node may be running."""
+        """Delete the cluster's files and keys, and the directory if it is then empty. No node may be
+        running."""
+        from azimuth.cluster.control.local.leftovers import delete_keys  # slow to import
+
         with self.locked():
             assert not self.running(), "wipe of a running cluster"
+            config = self.config
             for name in ("nodes", MARKERS_NAME):
                 shutil.rmtree(self.directory / name, ignore_errors=True)
             (self.directory / iam_keys.NAME).unlink(missing_ok=True)
             # cluster.toml after the data: an interrupted wipe leaves a directory that is still recognised.
-            for name in (STATE_NAME, "state.tmp", CONFIG_NAME, RESTORING_NAME, *LOG_NAMES, LOCK_NAME):
+            for name in (STATE_NAME, "state.tmp", CONFIG_NAME, RESTORING_NAME, *LOG_NAMES):
                 (self.directory / name).unlink(missing_ok=True)
+            delete_keys(self.directory, config)  # last, because commands need them while cluster.toml exists
+            (self.directory / LOCK_NAME).unlink(missing_ok=True)
             self._config = None
             try:
                 self.directory.rmdir()

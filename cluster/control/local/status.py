@@ -2,14 +2,17 @@
 
 The result has the form of `azimuth status --json`:
 
-    {"name", "cluster_id", "verdict": "ok" | "degraded" | "down", "reason", "isolated": [az], "shards": [
+    {"name", "cluster_id", "verdict": "ok" | "degraded" | "down", "reason", "stopped", "isolated": [az],
+     "shards": [
         {"id", "slots": ["0-5460"], "term", "primary": node id or null, "problem": text or null, "nodes": [
             {"id", "az", "address", "alive", "state", "role", "term", "leader", "commit_offset",
             "applied_offset",
-             "lag", "engine", "pid", "engine_pid", "engine_trouble", "uptime_ms", "isolated_from",
+             "lag", "version", "engine", "pid", "engine_pid", "engine_trouble", "uptime_ms", "isolated_from",
             "serving_after_ms", "recovering", "snapshot_index", "snapshot_offset", "log_bytes",
             "installing", "path", "problems", "blocked", "modules", "modules_not_loaded"}]}]}
 
+* `stopped`: whether `azimuth down` has stopped the cluster. The verdict is then `down`, and nodes are `dead`.
+* `version`: the node's release of Azimuth, or null if the node does not report it.
 * `alive`: whether the process exists. Either the launcher started it, or it answers at its address as this
   node of this cluster. In the second case a supervisor started it, and `pid` is null.
 * `state`: running, paused, silent (alive but not answering) or dead.
@@ -54,6 +57,7 @@ from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus, Servi
 from azimuth.cluster.types import SLOT_COUNT, NodeId, Slot
 
 OFFSET_ANSWER_S = 0.02
+STOPPED = "the cluster is stopped, and `azimuth up` starts it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +108,8 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
     add_module_status(shards, seen.answers)
     isolated = list(launcher.state().isolated)
     verdict, reason = judge(shards, isolated)
+    if was_stopped := _was_stopped(launcher, shards):
+        reason = "; ".join([STOPPED, *(shard["problem"] for shard in shards if shard["problem"])])
     if verdict != "down" and (missing := ", ".join(map(str, unowned_slots(shards)))):
         others = "" if verdict == "ok" else f"; {reason}"
         if any(it.shards_known > len(shards) for it in seen.answers.values()):
@@ -122,6 +128,7 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         "cluster_id": topology.cluster_id,
         "verdict": verdict,
         "reason": reason,
+        "stopped": was_stopped,
         "isolated": isolated,
         "half_restored": bool(launcher.half_restored),
         "plain": launcher.config.plain,
@@ -138,6 +145,15 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         if node["role"] in SERVING_ROLES and not node["recovering"] and node["az"] not in isolated
     }
     return with_regions(overview, topology, working, launcher.config.raft.round_trip_ms)
+
+
+def _was_stopped(launcher: Launcher, shards: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether no node runs because a command has stopped them all. A supervisor's nodes may have
+    stopped for any reason."""
+    nodes = [node for shard in shards for node in shard["nodes"]]
+    return launcher.state().is_stopped and not any(
+        node["alive"] or launcher.is_supervised(node["id"]) for node in nodes
+    )
 
 
 def with_incomplete_data(verdict: str, reason: str, incomplete: str | None) -> tuple[str, str]:
@@ -314,6 +330,7 @@ def describe_node(
         "commit_offset": None,
         "applied_offset": None,
         "lag": None,
+        "version": None,
         "engine": None,
         "engine_pid": None,
         "engine_trouble": None,
@@ -339,6 +356,7 @@ def describe_node(
             "commit_offset": answer.commit_offset,
             "applied_offset": answer.applied_offset,
             "lag": None if committed is None else max(0, committed - answer.applied_offset),
+            "version": answer.version or None,
             "engine": answer.engine_version or None,
             "engine_pid": answer.engine_pid or None,
             "engine_trouble": answer.engine_trouble or None,

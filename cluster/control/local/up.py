@@ -15,6 +15,7 @@ from typing import Any
 
 from azimuth.cluster.az.regions import Region, Regions, default_replicas
 from azimuth.cluster.az.topology import Topology, plan_topology
+from azimuth.cluster.control.key_uses import record_cluster
 from azimuth.cluster.control.local.launcher import SERVE_S, Launcher, LaunchError, Progress, ShardLost
 from azimuth.cluster.control.local.new_cluster import removed_on_error
 from azimuth.cluster.control.local.port_range import EPHEMERAL_PORT_LEAST, client_port_range
@@ -150,6 +151,7 @@ def make(
     """
     begin = time.monotonic()
     warnings = check_survives_a_zone(config, launcher.config_path)
+    record_cluster(config.encryption, launcher.directory, config.topology.cluster_id)
     check_provider(config.encryption)
     made_directory = launcher.create(config, restoring=seed is not None)
     # Roll back only while holding the lock: another `up` may have found cluster.toml and be starting the
@@ -174,6 +176,8 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
     warnings = check_survives_a_zone(config, launcher.config_path)
     with launcher.locked(on_progress):
         launcher.renew_certificates()
+        # The directory may be a copy, which needs the same master key as the original.
+        record_cluster(config.encryption, launcher.directory)
         if len(launcher.running()) == len(launcher.node_ids()):
             _wait_again(launcher, on_progress)
             return UpResult(False, [], time.monotonic() - begin, warnings, {})

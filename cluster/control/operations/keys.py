@@ -14,6 +14,7 @@ from typing import NamedTuple
 from azimuth import __version__
 from azimuth.cluster.control.archive.keys import check_needs_no_key, read_key, rewrap_key, unwrap_archive_key
 from azimuth.cluster.control.archive.store import RepositoryStore
+from azimuth.cluster.control.key_uses import record_cluster
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
@@ -142,6 +143,7 @@ def rotate(
         # `--to` with the present provider completes a rotation, and must not begin the next one.
         if provider == config.encryption and to in (None, NEW_KEY_FILE):
             provider_of(provider).renew()
+        record_cluster(provider, launcher.directory, config.topology.cluster_id)
         check_provider(provider)
         if provider != config.encryption:
             launcher.change(replace(config, encryption=provider))
@@ -295,6 +297,7 @@ def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> li
         config = launcher.config
         provider = asked_provider(asked, config)
         check_other(config, provider)
+        record_cluster(provider, launcher.directory, config.topology.cluster_id)
         check_provider(provider)
         launcher.change(replace(config, encryption=provider))
         return pack_all(launcher.config_path)
@@ -320,6 +323,7 @@ def enable(launcher: Launcher, asked: str, on_progress: Progress) -> Upgraded:
         config = launcher.config
         provider = asked_provider(asked, config)
         check_other(config, provider)
+        record_cluster(provider, launcher.directory, config.topology.cluster_id)
         check_provider(provider)
         with launcher.admin() as admin:
             answers = ask(launcher.topology, admin, launcher.node_ids())

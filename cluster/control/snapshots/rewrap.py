@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from azimuth.cluster.control.key_uses import SNAPSHOTS, record_use
 from azimuth.cluster.control.snapshots.catalog import MANIFEST, SnapshotSet, load_set
 from azimuth.cluster.control.snapshots.data_files import (
     MasterKeyUnavailable,
@@ -83,6 +84,7 @@ def rewrap_set(
     """
     assert found.key is not None
     key = unwrap_set_key(store, found, found.key, trusted)
+    record_use(provider, SNAPSHOTS)
     changed = replace(found, key=WrappedKey(wrap_verified(provider, key), provider))
     with TemporaryDirectory(prefix="azimuth-snapshot-") as directory:
         path = Path(directory, MANIFEST)

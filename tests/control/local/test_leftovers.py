@@ -1,0 +1,90 @@
+"""`azimuth down --wipe` deletes the keys that only its cluster needs, and names everything that it keeps."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from azimuth.cluster.control import certificates, key_uses
+from azimuth.cluster.control.archive.keys import StoredKey
+from azimuth.cluster.control.archive.store import RepositoryStore
+from azimuth.cluster.control.local import up as up_module
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port, make, provider_for
+from azimuth.cluster.control.snapshots.data_files import make_key
+from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.runtime.config import ClusterConfig
+from tests.cli.in_process import azimuth
+from tests.support.topologies import make_topology
+
+
+@pytest.fixture(autouse=True)
+def no_nodes(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(up_module, "_start_all", lambda *_, **__: ([], {}))
+
+
+def create(directory: Path, encrypt: str = "file") -> Launcher:
+    topology = make_topology(cluster_id=directory.name, base_port=free_base_port(1, 2, DEFAULT_AZS))
+    config = ClusterConfig(topology, tls="tls", encryption=provider_for(encrypt, directory.name))
+    make(Launcher(directory), config)
+    return Launcher(directory)
+
+
+def wipe(directory: Path) -> dict[Path, str]:
+    """Delete the cluster in `directory`, and return the reason for each path that was kept."""
+    done = azimuth("down", "--wipe", "--json", "--dir", str(directory))
+    assert done.returncode == 0, done.stderr
+    return {Path(each["path"]): each["reason"] for each in json.loads(done.stdout)["kept"]}
+
+
+def files(directory: Path) -> set[Path]:
+    return {path for path in directory.rglob("*") if path.is_file()}
+
+
+def test_nothing_remains_of_a_cluster_without_backups(tmp_path):
+    launcher = create(tmp_path / "a")
+    removed_shard = make_topology(shards=2, cluster_id="a")
+    certificates.ensure_certificates(launcher.directory / "tls", removed_shard)
+    assert wipe(launcher.directory) == {}
+    assert files(tmp_path) == set() and not launcher.directory.exists()
+
+
+def test_files_of_the_user_are_kept_and_named(tmp_path, monkeypatch):
+    tls, key = tmp_path / "a" / "tls", tmp_path / "own.keys"
+    certificates.ensure_authority(tls, "company")
+    launcher = create(tmp_path / "a", f"file:{key}")
+    with monkeypatch.context() as patch:  # the user's authority issues one certificate by itself
+        patch.setattr(certificates, "LEAF_DAYS", 90)
+        (tls / "admin.crt").unlink()
+        certificates.ensure_certificates(tls, launcher.topology)
+    (notes := launcher.directory / "notes.txt").touch()
+    own = {key, notes, *(tls / f"{name}.{kind}" for name in ("ca", "admin") for kind in ("crt", "key"))}
+    assert wipe(launcher.directory).keys() == own == files(tmp_path)
+
+
+@pytest.mark.parametrize("use", ["snapshots", "a log archive", "the cluster in", "unrecorded snapshots"])
+def test_master_key_is_kept_if_anything_else_has_used_it(tmp_path, use):
+    launcher = create(tmp_path / "a")
+    provider = launcher.config.encryption
+    if use == "snapshots":
+        make_key(provider)
+    elif use == "a log archive":
+        StoredKey(RepositoryStore(open_repository(str(tmp_path / "elsewhere"))), "a", provider).open()
+    elif use == "the cluster in":
+        create(tmp_path / "b", provider)
+    else:
+        open_repository(str(launcher.directory / "snapshots")).create("x/manifest.json", provider.encode())
+    key = key_uses.key_file(provider)
+    assert use.removeprefix("unrecorded ") in wipe(launcher.directory)[key]
+    assert key.exists() and not (launcher.directory / "tls").exists()
+
+
+def test_deleting_a_copy_of_the_directory_keeps_the_master_key_of_the_original(tmp_path):
+    launcher = create(tmp_path / "a")
+    key = key_uses.key_file(launcher.config.encryption)
+    shutil.copytree(launcher.directory, tmp_path / "copy")
+    done = azimuth("down", "--wipe", "--dir", str(tmp_path / "copy"))
+    assert f"kept the master key in {key}: it has also encrypted the cluster in" in done.stdout
+    assert key.exists()
