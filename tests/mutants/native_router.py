@@ -119,8 +119,8 @@ MUTANTS = (
     Mutant(
         why="a connection opens streams faster than the node accepts them",
         file=MULTIPLEX,
-        old=" || multiplexer->unaccepted_bytes >= UNACCEPTED_BYTES_MAX",
-        new="",
+        old="multiplexer->unaccepted_bytes >= buffer_limits.unaccepted_bytes_max",
+        new="false",
         test=MEMORY_TEST,
     ),
 )

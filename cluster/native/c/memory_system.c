@@ -77,7 +77,7 @@ static ssize_t memory_send(int descriptor, const void *data, size_t size, int fl
         return fail(EPIPE);
     if (socket->is_full)
         return fail(EAGAIN);
-    size_t room = SOCKET_BYTES_MAX - buffer_size(&socket->outgoing);
+    size_t room = buffer_limits.socket_bytes_max - buffer_size(&socket->outgoing);
     size_t sent = maybe_shorten(size < room ? size : room);
     buffer_append(&socket->outgoing, data, sent);
     socket->is_full = sent < size || sent == room;

@@ -16,9 +16,7 @@ enum {
     ROUNDS_KEPT = 1024,
     INFLIGHT_MAX_ENTRIES = 8,
     BOUNDARIES_MAX = 16,
-    GATHER_BYTES = 32 << 10,
-    PIPELINED_GATHER_BYTES = 512 << 10, /* replaces GATHER_BYTES if there is an `entry_interval_us` */
-    ENTRY_BYTES_MAX = 1000 << 10, /* so that a message fits into one HTTP/2 frame */
+    PIPELINED_GATHER_BYTES = 512 << 10, /* replaces `gather_bytes` if there is an `entry_interval_us` */
     RECORDS_BYTES_MAX = 8 << 20,  /* beyond this, Python must fetch the records */
     HOLD_US = 2000,        /* how long an entry waits at most for writes that are under way */
     SLOW_DISK_US = 200000, /* per batch; then Python reclaims the log, and stops the node if the disk failed */

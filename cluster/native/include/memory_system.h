@@ -12,7 +12,6 @@
 enum {
     FIRST_DESCRIPTOR = 1 << 24, /* so that a call that bypasses the table finds no real descriptor */
     EPOLLS = 2,
-    SOCKET_BYTES_MAX = 208 << 10, /* of output that the owner has not taken; Linux's default */
 };
 
 typedef enum { WAKES_DATA_THREAD, WAKES_PYTHON, WAKES_DISK_THREAD, EVENTFDS } Eventfd;

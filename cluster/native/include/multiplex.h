@@ -20,6 +20,7 @@
 
 #pragma once
 
+#include "buffer_limits.h"
 #include "bytes.h"
 
 enum {
@@ -28,10 +29,8 @@ enum {
     STREAM_WINDOW_BYTES = 512 << 10,
     STREAMS_MAX = 1 << 20, /* per connection */
     ROUTER_STREAMS_MAX = 1 << 16,
-    UNSENT_BYTES_MAX = 1 << 20,     /* of frames; beyond it, commands wait, and replies add STALLED_STREAM_BYTES */
-    STALLED_STREAM_BYTES = 4 << 10, /* so that streams with large replies do not starve the others */
-    UNACCEPTED_BYTES_MAX = 1 << 20, /* of new streams and their data */
-    NEW_STREAM_BYTES = 4 << 10,     /* how much a new stream counts */
+    STALLED_STREAM_BYTES = 4 << 10, /* per reply on a congested connection, so that large ones starve no others */
+    NEW_STREAM_BYTES = 4 << 10,     /* how much a new stream counts toward `unaccepted_bytes_max` */
 };
 
 typedef enum { FRAME_OPEN = 1, FRAME_DATA, FRAME_CREDIT, FRAME_CLOSE } FrameKind;

@@ -1,0 +1,13 @@
+#include "buffer_limits.h"
+
+#include "multiplex.h"
+
+BufferLimits buffer_limits = {
+    .stream_window_bytes = STREAM_WINDOW_BYTES,
+    .frame_payload_bytes_max = FRAME_PAYLOAD_BYTES_MAX,
+    .unsent_bytes_max = 1 << 20,
+    .unaccepted_bytes_max = 1 << 20,
+    .gather_bytes = 32 << 10,
+    .entry_bytes_max = 1000 << 10,
+    .socket_bytes_max = 208 << 10, /* Linux's default */
+};
