@@ -21,7 +21,7 @@ waiting for the reply.
 import random
 from collections import deque
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import hiredis
 
@@ -42,6 +42,7 @@ from azimuth.cluster.types import NodeId, ShardId
 LOGIN = pack([b"AUTH", WRITER.encode(), PASSWORD.encode()])
 # As by Valkey, a large argument is refused with this error instead of NOAUTH if the login has failed.
 TOO_LARGE_BEFORE_LOGIN = "ERR Protocol error: invalid bulk length"
+READING_DELAY_US_MAX = 150_000
 
 
 class Pending:
@@ -89,6 +90,12 @@ class Caller(Protocol):
 
     def on_reply(self, pending: Pending, reply: object) -> None: ...
     def on_closed(self, connection: "Connection") -> None: ...
+
+
+class _BufferingSession(Protocol):
+    """A session of Azimuth, which learns when its client's socket is full."""
+
+    def set_backpressure(self, backpressured: bool) -> None: ...
 
 
 class Connection:
@@ -243,6 +250,19 @@ class Connection:
 
     # -- on the client's side --------------------------------------------------------------------------
 
+    def delay_reading(self, rng: random.Random) -> None:
+        """Stop reading for a random time after what was sent so far, as if the socket's buffer were full."""
+        if self.process is not None:
+            begin_us = max(self._sim.world.now, self._to_node_us) + 2  # after `_check_accepted`
+            self.process.at(begin_us, partial(self._set_backpressure, True))
+            end_us = begin_us + 1 + rng.randrange(READING_DELAY_US_MAX)
+            self.process.at(end_us, partial(self._set_backpressure, False))
+
+    def _set_backpressure(self, backpressured: bool) -> None:
+        if self._session is not None:
+            cast(_BufferingSession, self._session).set_backpressure(backpressured)
+            self._sim.trace.marks["client_stopped_reading"] += backpressured
+
     def check_timeout(self, op: Op) -> None:
         """Check that the node may still owe the reply to `op`, unless the connection itself has failed."""
         if self._settlement is not None and self._session is not None and not self.dead:
@@ -322,14 +342,21 @@ class Listener(Connection):
         self._pending = pending
         self._messages: list[bytes] = []
         self._leaving_us: int | None = None  # when the unsubscribe command was sent
-        op, commands = pending.op, pending.data
+        op = pending.op
         self._prefix = b"S" if op.workload == "message" else b""
+        names = [op.key.encode()]
+        if self.is_behind_forwarder and op.workload == "broadcast" and op.number % 3 == 0:
+            self._prefix, names = b"P", [b"*" + names[0]]
+        is_varied = self._sim.config.has_varied_subscribers and self._sim.is_azimuth
+        if is_varied:  # a repeated name, and one without messages
+            names += client.rng.choices((names[0], names[0] + b"-silent"), k=client.rng.randrange(4))
+        commands = pack([self._prefix + b"SUBSCRIBE", *names])
         if self.is_behind_forwarder:
-            if op.workload == "broadcast" and op.number % 3 == 0:
-                self._prefix, commands = b"P", pack([b"PSUBSCRIBE", b"*" + op.key.encode()])
             commands = pack([b"HELLO", b"3"]) * (op.number % 2) + commands
         self._to_node_us += 2  # after `_check_accepted`
         self._send_at(self._to_node_us, self._pending, self._unsent_login + commands)
+        if is_varied and client.rng.random() < 0.3:
+            self._sim.world.after(client.rng.randrange(1_000_000), partial(self.delay_reading, client.rng))
 
     def leave(self, *, is_final: bool = False) -> None:
         """End the subscription. `is_final` means that every lost message has been reported by now."""

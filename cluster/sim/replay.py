@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, TypeVar, cast, get_args, get_origin, get
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.limits import LIMITS
 from azimuth.cluster.sim.scenario.schema import VALUE_BYTES_MAX, Subject
 from azimuth.cluster.sim.workloads.kinds import KINDS
 
@@ -112,6 +113,14 @@ def _check(config: SimConfig, where: str) -> None:
             raise ConfigError(f"{where}: no fault {shown(fault.kind)}; there are {kinds}")
         if not (0 <= fault.pick < 1 and 0 <= fault.amount <= 1 and min(fault.at_us, fault.duration_us) >= 0):
             raise ConfigError(f"{where}: {fault.kind}: pick or amount is not 0 … 1, or a time is negative")
+    for limit in config.limits:
+        if limit.name not in LIMITS:
+            raise ConfigError(f"{where}: no limit {shown(limit.name)}; there are {', '.join(LIMITS)}")
+        if not min(values := LIMITS[limit.name]) <= limit.value <= max(values):
+            raise ConfigError(f"{where}: {limit.name} must be from {min(values)} to {max(values)}")
+    load = config.reference_load
+    if load and min(load.keys, load.commands, load.pipeline_commands_max, load.repeats_max) < 1:
+        raise ConfigError(f"{where}: reference_load: its counts must be positive")
     if not 0 <= config.victim < len(config.azs):
         raise ConfigError(f"{where}: victim {config.victim} is not one of the {len(config.azs)} azs")
     for least, most in ((config.delay_min_us, config.delay_max_us), (config.sync_min_us, config.sync_max_us)):

@@ -13,6 +13,7 @@ These passes repeat until a whole round changes nothing or `runs_max` runs are u
 4. **workloads**: remove each in turn, then try one client, one outstanding operation and half the rate.
 5. **shards**: as few as possible.
 6. **background faults**: a reliable network and clocks without drift.
+7. **variations**: no reference clients, and as few lowered limits as possible.
 
 Every intermediate result is a failing run, and no single fault can be removed from the last one. That run is
 not necessarily minimal: a later pass may enable an earlier one, and bisection assumes that a run that fails
@@ -164,6 +165,7 @@ class _Shrinker:
         self._drop_workloads()
         self._drop_shards()
         self._drop_background_faults()
+        self._drop_variations()
         return len(self.best.steps) > before
 
     def _keeps_failing(self, config: SimConfig, text: str) -> bool:
@@ -258,3 +260,12 @@ class _Shrinker:
             ("drift_percent", "clocks run evenly"),
         ):
             self._keeps_failing(replace(self._config, **{name: 0.0}), text)  # type: ignore[arg-type]  # all floats
+
+    def _drop_variations(self) -> None:
+        if self._config.reference_load is not None:
+            self._keeps_failing(replace(self._config, reference_load=None), "no reference clients")
+        if self._config.limits:
+            self._keeps_failing(replace(self._config, limits=()), "no limit lowered")
+        for limit in self._config.limits:
+            others = tuple(other for other in self._config.limits if other != limit)
+            self._keeps_failing(replace(self._config, limits=others), f"{limit.name} not lowered")

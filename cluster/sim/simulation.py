@@ -39,11 +39,13 @@ from azimuth.cluster.sim.invariants.deadlines import (
 from azimuth.cluster.sim.kernel.conditions import ForAll
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.kernel.trace import Sink
+from azimuth.cluster.sim.limits import lowered
 from azimuth.cluster.sim.machine.process import Machine, Subject
 from azimuth.cluster.sim.migration.driver import MigrationDriver
 from azimuth.cluster.sim.observe import observe, random_faults
 from azimuth.cluster.sim.outcome import Outcome
 from azimuth.cluster.sim.psync_client import SimPsyncClient, start_followers
+from azimuth.cluster.sim.reference_client import ReferenceClient, start_reference_clients
 from azimuth.cluster.sim.replica_reader import ReplicaReader
 from azimuth.cluster.sim.result.evaluate import evaluate
 from azimuth.cluster.sim.result.observations import Observations
@@ -85,6 +87,7 @@ class Simulation(SimCluster):
         self.router: Machine | None = None
         self.drivers: list[Driver] = []
         self.followers: list[SimPsyncClient] = []
+        self._reference_clients: list[ReferenceClient] = []
         self.archive = SimArchive(self) if config.archive and self.is_azimuth else None
         self._shards_settled = ForAll(lambda: self.shards, self._is_settled)
         self._make_clients()
@@ -103,6 +106,10 @@ class Simulation(SimCluster):
     # -- running it ------------------------------------------------------------------------------------
 
     def run(self) -> Outcome:
+        with lowered(self.config.limits):
+            return self._run()
+
+    def _run(self) -> Outcome:
         try:
             self._boot()
             migration = MigrationDriver(self) if self.config.sources and self.is_azimuth else None
@@ -186,6 +193,7 @@ class Simulation(SimCluster):
                 ImpatientConsumer(self).start()
             self.followers = start_followers(self)
             start_forwarder_checks(self, self.router)
+            self._reference_clients = start_reference_clients(self, self.router)
 
     def _safety_phase(self) -> None:
         self.trace.phase("safety")
@@ -393,6 +401,7 @@ class Simulation(SimCluster):
             self._fail_liveness(", ".join(self.owners.left_behind(self.machines_in_order)))
         self._end_subscriptions()
         self._read_everything()
+        self._finish_reference_clients()
         for follower in self.followers:
             if not self.go(CONVERGE_US, follower.has_caught_up):
                 self._fail_liveness(f"a follower of {follower.shard} did not catch up")
@@ -468,6 +477,13 @@ class Simulation(SimCluster):
                 self.go(200_000)
             else:
                 self._fail_liveness(f"{op.key} cannot be read although everything is healed")
+
+    def _finish_reference_clients(self) -> None:
+        clients = self._reference_clients
+        for client in clients:
+            client.finish()
+        if clients and not self.go(READ_BACK_US, lambda: all(client.has_read_all for client in clients)):
+            self._fail_liveness("a reference client cannot read its keys although everything is healed")
 
     def _compare_digests(self) -> None:
         """Check that the replicas of each shard hold the same data at the same offset.

@@ -194,7 +194,7 @@ def check_messages(rng: random.Random, *, changes_entries: bool = False) -> list
     Raft messages are changed only in some runs, because a forged term soon stops all other traffic. With
     `changes_entries`, only the entries of the leader's messages are changed.
     """
-    config = swarm.draw_config(rng.randrange(10**6))
+    config = swarm.draw_base_config(rng.randrange(10**6))
     # The simulator's PSYNC clients are no part of a node, and cannot parse forged effects.
     sim, bugs, last = Simulation(replace(config, followers=0) if changes_entries else config), [], []
     sim.violate = lambda violation: None

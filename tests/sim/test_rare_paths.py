@@ -8,7 +8,7 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
 from azimuth.cluster.sim.faults import profiles, value_sizes
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_base_config
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Result
@@ -78,7 +78,9 @@ def test_flipped_bit_in_a_snapshot_does_not_excuse_an_undetected_one_in_the_log(
 
 def test_several_seeds_have_long_scripts_and_large_replies_on_the_native_path():
     configs = [
-        config for config in map(draw_config, range(500)) if config.native and config.read_mode == "lease"
+        config
+        for config in map(draw_base_config, range(500))
+        if config.native and config.read_mode == "lease"
     ]
     assert sum(config.plot == "long scripts" for config in configs) >= 3
     forwarding = [config for config in configs if config.plot == "forwarded writes"]

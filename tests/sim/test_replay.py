@@ -54,6 +54,8 @@ def edited(change: Callable[[dict[str, Any]], object]) -> str:
         (lambda file: file["config"]["workloads"][0].update(keys=0), "must be positive"),
         (lambda file: file["config"]["faults"][0].update(kind="x"), "x: no fault 'x'; there are break_feed"),
         (lambda file: file["config"]["faults"][0].update(pick=1), "pick or amount is not 0 … 1"),
+        (lambda file: file["config"].update(limits=[{"name": "types.SLOT_COUNT", "value": 1}]), "no limit"),
+        (lambda file: file["config"].update(limits=[{"name": "native.gather_bytes", "value": 0}]), "from 1"),
         (lambda file: file["config"]["faults"].append(3), r"config.faults\[\d+\] must be an object"),
     ],
 )

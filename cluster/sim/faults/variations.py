@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from azimuth.cluster.sim.faults import inputs
 from azimuth.cluster.sim.kernel.config import SimConfig
 
 
@@ -22,7 +23,12 @@ class Variation:
 
 
 # They are applied in this order.
-VARIATIONS: Final[tuple[Variation, ...]] = ()
+VARIATIONS: Final[tuple[Variation, ...]] = (
+    Variation("sessions", 0.5, inputs.add_sessions),
+    Variation("subscribers", 0.4, inputs.add_subscribers),
+    Variation("reference clients", 0.5, inputs.add_reference_clients),
+    Variation("limits", 0.7, inputs.lower_limits),
+)
 
 
 def draw_variations(config: SimConfig) -> SimConfig:

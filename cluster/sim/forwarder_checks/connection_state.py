@@ -4,7 +4,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.forwarder_checks.dialogue import Dialogue, DialogueClient, error_code
+from azimuth.cluster.sim.dialogue_runner import Dialogue, error_code
+from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.scripts import NUMBERED, NUMBERED_DIGEST
 from azimuth.cluster.types import NodeId

@@ -57,6 +57,7 @@ def install_deadline_us(config: SimConfig) -> int:
     kB, plus all sized values, in small chunks. Each chunk is written to disk, and lost chunks are retried.
     """
     values_bytes = sum(work.sizes.total_bytes_max or 0 for work in config.workloads)
+    values_bytes += config.reference_load.data_bytes if config.reference_load else 0
     pieces = (SNAPSHOT_BYTES_MAX + values_bytes) // config.chunk_bytes + 10
     piece_us = _exchange_us(config)
     lost = math.ceil(pieces * 2 * (config.drop_percent + config.damage_percent) / 100)

@@ -5,7 +5,7 @@ limits, so that rare combinations occur). Limits are sometimes tiny, such as a l
 cache of two entries, so that rarely used code paths run often.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Literal
 
 from azimuth.cluster import native
@@ -48,6 +48,30 @@ class WorkloadConfig:
         sizes = " or ".join(map(str, sorted(set(self.sizes.choices))))
         load = f"{self.clients} clients, {self.ops_per_second:g}/s"
         return f"{load}, values of {sizes} bytes" if sizes else load
+
+
+@dataclass(frozen=True, slots=True)
+class ReferenceLoad:
+    """The sizes of what the reference clients send (sim/reference_client.py)."""
+
+    keys: int  # per client
+    commands: int  # that all clients send in the run, on average; a large pipeline may exceed this
+    pipeline_commands_max: int
+    repeats_max: int  # of the keys or members in a command, and of the commands in a transaction
+    slow_reader_percent: float = 0.0  # share of the pipelines whose replies are read late
+
+    @property
+    def data_bytes(self) -> int:
+        """An estimate of the size of one client's keys in a snapshot."""
+        return 100 * self.keys + self.repeats_max * (self.commands + self.pipeline_commands_max)
+
+
+@dataclass(frozen=True, slots=True)
+class LoweredLimit:
+    """A limit of the product that has a lower value in a run."""
+
+    name: str  # in `LIMITS` of sim/limits.py
+    value: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,12 +118,15 @@ class SimConfig:
     avoids_primary: bool = False  # clients of a plain cluster move to a follower between operations
     replica_readers: int = 0  # clients in addition to those of the workloads; one more then sends WAIT
     impatient_consumer: bool = False  # a client that disconnects in blocking pops (sim/impatient_consumer.py)
+    reference_load: ReferenceLoad | None = None
+    has_varied_subscribers: bool = False  # some name several channels, or read slowly
     followers: int = 0  # clients that send PSYNC (sim/psync_client.py); they need snapshots
     sync_min_us: int = 60
     sync_max_us: int = 400
     drift_percent: float = 0.0  # clocks run up to this much fast or slow
     silence_us: int = 0  # idle time at the end, in which expirations must still reach the replicas
     # Limits
+    limits: tuple[LoweredLimit, ...] = ()
     sector_bytes: int = 512  # unit of atomic disk writes
     names_in_any_order: bool = False  # a power cut may lose a directory change and keep a later one
     encrypted: bool = False  # encryption at rest
@@ -174,6 +201,8 @@ class SimConfig:
             "snapshot_bytes": self.snapshot_bytes,
             **({"archive": True} if self.archive else {}),
             **({"old_release_percent": self.old_release_percent} if self.old_release_percent else {}),
+            **({"reference_load": asdict(self.reference_load)} if self.reference_load else {}),
+            **({"limits": {limit.name: limit.value for limit in self.limits}} if self.limits else {}),
             "first_start": self.first_start,
             "drift_percent": self.drift_percent,
             "plot": self.plot,

@@ -1,0 +1,65 @@
+"""The product's limits for buffers and batches that a run may lower, so that its short commands reach them.
+
+Each limit only divides work into steps or selects the code that does it, so no checker depends on its value.
+The limits are not settings of a node, and a run changes them for its whole Python process.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from importlib import import_module
+from typing import Final
+
+from azimuth.cluster import native
+from azimuth.cluster.sim.kernel.config import LoweredLimit
+
+IN_C: Final = "native"  # the fields of cluster/native/include/buffer_limits.h
+
+# The values from which a run draws. Any other name is a module of `azimuth.cluster` and one of its constants.
+LIMITS: Final[dict[str, tuple[int, ...]]] = {
+    "native.stream_window_bytes": (600, 4_000),
+    "native.frame_payload_bytes_max": (7, 100),
+    "native.unsent_bytes_max": (1, 1, 100),
+    "native.unaccepted_bytes_max": (1,),
+    "native.gather_bytes": (1, 200),
+    "native.entry_bytes_max": (200, 1_000),
+    "native.socket_bytes_max": (200, 2_000),
+    "front.engine.lane.BATCH_COMMANDS_MAX": (2, 5),
+    "front.engine.lane.STEP_BYTES": (100, 1_000),
+    "front.engine.lane_queue.CONNECTING_MAX": (1, 2),
+    "front.settlement.settler.CONNECTING_MAX": (2, 4),
+    "front.session.pipeline.INFLIGHT_MAX": (3, 20),
+    "node.clients.unblock_queue.BATCH_CLIENTS_MAX": (1, 2),
+    "node.messages.replay.STEP_WORK": (1, 5),
+    "node.psync.stream_edits._PIECE_BYTES": (7, 100),
+    "node.publication_queue.SENDS_PER_TURN_MAX": (1,),
+    "node.settlement.record_search.STEP_BYTES": (1, 300),
+    "node.settlement.recorder.IDLE_RECORDS_BYTES_MAX": (1, 200),
+    "shard.publications._PIECE_BYTES": (7, 100),
+    "shard.replica.FEED_CHUNK_BYTES": (1, 300),
+    "shard.slot_moves.source.BATCH_KEYS": (3, 10),
+    "shard.slot_moves.source.PIECE_BYTES": (200, 1_000),
+    "shard.slot_moves.source.SCAN_KEYS": (3, 10),
+    "shard.slot_moves.source.STEP_KEYS": (1, 10),
+    "shard.slot_moves.source._FEED_BYTES": (7, 100),
+    "shard.snapshot.replay_job.SLICE_BYTES": (300, 2_000),
+    "shard.snapshot.store.READ_BYTES": (100, 1_000),
+    "shard.uncommitted.KEYS_MAX": (1, 4),
+    "shard.uncommitted.PARSE_BYTES_MAX": (50, 500),
+}
+
+
+@contextmanager
+def lowered(limits: Sequence[LoweredLimit]) -> Iterator[None]:
+    """Apply `limits` until the `with` block ends. Those of C are skipped if the extension is missing."""
+    with ExitStack() as stack:
+        for limit in limits:
+            module, _, name = limit.name.rpartition(".")
+            if module != IN_C:
+                owner = import_module(f"azimuth.cluster.{module}")
+            elif native.core is not None:
+                owner = native.core.lib.buffer_limits
+            else:
+                continue
+            stack.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, limit.value)
+        yield
