@@ -133,11 +133,11 @@ static void check_limits(const Node *node, size_t events) {
         count++;
     }
     assert(count == multiplexer->count && multiplexer->capacity <= ROUTER_STREAMS_MAX);
-    assert(unaccepted <= UNACCEPTED_BYTES_MAX + frame_bytes);
+    assert(unaccepted <= buffer_limits.unaccepted_bytes_max + frame_bytes);
     assert(buffer_size(&multiplexer->input) <= READ_BYTES + frame_bytes);
     /* Each event accepts one stream at most, which may add one small frame and its CLOSE. */
-    assert(buffer_size(&multiplexer->out) <=
-           UNSENT_BYTES_MAX + frame_bytes + events * (STALLED_STREAM_BYTES + 2 * FRAME_HEADER_BYTES));
+    assert(buffer_size(&multiplexer->out) <= buffer_limits.unsent_bytes_max + frame_bytes +
+                                                 events * (STALLED_STREAM_BYTES + 2 * FRAME_HEADER_BYTES));
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
