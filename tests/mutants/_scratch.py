@@ -1,6 +1,7 @@
 """Scratch copies of the repository with a mutant applied, and the processes that run in them."""
 
 import os
+import resource
 import shutil
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.mutants import Mutant
+from tests.mutations.operators import Mutation
 from tests.native.rebuild import build_extension
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -27,7 +29,7 @@ class ScratchCopies:
         self._is_stopped = False
 
     @contextmanager
-    def make(self, mutant: Mutant | None) -> Iterator[Path]:
+    def make(self, mutant: Mutant | Mutation | None) -> Iterator[Path]:
         """Yields a temporary copy of the repository, with the mutant applied if there is one."""
         with tempfile.TemporaryDirectory(prefix="azimuth-mutant-") as parent:
             tree = Path(parent) / "tree"
@@ -40,7 +42,7 @@ class ScratchCopies:
                         build_extension(tree / "cluster" / "native", Path(self._objects.name))
             yield tree
 
-    def run_module(self, tree: Path, arguments: Sequence[str]) -> tuple[int, str]:
+    def run_module(self, tree: Path, arguments: Sequence[str], memory_bytes_max: int = 0) -> tuple[int, str]:
         """Runs `python -m` with these arguments in a copy, and returns its exit code and output."""
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(tree / "src"), str(tree)))}
         with self._lock:
@@ -55,6 +57,8 @@ class ScratchCopies:
                 text=True,
             )
             self._children.append(child)
+            if memory_bytes_max:
+                resource.prlimit(child.pid, resource.RLIMIT_DATA, (memory_bytes_max, memory_bytes_max))
         try:
             output, _ = child.communicate()
         except KeyboardInterrupt:

@@ -1,5 +1,6 @@
 """Runs the seeds of `azimuth sim sweep` in a mutated copy until one fails. Exit code 1 if all pass."""
 
+import faulthandler
 import sys
 from dataclasses import replace
 
@@ -12,7 +13,7 @@ SEED_LIMIT_S = 120
 
 def failure_of(seed: int, path: str) -> str:
     """Returns the first violation or the exception of a run, or "" if the run passes. `path` is the one that
-    the mutant changes."""
+    the mutant changes, or "all"."""
     config = swarm.draw_config(seed)
     if (path == "native" and not config.uses_native_path) or (path == "router" and not config.router):
         return ""
@@ -28,6 +29,7 @@ def failure_of(seed: int, path: str) -> str:
 
 def main(seeds: int, path: str) -> int:
     for seed in range(seeds):
+        faulthandler.dump_traceback_later(2 * SEED_LIMIT_S, exit=True)  # no signal ends a loop in C
         if failure := failure_of(seed, path):
             print(f"seed {seed} fails: {failure}")
             return 0
