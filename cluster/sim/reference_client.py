@@ -62,13 +62,14 @@ _LASTING_KEY_COMMANDS: Final = (
     "PEXPIREAT key date", "PEXPIRE key year", "PERSIST key", "PEXPIRETIME key", "PEXPIRETIME key",
     "EXISTS [other]", "TOUCH [other]", "DEL [other]", "UNLINK [other]",
 )  # fmt: skip
-_ARGUMENTS: Final = {
-    "word": range(6),  # few, so that members and fields repeat
+_ARGUMENTS: Final[dict[str, Sequence[object]]] = {
+    "word": ("a", "b", "7", "", "\r\n", "$1\r\né"),  # few, so that members and fields repeat
     "number": range(1, 9),
     "moment": range(20, 500),
     "year": range(_YEAR_MS, _YEAR_MS + 1),
     "date": range(_NOW_MS + 2 * _YEAR_MS, _NOW_MS + 3 * _YEAR_MS),
 }
+_KEY_SUFFIXES: Final = ("", "", "", " {x}", "\r\n*1\r\n", "\0é", "k" * 70)
 _READS: Final = ("GET", "MGET", "LRANGE", "SMEMBERS", "HGETALL", "ZRANGE", "PEXPIRETIME", "EXISTS", "TOUCH")
 
 
@@ -78,15 +79,15 @@ class _Key:
 
     tag: str
     type: str
-    number: int
+    suffix: str  # differs between the client's keys
     generation: int = 0
 
     @property
     def name(self) -> str:
-        return f"{{{self.tag}}}{self.type}-{self.number}-{self.generation}"
+        return f"{{{self.tag}}}{self.type}-{self.generation}-{self.suffix}"
 
 
-# One command, or the commands of a transaction with MULTI and EXEC. The last reply is its result.
+# One command, or a transaction from its WATCH or MULTI to its EXEC. The last reply is its result.
 Request = Sequence[Words]
 
 
@@ -102,7 +103,11 @@ class ReferenceClient(DialogueRunner):
         self.has_read_all = False
         self._load = load
         types = self.rng.sample(sorted(_COMMANDS), self.rng.randint(2, len(_COMMANDS)))
-        self._keys = [_Key(self.rng.choice(tags), self.rng.choice(types), one) for one in range(load.keys)]
+        self._keys = [
+            _Key(self.rng.choice(tags), self.rng.choice(types), f"{one}{self.rng.choice(_KEY_SUFFIXES)}")
+            for one in range(load.keys)
+        ]
+        self._spell = self.rng.choice((str.upper, str.lower, str.title))  # the names of commands
         self._model = Keyspace(lambda members, count: members[:count])
         self._model.now_ms = _NOW_MS
         self._unchecked: Sequence[Request] = ()  # the latest pipeline
@@ -143,7 +148,7 @@ class ReferenceClient(DialogueRunner):
 
     def _send(self, requests: Sequence[Request]) -> Dialogue:
         self._unchecked = requests
-        yield [words for request in requests for words in request]
+        yield [(self._spell(name), *rest) for request in requests for name, *rest in request]
         self._check_replies()
 
     def check_outgoing_reply(self, machine: Machine, pending: Pending, reply: object) -> None:
@@ -169,7 +174,8 @@ class ReferenceClient(DialogueRunner):
         tag = self.rng.choice(keys).tag
         in_slot = [key for key in keys if key.tag == tag]
         count = self.rng.randint(1, self._load.repeats_max)
-        return [("MULTI",), *(self._draw_command(in_slot) for _ in range(count)), ("EXEC",)]
+        watch = [self._fill("WATCH [other]", in_slot[0], in_slot)] if self.rng.random() < 0.3 else []
+        return [*watch, ("MULTI",), *(self._draw_command(in_slot) for _ in range(count)), ("EXEC",)]
 
     def _draw_command(self, keys: Sequence[_Key]) -> Words:
         key = self.rng.choice(keys)
@@ -200,10 +206,12 @@ class ReferenceClient(DialogueRunner):
         in_doubt: set[str] = set()
         for request in requests:
             end += len(request)
-            commands = request if len(request) == 1 else request[1:-1]
+            commands = [words for words in request if words[0] not in ("WATCH", "MULTI", "EXEC")]
             if end > len(replies) or error_code(replies[end - 1]) == IN_DOUBT:
                 in_doubt.update(*(names.intersection(words) for words in commands if words[0] not in _READS))
-            elif not error_code(reply := replies[end - 1]):
+            elif (reply := replies[end - 1]) is None and request[0][0] == "WATCH":
+                self.sim.trace.marks["reference_watch_lost"] += 1  # by a failover, a slot move or an expiry
+            elif not error_code(reply):
                 results = [reply] if len(request) == 1 else reply
                 if not isinstance(results, list) or len(results) != len(commands):
                     self.report(WRONG_REPLY, f"EXEC of {len(commands)} commands was answered {reply!r}")
@@ -227,7 +235,7 @@ class ReferenceClient(DialogueRunner):
         if is_known:
             self.sim.trace.marks["reference_reply_checked"] += 1
             if _in_order(words[0], reply) != _in_order(words[0], expected):
-                self.report(WRONG_REPLY, f"{' '.join(words)} was answered {reply!r} instead of {expected!r}")
+                self.report(WRONG_REPLY, f"{words} was answered {reply!r} instead of {expected!r}")
 
 
 def _draw_word(rng: random.Random, word: str, key: _Key, others: Sequence[_Key]) -> str:

@@ -7,7 +7,13 @@ import random
 from dataclasses import replace
 from typing import Final
 
-from azimuth.cluster.sim.kernel.config import LoweredLimit, ReferenceLoad, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.kernel.config import (
+    LoweredLimit,
+    PlannedFault,
+    ReferenceLoad,
+    SimConfig,
+    WorkloadConfig,
+)
 from azimuth.cluster.sim.limits import LIMITS
 
 CLOCK_FAULTS: Final = ("clock_jump", "wall_jump", "suspend")
@@ -16,6 +22,7 @@ QUIET_PROFILES: Final = (
     "crowded disks", "deposed leaders", "forgetting", "frozen leaders", "left behind", "overtaken",
 )  # fmt: skip
 SMALL_VALUE_BYTES_MAX: Final = 6_000
+MOVE_US: Final = 1_000_000  # for which a slot move is retried
 CHUNK_BYTES_MIN: Final = 500  # for the transfer of a snapshot with many more keys
 
 
@@ -41,7 +48,8 @@ def add_subscribers(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def add_reference_clients(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with clients that compare every reply with a reference (sim/reference_client.py).
+    """Return `config` with clients that compare every reply with a reference (sim/reference_client.py), and
+    in most runs with several shards with moves of their slots.
 
     A migration's checker allows no further keys, and a tiny limit for commands allows no repeated arguments.
     """
@@ -59,7 +67,14 @@ def add_reference_clients(rng: random.Random, config: SimConfig) -> SimConfig:
         repeats_max=rng.choice((2, 4, 12)),
         slow_reader_percent=rng.choice((0.0, 30.0)),
     )
-    return replace(config, reference_load=load, chunk_bytes=max(config.chunk_bytes, CHUNK_BYTES_MIN))
+    config = replace(config, reference_load=load, chunk_bytes=max(config.chunk_bytes, CHUNK_BYTES_MIN))
+    if config.shards == 1 or config.leaves_no_doubt:
+        return config
+    moves = (
+        PlannedFault(rng.randrange(config.duration_us), "move_slots", rng.random(), MOVE_US, rng.random())
+        for _ in range(rng.choice((0, 2, 3)))
+    )
+    return replace(config, faults=(*config.faults, *moves))
 
 
 def lower_limits(rng: random.Random, config: SimConfig) -> SimConfig:
@@ -70,7 +85,7 @@ def lower_limits(rng: random.Random, config: SimConfig) -> SimConfig:
     sizes = [size for work in config.workloads for size in work.sizes.choices]
     if max([config.command_bytes_max, *sizes]) > SMALL_VALUE_BYTES_MAX:
         return config
-    share = rng.choice((0.3, 0.6))
+    share = rng.choice((0.3, 0.6, 0.9))
     limits = []
     for name, values in LIMITS.items():
         own_rng = random.Random(f"{name} {config.seed}")  # so that a new limit changes no other
