@@ -244,6 +244,30 @@ def test_forwarder_that_is_paused_again_and_again_makes_progress(kind, monkeypat
         assert client.replies[-1:] == [count]
 
 
+@every_forwarder
+def test_overloaded_forwarder_settles_its_writes_and_resends_none_for_a_client_that_has_gone(
+    kind, monkeypatch
+):
+    setup = Forwarding(kind, monkeypatch)
+    world, key = setup.world, setup.key
+    committed, lost, gone = setup.client(), setup.client(), setup.client()
+    setup.delay_replies(60 * SECOND)
+    committed.send("INCR", key + "committed")
+    world.run(20_000)
+    lost.send("INCR", key + "lost")
+    gone.send("INCR", key + "gone")
+    world.run(40)  # both commands are on their way to the primary
+    for session in [one for one in world.primary().node.clients.sessions.values() if one.farewell]:
+        session.disconnect()
+    for _ in range(20):  # for longer than any wait for a primary, and too often for forwarding to resume
+        setup.pause_forwarder(WAIT_US_MAX + 20_000)
+        world.run(30_000)
+    end_input(gone)
+    world.run(SECOND)
+    assert (committed.replies, lost.replies) == ([1], [1])
+    assert setup.client().call("MGET", key + "committed", key + "lost", key + "gone") == [b"1", b"1", None]
+
+
 @needs_native
 @pytest.mark.parametrize("kind", ["follower-native", "plain_router-native"])
 def test_bulk_load_returns_to_the_native_path_after_a_pause(kind, monkeypatch):

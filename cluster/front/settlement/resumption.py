@@ -67,6 +67,7 @@ class Resumption:
         self.began_us = now_us
         self.primary: Primary | None = None  # the one that the temporary connection leads to
         self.lane: ForwardingLane | None = None
+        self.is_delayed = False  # it is connected, and waits until the host may resend
         self.is_resending = False
         self.has_finished = False
         self._guest = loss.lane.front.guest
@@ -111,7 +112,7 @@ class Resumption:
             self._host.on_failed(self)
 
     def _disconnect(self) -> None:
-        lane, self.lane, self.primary = self.lane, None, None
+        lane, self.lane, self.primary, self.is_delayed = self.lane, None, None, False
         if lane is not None:
             lane.close()
 
@@ -130,7 +131,7 @@ class Resumption:
         return self.loss.lane.client.with_time_left(raw)
 
     def retry(self) -> None:
-        """Continue, because the primary has accepted the connection."""
+        """Continue, because the primary has accepted the connection, or a delay may be over."""
         if self.lane is None:
             return
         if self._is_queried:
@@ -200,8 +201,8 @@ class Resumption:
         if self.has_ended or self.loss.lane.resends >= RESENDS_MAX:
             self.finish()
             return
-        if not self._host.may_resend():
-            self.on_lane_lost()
+        self.is_delayed = not self._host.may_resend()
+        if self.is_delayed:
             return
         self.is_resending = True
         self._host.on_answered(self)

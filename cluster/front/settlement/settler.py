@@ -31,8 +31,11 @@ class SettlerHost(Protocol):
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
 
     def current_primary(self) -> Primary | None:
-        """Return the shard's leader, which may be the forwarder's own node. Returns None if there is none, or
-        nothing may be sent now."""
+        """Return the shard's leader, which may be the forwarder's own node. Returns None if there is none."""
+        ...
+
+    def may_forward(self) -> bool:
+        """Return whether clients' commands may be sent now. A query about their outcome always may."""
         ...
 
     def known_commit_index(self) -> int:
@@ -51,7 +54,7 @@ class Settler:
         self._secret = secret
         self._keys = count()
         self._waiting: dict[Resumption, None] = {}  # oldest first
-        self._connecting: dict[Resumption, None] = {}  # until the primary has answered
+        self._connecting: dict[Resumption, None] = {}  # until the requests are answered or sent again
         self._resending: dict[Resumption, None] = {}
         self._is_polling = False
 
@@ -99,6 +102,8 @@ class Settler:
         for resumption in list(self._connecting):
             if resumption.primary != primary or self._has_waited(resumption, SETTLE_US_MAX):
                 resumption.on_lane_lost()
+            elif resumption.is_delayed:
+                resumption.retry()
         for resumption in list(self._resending):
             if primary is not None and resumption.primary == primary:
                 resumption.began_us = self._host.now_us()
@@ -119,7 +124,7 @@ class Settler:
     # -- for the resumptions -------------------------------------------------------------------------------
 
     def may_resend(self) -> bool:
-        return self._host.current_primary() is not None
+        return self._host.current_primary() is not None and self._host.may_forward()
 
     def open_lane(self, node: NodeId, resumption: Resumption) -> ForwardingLane:
         """Open a resumption's temporary connection. It needs the client's login, but not its identity."""

@@ -116,17 +116,20 @@ class Link:
 class _ShardView:
     """The `SettlerHost` for one shard."""
 
-    def __init__(
-        self, host: ForwarderHost, view: ClusterView, shard: ShardId, primary: Callable[[], Primary | None]
-    ) -> None:
+    def __init__(self, host: ForwarderHost, view: ClusterView, shard: ShardId, pauses: PauseDetector) -> None:
         self.now_us, self.call_soon, self.call_later = host.now_us, host.call_soon, host.call_later
-        self.current_primary = primary
         self.known_commit_index = partial(view.commit_index, shard)
-        self._view = view
+        self._view, self._shard, self._pauses = view, shard, pauses
 
     @property
     def primary_wait_us(self) -> int:
         return self._view.settlement_wait_us
+
+    def current_primary(self) -> Primary | None:
+        return self._view.primaries.get(self._shard)
+
+    def may_forward(self) -> bool:
+        return self._pauses.may_forward
 
 
 class Forwarder:
@@ -170,13 +173,10 @@ class Forwarder:
     def reachable_primary(self, shard: ShardId) -> Primary | None:
         """Return the other node to which the shard's commands can be forwarded now. Returns None if there is
         none, if a connection to it has just failed, or if this process has just been paused."""
-        primary = self._current_primary(shard)
+        primary = self._view.primaries.get(shard) if self.pause_detector.may_forward else None
         if primary is None or primary.node == self._view.own_node:
             return None
         return primary if self._host.now_us() >= self._paused_until_us.get(primary.node, 0) else None
-
-    def _current_primary(self, shard: ShardId) -> Primary | None:
-        return self._view.primaries.get(shard) if self.pause_detector.may_forward else None
 
     def update_native_path(self) -> None:
         """Let the native path forward new commands only to the current primary. It knows only one farewell,
@@ -262,7 +262,7 @@ class Forwarder:
 
     def _settler(self, shard: ShardId) -> Settler:
         if shard not in self._settlers:
-            host = _ShardView(self._host, self._view, shard, partial(self._current_primary, shard))
+            host = _ShardView(self._host, self._view, shard, self.pause_detector)
             self._settlers[shard] = Settler(host, self._view.connect, self._view.new_secret())
         return self._settlers[shard]
 
