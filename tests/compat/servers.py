@@ -4,6 +4,7 @@ import hashlib
 import os
 import re
 import socket
+import ssl
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -46,24 +47,36 @@ BLOCKED_S: Final = 0.25
 _BLOCKING: Final = re.compile(rb"BLPOP|BZPOP", re.I)
 # Messages and invalidations, whose time of arrival is not defined
 _MESSAGE: Final = re.compile(rb"[*>][234]\r\n\$\d+\r\n(?:[ps]?message|invalidate)\r\n")
-_PASSWORD_HASH: Final = hashlib.sha256(PASSWORD.encode()).hexdigest()
+PASSWORD_HASH: Final = hashlib.sha256(PASSWORD.encode()).hexdigest()
 
 
 class Connection:
-    """A connection that returns raw replies."""
+    """A connection that returns raw replies. `messages` holds the messages that arrived between them."""
 
-    def __init__(self, address: Address, timeout_s: float = TIMEOUT_S) -> None:
+    def __init__(
+        self, address: Address, timeout_s: float = TIMEOUT_S, tls: ssl.SSLContext | None = None
+    ) -> None:
         self.socket = socket.create_connection(address, timeout_s)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_hostname=address[0])
+        self.messages: list[bytes] = []
         self._splitter = ReplySplitter()
         self._replies: deque[bytes] = deque()
         self._end = b""
 
     def call(self, commands: Sequence[Words]) -> list[bytes]:
-        """Send a pipeline, and return a reply or its placeholder for each command. Messages are skipped."""
+        """Send a pipeline, and return a reply or its placeholder for each command."""
+        self.send(commands)
+        return self.receive(len(commands))
+
+    def send(self, commands: Sequence[Words]) -> None:
         with suppress(OSError):  # the server may have replied before it closed the connection
             self.socket.sendall(b"".join(map(encode_command, commands)))
-        while len(self._replies) < len(commands) and not self._end:
+
+    def receive(self, count: int) -> list[bytes]:
+        """Return the next `count` replies, with a placeholder for each that does not arrive."""
+        while len(self._replies) < count and not self._end:
             try:
                 data = self.socket.recv(1 << 20)
             except OSError as error:
@@ -75,8 +88,9 @@ class Connection:
             except ValueError:
                 self._end = MALFORMED
                 break
-            self._replies.extend(reply for reply in replies if not _MESSAGE.match(reply))
-        return [self._replies.popleft() if self._replies else self._end for _ in commands]
+            for reply in replies:
+                (self.messages if _MESSAGE.match(reply) else self._replies).append(reply)
+        return [self._replies.popleft() if self._replies else self._end for _ in range(count)]
 
     def close(self) -> None:
         self.socket.close()
@@ -143,7 +157,7 @@ class Pair:
 
     def create_user(self, name: str, rules: str) -> None:
         """Create a user with `PASSWORD` in the cluster, but not in the stock servers."""
-        user = {"name": name, "rules": rules, "passwords": [_PASSWORD_HASH]}
+        user = {"name": name, "rules": rules, "passwords": [PASSWORD_HASH]}
         change_access(self.cluster.launcher, "user create", user)
 
     def command_docs(self) -> Any:
@@ -243,14 +257,14 @@ class Pair:
         return replies[-1]
 
 
-def _free_ports(count: int) -> list[int]:
+def free_ports(count: int) -> list[int]:
     with ExitStack() as stack:
         return [stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1] for _ in range(count)]
 
 
 def _start_stock(stack: ExitStack, *, is_plain: bool) -> tuple[StockEngine, Address, int]:
     """Start a stock server. Returns it with its address, and the port of its cluster bus."""
-    port, bus_port = _free_ports(2)
+    port, bus_port = free_ports(2)
     options = f"--bind {HOST} --port {port} --repl-diskless-sync-delay 0 --hz 100"
     options += f" --user harness on >{PASSWORD} ~* &* +@all --masteruser harness --masterauth {PASSWORD}"
     if not is_plain:

@@ -1,0 +1,71 @@
+"""Every command that the engine lets write takes effect exactly once if a failover loses it or its reply
+(tests/compat/lost_commands.py)."""
+
+import random
+from contextlib import ExitStack
+from typing import get_args
+
+import pytest
+
+from azimuth.cluster import native
+from tests.compat.lost_commands import Call, Forwarder, Lost, servers_behind, wrong_outcomes
+from tests.compat.write_examples import FLUSHES, SECOND_TAG, Examples, write_commands
+from tests.support.modules import needs_modules
+
+pytestmark = [pytest.mark.e2e, needs_modules]
+
+IN_CI = pytest.mark.feature("reference/exactly-once")
+
+
+def draw_calls(examples, rng):
+    """Return two calls for each template. The first may be in a transaction, and the second is undone."""
+    calls = []
+    for example in examples.of_all_templates():
+        is_split = any(word.startswith(SECOND_TAG.encode()) for word in example.command)
+        in_transaction = example.is_settled and not is_split and rng.random() < 0.5
+        calls.append(Call(example, rng.choice((2, 3)), in_transaction))
+    settled = [example for example in examples.of_all_templates() if example.is_settled]
+    return calls + [Call(example, rng.choice((2, 3)), is_undone=True) for example in settled]
+
+
+def assert_covers_the_engine(servers, calls):
+    """Assert that the cluster refuses each write command of the engine that is not among `calls`."""
+    commands = write_commands(servers.stock_address)
+    assert {"set", "fcall", "publish", "function|load", "json.set"} <= commands.keys()
+    assert "get" not in commands
+    covered = {name for call in calls for name in call.example.command_names()}
+    with ExitStack() as stack:
+        client = servers.connect(stack, servers.forwarder_address())
+        replies = {
+            name: client.call([(b"MULTI",), words, (b"DISCARD",)])[1]
+            for name, words in commands.items()
+            if name not in covered
+        }
+    refusals = (b" is refused", b"cluster support disabled")
+    missing = {name: reply for name, reply in replies.items() if not any(it in reply for it in refusals)}
+    assert missing == {}, "these commands need a template in tests/compat/write_examples.py"
+
+
+@pytest.mark.parametrize("forwarder", get_args(Forwarder))
+@pytest.mark.parametrize(
+    ("is_native", "draws", "with_flushes"),
+    [
+        pytest.param(True, 1, False, marks=IN_CI, id="short"),
+        pytest.param(True, 2, True, id="native"),
+        pytest.param(False, 2, True, id="python"),
+    ],
+)
+def test_every_write_command_takes_effect_once(forwarder, is_native, draws, with_flushes, monkeypatch):
+    if not is_native:
+        monkeypatch.setenv(native.SWITCH, "0")
+    with servers_behind(forwarder) as servers:
+        with ExitStack() as stack:
+            rng = random.Random(f"{forwarder} {is_native} {draws}")
+            examples = Examples(servers.stock_data(stack), rng, has_databases=servers.is_plain)
+            batches = [draw_calls(examples, rng) for _ in range(draws)]
+            flushes = [Call(example) for example in examples.of(FLUSHES)]
+        assert_covers_the_engine(servers, batches[0] + flushes)
+        for calls in batches + [flushes] * with_flushes:
+            for lost in get_args(Lost):
+                wrong = wrong_outcomes(servers, calls, lost)
+                assert not wrong, "\n".join([f"after each {lost} was lost:", *wrong[:20]])
