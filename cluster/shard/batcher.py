@@ -91,6 +91,7 @@ class EffectBatcher:
         self._entry_bytes_target = min(entry_bytes_target, entry_bytes_max)
         self._entry_bytes_max = entry_bytes_max
         self.oversized = False  # one atomic unit is too large for an entry, so proposing has stopped
+        self.may_be_expiry = False  # if `oversized`: deletions alone fill more than half of an entry
         self._request_scan = request_scan
         self._scanner: EffectScanner | None = None
         self._scanned = Offset(0)  # the stream has been scanned for boundaries up to this offset
@@ -120,6 +121,11 @@ class EffectBatcher:
         """Whether everything received from the engine's replication stream is committed. Always False while
         the C extension manages the Raft log."""
         return not self.is_handed_off and not self.inflight and self.tapped == self.proposed
+
+    @property
+    def unproposed(self) -> list[bytes]:
+        """The chunks of the replication stream from `proposed` to `tapped`."""
+        return list(self._chunks)
 
     @property
     def can_hand_off(self) -> bool:
@@ -218,6 +224,7 @@ class EffectBatcher:
             return
         self._scanner, self._scanned = None, scanner.end
         self.oversized = scanner.largest_unit_bytes > self._entry_bytes_max
+        self.may_be_expiry = scanner.largest_deletion_bytes > self._entry_bytes_max // 2
         self._boundaries.extendleft(reversed(scanner.boundaries))
         self.maybe_propose(term)
 

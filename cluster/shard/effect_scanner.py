@@ -7,7 +7,7 @@ The stream consists of atomic units: a single command, or `MULTI` … `EXEC`, in
 effects of one command, script or transaction. An entry may end after any unit, and never inside one.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import hiredis
@@ -17,6 +17,7 @@ from azimuth.cluster.types import Offset
 STEP_BYTES: Final = 256 << 10  # about ten milliseconds of small commands
 # Feed hiredis small pieces, because it moves the rest of its buffer after every command
 _PIECE_BYTES: Final = 16 << 10
+DELETIONS: Final = (b"DEL", b"UNLINK", b"HDEL")  # the effects of expiry and eviction
 
 
 class EffectScanner:
@@ -30,7 +31,9 @@ class EffectScanner:
         # Boundaries before `end`. They are at most the target size apart, unless a single unit is larger.
         self.boundaries: list[Offset] = []
         self.largest_unit_bytes = 0
-        self._pieces = _pieces(list(chunks), end - start)
+        self.largest_deletion_bytes = 0  # the most that the `DELETIONS` of one unit take
+        self._deletion_bytes = 0  # of the current unit
+        self._pieces = pieces(list(chunks), end - start)
         self._entry_bytes_target = entry_bytes_target
         self._reader = hiredis.Reader()
         self._entry_start = self._unit_start = self._position = start
@@ -52,12 +55,17 @@ class EffectScanner:
 
     def _on_effect(self, effect: list[bytes]) -> None:
         # The engine encodes effects in the strict form, so encoding one again gives its size.
-        self._position = Offset(self._position + len(hiredis.pack_command(tuple(effect))))  # type: ignore[arg-type]
-        if len(effect) == 1 and (name := effect[0].upper()) in (b"MULTI", b"EXEC"):
+        name, size = effect[0].upper(), len(hiredis.pack_command(tuple(effect)))  # type: ignore[arg-type]
+        self._position = Offset(self._position + size)
+        if name in DELETIONS:
+            self._deletion_bytes += size
+        elif len(effect) == 1 and name in (b"MULTI", b"EXEC"):
             self._in_transaction = name == b"MULTI"
         if self._in_transaction:
             return
         self.largest_unit_bytes = max(self.largest_unit_bytes, self._position - self._unit_start)
+        self.largest_deletion_bytes = max(self.largest_deletion_bytes, self._deletion_bytes)
+        self._deletion_bytes = 0
         is_full = self._position - self._entry_start > self._entry_bytes_target
         if is_full and self._unit_start > self._entry_start:
             self.boundaries.append(self._unit_start)
@@ -65,7 +73,7 @@ class EffectScanner:
         self._unit_start = self._position
 
 
-def _pieces(chunks: list[bytes], size: int) -> Iterator[bytes]:
+def pieces(chunks: Sequence[bytes], size: int) -> Iterator[bytes]:
     """Yield the first `size` bytes of the chunks in short pieces."""
     for chunk in chunks:
         for start in range(0, min(len(chunk), size), _PIECE_BYTES):

@@ -19,7 +19,8 @@ It decides whether this node may serve clients, which takes more than being the 
 Rules:
 1. The engine is fed committed bytes only, each once, in order.
 2. Commands reach the engine only in `PRIMARY` (or, read-only, in `REPLICA`).
-3. Only effects that the tap delivered since the latest promotion are proposed.
+3. Only effects that the tap delivered since the latest promotion are proposed. The exception is the deletion
+   of expired data before a promotion (expiry_cleanup.py), which the engine gets through the feed.
 4. The feed never continues on an engine that executed uncommitted effects. This is decided by (index, term),
    not by offset.
 5. An engine is never fed effects of a newer engine version (engine_version.py). It is taken out of service
@@ -45,6 +46,7 @@ from azimuth.cluster.shard.engine_version import (
     with_modules,
 )
 from azimuth.cluster.shard.envelope import Envelope
+from azimuth.cluster.shard.expiry_cleanup import ExpiryCleanup
 from azimuth.cluster.shard.gate import ReplyGate
 from azimuth.cluster.shard.leader_transfer import RETRY_US, LeaderTransfer
 from azimuth.cluster.shard.ledger import TAG, Ledger, PythonLedger
@@ -56,6 +58,7 @@ from azimuth.cluster.shard.stream import (
     CommittedStream,
     check_passable,
     decode_header,
+    encode_effects,
     major_minor_in,
 )
 from azimuth.cluster.shard.uncommitted import KeysOf
@@ -148,10 +151,12 @@ class ShardReplica:
         self.is_backing_off = False  # the engine has ended, and boots only after `REBOOT_BACKOFF_US`
         self._crash_loop_until_us = 0
         self._leader_term: Term | None = None  # the term in which this node leads, or None
+        self._last_led_term = Term(0)  # the last term in which this node has led
         # Entries that this engine produced as primary and that were uncommitted at step-down, as (index,
         # term, end offset).
         self._own_tail: list[tuple[Index, Term, Offset]] = []
-        self._left_index = Index(0)  # last log index when a primary engine was stopped in this term
+        self._left_index = Index(0)  # last entry of this term that the engine must apply before a promotion
+        self._cleanup: ExpiryCleanup | None = None  # must finish before the engine is promoted again
         self._stepped_down_at = Offset(0)  # committed offset at step-down; earlier effects are clean
         # Offset of the demoted engine, until it is found clean or dirty
         self._demoted_at: Offset | None = None
@@ -216,6 +221,8 @@ class ShardReplica:
                     self.stream.extend(entry.index, entry.payload)
                     if self.serving is Serving.PRIMARY:
                         self._host.on_own_effects(entry.payload)
+                    elif self._cleanup is not None and entry.term > self._last_led_term:
+                        self._end_cleanup()  # a later leader has made progress without it
                 case EntryKind.NOOP | EntryKind.MEMBERSHIP | EntryKind.CONTROL | EntryKind.SLOTS:
                     self.stream.skip(entry.index)
                 case EntryKind.RECORD:
@@ -249,6 +256,13 @@ class ShardReplica:
         if self.serving is not Serving.PRIMARY:
             return 0
         return self.gate.parked_bytes + self.batcher.tapped - self.stream.offset
+
+    @property
+    def work_bytes(self) -> int:
+        """The number of bytes that the leader may soon copy in one piece, which delays its heartbeats."""
+        if self._cleanup is not None and self._leader_term is not None:
+            return self._cleanup.undone_bytes
+        return self.waiting_bytes
 
     @property
     def awaits_progress(self) -> bool:
@@ -296,7 +310,7 @@ class ShardReplica:
                 self._end_drain()
 
     def on_elected(self, term: Term) -> None:
-        self._leader_term = term
+        self._leader_term = self._last_led_term = term
         self._left_index = Index(0)
         self._moved_us = self._clock.now_us()
         self.leader_transfer.on_elected()
@@ -311,6 +325,8 @@ class ShardReplica:
         """
         self._leader_term = None
         self.draining_to = None
+        if self._cleanup is not None:
+            self._cleanup.cancel_step()
         if self.serving is Serving.PRIMARY or (self.serving is Serving.PROMOTING and self._promote_sent):
             self._demote()
         elif self.serving is Serving.PROMOTING:
@@ -344,11 +360,31 @@ class ShardReplica:
             return
         if not self.may_promote():
             return
-        if self.applied_offset == self.stream.offset:
+        if self.applied_offset != self.stream.offset:
+            self.poll_offset()
+        elif self._cleanup is not None:
+            self._cleanup.start_step()
+        else:
             self._promote_sent = True
             self.engine.promote()
-        else:
-            self.poll_offset()
+
+    def _on_cleanup_step(self, deletions: bytes) -> None:
+        """Propose the `deletions` of expired data that a step of the cleanup has found, if any. The next step
+        starts when the engine has applied them."""
+        assert self._cleanup is not None and self.serving is Serving.PROMOTING
+        if deletions and self._may_propose:
+            payload = encode_effects(self.stream.offset, self.stream.crc, deletions, self.batcher.major_minor)
+            self._left_index = self.raft.propose(EntryKind.EFFECTS, payload)
+            self._host.touch()
+        if self._cleanup.is_done:
+            self._log.info("expiry_cleanup_finished", offset=self.stream.offset)
+            self._end_cleanup()
+        self.poll_offset()
+
+    def _end_cleanup(self) -> None:
+        if self._cleanup is not None:
+            self._cleanup.cancel_step()
+            self._cleanup = None
 
     def on_promoted(self, offset: Offset) -> None:
         assert self._promote_sent, "an engine promoted itself"
@@ -367,6 +403,8 @@ class ShardReplica:
 
     def _maybe_hand_over(self) -> None:
         """Try to transfer leadership if this node leads but its engine cannot serve."""
+        if self._cleanup is not None:
+            return  # another primary would fail at the same expiry
         now_us = self._clock.now_us()
         may_yet_serve = self.serving is Serving.PROMOTING and not self._is_stuck(now_us)
         if may_yet_serve or now_us < self.leader_transfer.next_us or self.leader_transfer.awaits_candidate():
@@ -552,6 +590,8 @@ class ShardReplica:
         self._resume_feed_after(index, offset)
 
     def _resume_feed_after(self, index: Index, offset: Offset) -> None:
+        if self._cleanup is not None:
+            self._cleanup.cancel_step()  # an engine that is being rebuilt reports live data as absent
         self._polling = False
         self._fed_index = index
         self._fed_offset = offset
@@ -782,10 +822,11 @@ class ShardReplica:
             self._check_oversized()
 
     def _check_oversized(self) -> None:
-        """Restart the engine if a script or transaction wrote too much data for one log entry. A restart is
-        the only way to undo those writes.
+        """Restart the engine if a script, a transaction or an expiry wrote too much data for one log entry. A
+        restart is the only way to undo those writes.
 
-        The restart waits until all earlier entries have committed, so that their clients get replies.
+        The restart waits until all earlier entries have committed, so that their clients get replies. If the
+        cause may be an expiry, this node keeps its leadership and deletes the expired data in small entries.
         """
         if self.batcher.oversized and not self.batcher.inflight:
             self._log.error("effects_too_large", bytes=self.batcher.tapped - self.batcher.proposed)
@@ -795,7 +836,12 @@ class ShardReplica:
                 "carry: it was undone, and so may this write have been"
             )
             self.undone_from = self.batcher.proposed
-            self._replace_engine()
+            if self.batcher.may_be_expiry:
+                assert self.engine is not None
+                self.restart_engine(backs_off=False)
+                self._cleanup = ExpiryCleanup(self.engine, self.batcher.unproposed, self._on_cleanup_step)
+            else:
+                self._replace_engine()
             self.undone_from = None
 
     def _propose(self, payload: bytes) -> Index | None:
@@ -883,6 +929,7 @@ class ShardReplica:
         self.raft.reclaim_log()
         if self.serving is Serving.PRIMARY:
             self._left_index = self.raft.last_index
+        self._end_cleanup()
         self.engine.kill()
         self._feeding = self._promote_sent = self._polling = False
         self._transferring = False

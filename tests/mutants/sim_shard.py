@@ -64,8 +64,8 @@ MUTANTS = (
     Mutant(
         why="an engine is promoted before it has applied what it was fed",
         file="cluster/shard/replica.py",
-        old="        if self.applied_offset == self.stream.offset:\n            self._promote_sent = True",
-        new="        if self._feeding:\n            self._promote_sent = True",
+        old="        if self.applied_offset != self.stream.offset:\n            self.poll_offset()",
+        new="        if not self._feeding:\n            self.poll_offset()",
         test=regression(29),
     ),
     Mutant(

@@ -4,6 +4,8 @@ import random
 
 import pytest
 
+from azimuth.cluster.shard import expiry_cleanup
+from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.support.node_world import Client, World, text, text_code
 from tests.support.seeds import seeds
 
@@ -82,3 +84,59 @@ def test_no_write_near_an_oversized_transaction_gets_a_wrong_answer(seed: int) -
         for number, reply in enumerate(writer.replies):
             if text_code(reply) != "INDOUBT":
                 assert reader.call("EXISTS", f"{place}:{number}") == (reply == b"OK"), reply
+
+
+def long_keys(prefix: str) -> list[str]:
+    return [f"{{t}}{prefix}{number}:{'x' * 200}" for number in range(10)]
+
+
+def run_transaction(world: World, client: Client, commands: list[tuple[str, ...]]) -> object:
+    client.replies.clear()
+    for command in [("MULTI",), *commands, ("EXEC",)]:
+        client.send(*command)
+    world.run_until(lambda: len(client.replies) == len(commands) + 2)
+    return client.replies[-1]
+
+
+@pytest.mark.parametrize("database", [0, 3])
+def test_keys_whose_lazy_expiry_exceeds_an_entry_are_deleted_in_several_entries(
+    monkeypatch: pytest.MonkeyPatch, database: int
+) -> None:
+    monkeypatch.setattr(ModelEngine, "_expire", lambda self: None)  # no active expiry
+    monkeypatch.setattr(expiry_cleanup, "STEP_BYTES", 300)
+    monkeypatch.setattr(World, "plain", True)
+    world = world_with_small_entries(0)
+    client = world.client(world.primary())
+    expired, live = long_keys("expired"), long_keys("live")
+    client.call("SELECT", database)
+    for key in expired:
+        client.call("SET", key, 1, "PX", 1)
+    for key in live:
+        client.call("SET", key, 1)
+    client.call("SELECT", 1)  # the stream names the database again
+    client.call("SET", expired[0], "in another database")
+    client.call("SELECT", database)
+    world.run(10_000)
+    commands = [*(("GET", key) for key in expired), ("DEL", live[0])]
+    assert text_code(run_transaction(world, client, commands)) == "ERR"
+    world.converge()
+    assert client.call("DBSIZE") == len(live)
+    assert run_transaction(world, client, commands) == [*[None] * len(expired), 1]
+    client.call("SELECT", 1)
+    assert client.call("GET", expired[0]) == b"in another database"
+
+
+@pytest.mark.parametrize("seed", seeds(4, 40))
+def test_an_undone_transaction_deletes_no_key_even_if_a_node_crashes(seed: int) -> None:
+    world, rng = world_with_small_entries(seed), random.Random(seed)
+    primary = world.primary()
+    client, keys = world.client(primary), long_keys("live")
+    for key in keys:
+        client.call("SET", key, 1)
+    assert text_code(run_transaction(world, client, [("DEL", key) for key in keys])) == "ERR"
+    world.run(rng.randrange(100_000))
+    if seed % 2:
+        world.crash(primary.id)
+        world.start(primary.id)
+    world.converge()
+    assert world.client(world.primary()).call("EXISTS", *keys) == len(keys)

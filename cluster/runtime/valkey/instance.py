@@ -62,6 +62,7 @@ OFFSET_RETRY_S = 0.002
 LOADS_MAX = 3  # aborted loads after which a snapshot counts as unloadable
 PRESSURE_CHECK_S = 0.1  # an engine that loads a snapshot grows by about 10 MB in this time
 EXIT_GRACE_S = 1.0  # after losing a connection, wait this long for the exit code that explains it
+PROMOTION_PAUSE_MS = 24 * 3600 * 1000  # the pause is ended explicitly, so this only has to be long enough
 
 
 class State(Enum):
@@ -630,6 +631,8 @@ class EngineInstance:
             self._send("CONFIG", "SET", "import-mode", "yes")  # an engine without it must not become primary
         else:
             self.send_import_mode()
+        # Expiry and eviction wait for the tap. It could not open if their effects had overflowed the backlog.
+        self._send("CLIENT", "PAUSE", PROMOTION_PAUSE_MS, "WRITE")
         self._send("REPLICAOF", "NO", "ONE")
 
         def on_info(reply: object) -> None:
@@ -689,6 +692,7 @@ class EngineInstance:
             self._tap_resuming = False
             self.log.warning("tap_resumed", offset=tap.offset)
             return
+        self._send("CLIENT", "UNPAUSE")
         self.log.info("engine_promoted", offset=tap.offset)
         self.state = State.PRIMARY
         self.events.on_promoted(tap.offset)
@@ -726,7 +730,7 @@ class EngineInstance:
         if self.state is State.OVER:
             return  # on_died is already scheduled
         assert self.state in (State.PROMOTING, State.PRIMARY), f"demote in state {self.state.value}"
-        self.state = State.REPLICA
+        was_promoting, self.state = self.state is State.PROMOTING, State.REPLICA
         tap, self._tap, self._tap_resuming = self._tap, None, False
         if tap is not None:
             tap.close()
@@ -735,6 +739,8 @@ class EngineInstance:
         if self._memory is not None:
             self._memory.before_demotion()
         self._send("REPLICAOF", "127.0.0.1", self._feed_port)
+        if was_promoting:
+            self._send("CLIENT", "UNPAUSE")
 
     # -- lanes, digest
 

@@ -413,6 +413,26 @@ async def test_replica_hides_expired_keys_but_does_not_delete_them(make_valkey: 
     assert await client.call("DBSIZE") == 1
 
 
+async def test_expiry_at_a_promotion_cannot_overflow_the_backlog_before_the_tap_opens(
+    make_valkey: Maker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine, recorder = await make_valkey(backlog="16kb")
+    await feed_empty(engine, recorder)
+    keys = [b"%d" % number * 100_000 for number in range(10)]
+    stream = b"".join(pack("SET", key, 1, "PXAT", 1) for key in keys)
+    engine.feed(stream)
+    await until_offset(engine, recorder, len(stream))
+    incarnation = valkey(engine)._incarnation
+    assert incarnation is not None
+    open_tap = incarnation._open_tap
+    # The tap opens only after a command has read the expired keys.
+    monkeypatch.setattr(
+        incarnation, "_open_tap", lambda tap: incarnation._call(lambda _: open_tap(tap), "EXISTS", *keys)
+    )
+    await promoted(engine, recorder)
+    await recorder.until(lambda: all(key in recorder.effects for key in keys))
+
+
 async def test_script_with_random_results_replicates_exactly(make_valkey: Maker) -> None:
     """The stream holds the script's effects, so a replica draws no random values of its own."""
     script = """

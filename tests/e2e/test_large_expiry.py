@@ -1,0 +1,161 @@
+"""An expiry or eviction whose effects exceed a log entry does not stop the shard.
+
+The tests bypass the guards: they give the expiry times to the primary's engine directly, or use release
+0.5.0, whose guard accepts them.
+"""
+
+import subprocess
+
+import pytest
+import redis
+
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
+from tests.support.programs import AZIMUTH, json_output
+from tests.support.releases import install_release
+from tests.support.running_cluster import NO_RETRY, RunningCluster
+from tests.support.stock_engine import redis8_binary, valkey_binary
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
+
+NAMES = 76  # of 1 MB each, which is more than an entry holds
+FOR_EACH_NAME = f"for number = 1, {NAMES} do local name = number .. string.rep('x', 2 ^ 20) %s end"
+
+
+def long_names():
+    return (b"%d" % number + b"x" * (1 << 20) for number in range(1, NAMES + 1))
+
+
+def client_of(cluster, database=0):
+    host, port = cluster.address(cluster.primary())
+    return redis.Redis(host, port, database, socket_timeout=DEADLINE_S, retry=NO_RETRY)
+
+
+def engine_of(cluster, database=0):
+    """Return a client of the primary's engine, whose active expiry is turned off."""
+    [path] = (cluster.launcher.directory / "nodes" / cluster.primary()).rglob(SOCKET_NAME)
+    engine = redis.Redis(unix_socket_path=str(path), db=database, socket_timeout=DEADLINE_S, retry=NO_RETRY)
+    engine.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+    return engine
+
+
+def count_in_logs(cluster, event):
+    logs = cluster.launcher.directory.glob("nodes/*/node.log")
+    return sum(log.read_text(encoding="utf-8").count(event) for log in logs)
+
+
+def wait_for_reply(cluster, command, expected, database=0):
+    """Wait until the primary answers `command` with `expected`, accepts a write, and equals its replicas."""
+
+    def is_answered():
+        try:
+            with client_of(cluster, database) as client:
+                return client.execute_command(*command) == expected and client.set("other", 1)
+        except redis.RedisError:
+            return False
+
+    wait_until(is_answered, f"the reply {expected} to {command[0]}")
+    cluster.assert_replicas_agree()
+
+
+@pytest.mark.parametrize(
+    ("binary", "trigger", "exceeds_an_entry"),
+    [
+        (valkey_binary, "active expiry", True),
+        (valkey_binary, "promotion", True),
+        (redis8_binary, "lazy expiry", True),
+        (redis8_binary, "promotion", False),  # its active expiry deletes one field at a time
+    ],
+)
+def test_expired_fields_with_long_names_are_deleted(make_cluster, binary, trigger, exceeds_an_entry):
+    if binary() is None:
+        pytest.skip("needs Redis 8: `make tools` installs it")
+    cluster = make_cluster(plain=True, engine=binary())
+    with client_of(cluster, 3) as client, engine_of(cluster, 3) as engine:
+        client.hset("h", "kept", 1)
+        for name in long_names():
+            engine.execute_command("HSETEX", "h", "PX", 100, "FIELDS", 1, name, 1)
+            client.set("acknowledged", 1)
+        client.set("timer", 1, px=100)
+        wait_until(lambda: not client.exists("timer"), "the expiry time of the last field")
+        if trigger == "promotion":
+            az = cluster.az_of(old := cluster.primary())
+            cluster.kill_az(az)
+            cluster.primary(but=old)
+            cluster.start_az(az)
+        elif trigger == "lazy expiry":
+            with pytest.raises(redis.ResponseError, match="undone"):
+                client.eval(FOR_EACH_NAME % "redis.call('hget', 'h', name)", 0)
+        else:
+            engine.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 1)
+    wait_for_reply(cluster, ["HLEN", "h"], 1, database=3)
+    wait_for_reply(cluster, ["HGETALL", "h"], {b"kept": b"1"}, database=3)
+    wait_for_reply(cluster, ["GET", "acknowledged"], b"1", database=3)
+    assert count_in_logs(cluster, "expiry_cleanup_finished") or not exceeds_an_entry
+    assert not count_in_logs(cluster, "tap refused")
+
+
+def test_a_field_is_deleted_although_the_name_of_its_key_nearly_fills_an_entry(make_cluster):
+    cluster = make_cluster(plain=True)
+    rename = "redis.call('rename', 'h', string.rep('k', 72 * 2 ^ 20 - 1000))"
+    with client_of(cluster) as client, engine_of(cluster) as engine:
+        client.execute_command("HSETEX", "h", "PX", 100, "FIELDS", 1, "x" * 60_000, 1)
+        client.eval(rename, 0)
+        engine.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 1)
+    wait_for_reply(cluster, ["EVAL", "return #redis.call('keys', 'k*')", 0], 0)
+    assert count_in_logs(cluster, "effects_too_large")
+
+
+@pytest.mark.parametrize("expire", [True, False], ids=["lazy expiry", "undone deletion"])
+def test_a_script_that_deletes_too_much_leaves_only_the_keys_that_have_not_expired(make_cluster, expire):
+    cluster = make_cluster(plain=True)
+    with client_of(cluster) as client, engine_of(cluster):
+        for name in long_names():
+            client.set(name, 1, px=1 if expire else None)
+        client.set("other", 1)
+        with pytest.raises(redis.ResponseError, match="undone"):
+            client.eval(FOR_EACH_NAME % "redis.call('del', name)" + " redis.call('del', 'other')", 0)
+    wait_for_reply(cluster, ["DBSIZE"], 1 if expire else NAMES + 1)
+    assert count_in_logs(cluster, "expiry_cleanup_finished")
+
+
+def test_the_eviction_of_keys_with_long_names_costs_no_failover(make_cluster):
+    cluster = make_cluster(plain=True)
+    with client_of(cluster) as client:
+        for name in long_names():
+            client.set(name, 1)
+        client.config_set("maxmemory-policy", "allkeys-random")
+        client.config_set("maxmemory", "3mb")
+    wait_until(lambda: client_of(cluster).dbsize() < 3, "the eviction")
+    cluster.assert_replicas_agree()
+    assert not count_in_logs(cluster, "effects_too_large")
+
+
+def test_a_shard_that_release_0_5_0_cannot_serve_recovers_in_the_upgrade(tmp_path):
+    old = install_release("0.5.0", tmp_path)
+    with TemporaryClusters() as temporary:
+        launcher = temporary.launcher()
+
+        def run(program, *words):
+            command = [*program, *words, "--dir", str(launcher.directory), "--json"]
+            return json_output(subprocess.run(command, capture_output=True, text=True))
+
+        run(old, "up", "--plain", "--port", str(free_base_port(1, 2, DEFAULT_AZS)))
+        cluster = RunningCluster(launcher)
+        try:
+            with client_of(cluster) as client, engine_of(cluster) as engine:
+                client.hset("h", "kept", 1)
+                for name in long_names():
+                    client.execute_command("HSETEX", "h", "PX", 100, *["FNX"] * 6, "FIELDS", 1, name, 1)
+                client.set("timer", 1, px=100)
+                wait_until(lambda: not client.exists("timer"), "the expiry time of the last field")
+                engine.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 1)
+            wait_until(lambda: count_in_logs(cluster, "engine_booted") >= 6, "three failed primaries")
+            run(AZIMUTH, "upgrade")
+            wait_for_reply(cluster, ["HLEN", "h"], 1)
+            wait_for_reply(cluster, ["HGETALL", "h"], {b"kept": b"1"})
+            run(AZIMUTH, "check")
+        finally:
+            cluster.close()
