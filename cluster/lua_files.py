@@ -22,7 +22,7 @@ from typing import Final
 
 _TOKEN: Final = re.compile(rb"(?P<gap>(?:\s|--[^\n]*)+)|\[\[.*?\]\]|\"(?:\\.|[^\"\\])*\"|'(?:\\.|[^'\\])*'")
 _CONTINUATION: Final = re.compile(rb"\\z\n\s*")
-_INCLUDE: Final = re.compile(rb"\binclude\('([\w/]+\.lua)'\)")
+_INCLUDE: Final = re.compile(rb"\binclude\('([\w/.]+\.lua)'\)")
 _PLACEHOLDER: Final = re.compile(rb"__([A-Z]+(?:_[A-Z]+)*)__(?:\(\))?")
 
 

@@ -2,6 +2,7 @@
 
 import re
 from contextlib import ExitStack
+from itertools import permutations
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -24,11 +25,12 @@ from azimuth.cluster.node.migration.errors import CannotFollow
 from azimuth.cluster.node.migration.record import Source
 from azimuth.cluster.node.migration.scope import Scope
 from azimuth.cluster.rdb.parser import Parser, Refused
+from azimuth.cluster.rdb.values import EXPIRING_FIELD_REFUSAL
 from azimuth.cluster.runtime.migration.links import ANY_TYPE, SourceLinks
 from azimuth.cluster.types import SLOT_COUNT
 from tests.native.scripted_front import ScriptedFront
 from tests.support import modules
-from tests.support.stock_engine import stock_engine, valkey_binary
+from tests.support.stock_engine import redis8_binary, stock_engine, valkey_binary
 
 HAS_MODULES = all(Path(path).is_file() for path in (modules.JSON, modules.BLOOM))
 LIBRARY = (
@@ -221,6 +223,110 @@ def test_increments_are_replaced_only_on_versions_that_log_them_wrongly(engines,
 
 def last_count(words):
     return int(words[len(words) - words[::-1].index(b"COUNT")])
+
+
+@pytest.fixture(scope="module", params=["valkey", "redis8"])
+def each_engine(request):
+    binary = valkey_binary() if request.param == "valkey" else redis8_binary()
+    if binary is None:
+        pytest.skip("needs Redis 8: `make tools` installs it")
+    with stock_engine(binary) as server, server.connect() as engine:
+        yield EntryPoints(engine, CommandTable.from_engine(engine.call(b"COMMAND")))
+
+
+def spellings(call):
+    """Yield `call` with its options in each order, repeated, in mixed case, and followed by a zero byte.
+
+    Commas separate the fixed words and the options. An option that begins with STREAMS stays last.
+    """
+    head, *options = call.split(", ")
+    last = [options.pop()] if options[-1].startswith("STREAMS") else []
+    for order in permutations(options):
+        yield " ".join([head, *order, *last])
+    for option in options:
+        yield " ".join([head, *[option] * (1 if "<" in option else 70), *options, *last])
+    for respell in (str.capitalize, lambda name: name + "\0x"):
+        parts = (option.partition(" ") for option in [*options, *last])
+        yield " ".join([head, *(f"{respell(name)} {values}" for name, _, values in parts)])
+
+
+def accepted_spellings(entry_points, example):
+    """Yield each spelling of an example that the engine accepts, with the engine's own reply."""
+    engine = entry_points.engine
+    for call in spellings(example.command):
+        engine.call(b"FLUSHALL")
+        for command in example.given:
+            engine.call(*words_of(command, engine))
+        reply = engine.call(*words_of(call, engine))
+        if not isinstance(reply, Exception):
+            yield call, reply
+
+
+LONG = "<x*65537>"
+HASH = (f"HSET k a 1 FIELDS 2 EX 3 {LONG} 4",)
+SORTED_SET = ("ZADD k 1 a 2 b",)
+CLIENT_ENTRY_POINTS = [EntryPoint.PYTHON, EntryPoint.SCRIPT, *([EntryPoint.NATIVE] if native.core else [])]
+
+
+@pytest.mark.parametrize(
+    "example",
+    [
+        Example(f"HSETEX k, FXX, EX 9000, FIELDS 2 FIELDS 1 {LONG} 1", HASH, error=EXPIRING_FIELD_REFUSAL),
+        Example(f"HGETEX k, PX 9000000, FIELDS 2 a {LONG}", HASH, error=EXPIRING_FIELD_REFUSAL),
+        Example(f"HEXPIRE k 9000, NX, FIELDS 1 {LONG}", HASH, error=EXPIRING_FIELD_REFUSAL),
+        Example(f"HSETEX k, FXX, FIELDS 2 EX 1 {LONG} 1", HASH, runs="hsetex"),
+        Example(f"HSETEX k, EX 9000, FIELDS 1 a {LONG}", HASH, runs="hsetex"),
+        Example("HEXPIRE k 9000, NX, FIELDS 3 a absent FIELDS", HASH, runs="hexists"),
+        Example("HPERSIST k, FIELDS 2 a FIELDS", HASH, runs="hexists"),
+        Example("HSETEX k, FXX, KEEPTTL, FIELDS 1 FIELDS 2", HASH, runs="hlen"),
+        Example("SORT k, BY {k}:*, ALPHA, STORE {k}by", SORTED_SET, runs="rpush"),
+        Example("SORT k, GET {k}:*->store, ALPHA, STORE {k}2", SORTED_SET, runs="rpush"),
+        Example("ZRANGESTORE {k}2 k - +, BYLEX, LIMIT 0 1", SORTED_SET, runs="zscore"),
+        Example("ZRANGESTORE {k}2 k 0 9, BYSCORE, LIMIT -1 1", SORTED_SET, runs="zrange"),
+    ],
+    ids=lambda example: example.command,
+)
+def test_a_rule_holds_for_each_spelling_that_the_engine_accepts(each_engine, example):
+    accepted = list(accepted_spellings(each_engine, example))
+    assert len(accepted) >= 3
+    for call, stock_reply in accepted:
+        for entry_point in CLIENT_ENTRY_POINTS:
+            for _, reply, executed in results(each_engine, entry_point, example, call):
+                if example.error:
+                    assert example.error in str(reply) and call.split()[0].lower() not in executed, call
+                else:
+                    assert reply == stock_reply and example.runs in executed, (call, entry_point)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "XREADGROUP, GROUP noack <c*60000>, COUNT 9999, STREAMS k >",
+        "XREADGROUP, GROUP noack <c*60000>, COUNT 0, STREAMS k >\0",
+        "XREADGROUP, GROUP noack <c*60000>, CLAIM 0, NOACK, STREAMS k >",
+        "XAUTOCLAIM k noack <c*60000> 0 0, COUNT 9999, JUSTID",
+    ],
+)
+def test_the_limit_on_effects_holds_for_each_spelling_that_the_engine_accepts(each_engine, call):
+    entries = 840
+    given = (
+        "XGROUP CREATE k noack 0 MKSTREAM",
+        *["XADD k * a 1"] * entries,
+        *(["XREADGROUP GROUP noack first STREAMS k >"] if "CLAIM" in call else []),
+    )
+    example = Example(call, given)
+    accepted = list(accepted_spellings(each_engine, example))
+    assert accepted or "NOACK" in call, "only Redis has the option CLAIM"
+    for spelling, stock_reply in accepted:
+        assert claimed(stock_reply) == entries
+        for entry_point in set(CLIENT_ENTRY_POINTS) - {EntryPoint.SCRIPT}:
+            for _, reply, _ in results(each_engine, entry_point, example, spelling):
+                assert claimed(reply) == 835, (spelling, entry_point)
+
+
+def claimed(reply):
+    """Return the number of entries in a reply to XAUTOCLAIM, or to XREADGROUP for one stream."""
+    return len(reply[1] if isinstance(reply[0], bytes) else reply[0][1])
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)

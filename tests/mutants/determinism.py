@@ -15,7 +15,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a hash command is logged with a field that is expired but not yet removed",
-        file="cluster/front/commands/lua/rewrites/hash_fields.lua",
+        file="cluster/front/commands/lua/rewrites/live_fields.lua",
         old="redis.pcall('hexists', words[2], words[at]) == 1",
         new="true",
         test=f"{_SAME_DATA}[direct]",

@@ -4,10 +4,18 @@ Most commands are logged as the client sent them, so the limit on a command also
 rule_table.py lists the exceptions. cluster/native/c/translation.c has the same arithmetic.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front.protocol.options import (
+    ALL_REMAINING,
+    EXPIRY_OPTIONS,
+    Option,
+    last_options,
+    option_name,
+    words_per_field,
+)
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 
@@ -15,44 +23,38 @@ from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 EFFECT_BYTES_MAX: Final = 48 << 20
 CLAIM_BYTES: Final = 240  # of the longest XCLAIM effect, without the names of key, group and consumer
 _AUTOCLAIM_DEFAULT_COUNT: Final = 100
-_EXPIRY_OPTIONS: Final = frozenset({b"ex", b"px", b"exat", b"pxat"})
+_XREADGROUP_OPTIONS: Final = {b"group": 2, b"count": 1, b"block": 1, b"claim": 1, b"streams": ALL_REMAINING}
+# With only these options, NOACK logs no entries. CLAIM logs them anyway, and so might an unknown option.
+_NOACK_OPTIONS: Final = frozenset({b"group", b"count", b"block", b"noack", b"streams"})
+# XREADGROUP may also log a new consumer and the group's position for each stream. Each of them may take this
+# fraction of EFFECT_BYTES_MAX, so that all effects together fit into an entry.
+_STREAM_BYTES_DIVISOR: Final = 4
 
 
 def limit_xreadgroup(args: list[bytes]) -> list[bytes] | None:
     """Return XREADGROUP with a lower COUNT, or None if its effects fit. Raises Err if no COUNT fits."""
-    count, names, at = 0, [], 1
-    while at < len(args) and (option := args[at].lower()) != b"streams":
-        if option == b"noack":  # logs only the group's position
-            return None
-        if option == b"count":
-            count = _integer_at(args, at + 1)
-        elif option == b"group":
-            names = args[at + 1 : at + 3]
-        at += 3 if option == b"group" else 2
-    streams = (len(args) - at - 1) // 2
-    if streams < 1:
+    options = last_options(args, 1, _XREADGROUP_OPTIONS)
+    if b"streams" not in options:
         return None
-    keys, ids = args[at + 1 : at + 1 + streams], args[at + 1 + streams :]
-    # COUNT applies to each stream. Reading a consumer's history logs nothing.
-    bytes_per_count = sum(
-        _claim_bytes(key, *names) for key, id_ in zip(keys, ids, strict=False) if id_ == b">"
-    )
-    if not bytes_per_count:
+    names = options[b"group"].values if b"group" in options else ()
+    _, streams_at, words = options[b"streams"]
+    keys, ids = words[: len(words) // 2], words[len(words) // 2 :]
+    sizes = [_claim_bytes(key, *names) for key in keys]
+    if sum(sizes) > EFFECT_BYTES_MAX // _STREAM_BYTES_DIVISOR:
+        raise too_large_error("XREADGROUP", "read fewer streams at a time, or use shorter names")
+    # COUNT applies to each stream. Reading a consumer's history logs no entries.
+    bytes_per_count = sum(size for size, id_ in zip(sizes, ids, strict=False) if option_name(id_) == b">")
+    if not bytes_per_count or (b"noack" in options and _NOACK_OPTIONS.issuperset(options)):
         return None
     count_max = EFFECT_BYTES_MAX // bytes_per_count
-    if count_max < 1:
-        raise too_large_error("XREADGROUP", "read fewer streams at a time")
-    if 0 < count <= count_max:
+    if 0 < _count(options, default=0) <= count_max:
         return None
-    return [*args[:at], b"COUNT", b"%d" % count_max, *args[at:]]  # the last COUNT applies
+    return [*args[:streams_at], b"COUNT", b"%d" % count_max, *args[streams_at:]]  # the last COUNT applies
 
 
 def limit_xautoclaim(args: list[bytes]) -> list[bytes] | None:
     """Return XAUTOCLAIM with a lower COUNT, or None if its effects fit."""
-    count = _AUTOCLAIM_DEFAULT_COUNT
-    for at in range(6, len(args)):
-        if args[at].lower() == b"count":
-            count = _integer_at(args, at + 1)
+    count = _count(last_options(args, 6, {b"count": 1}), default=_AUTOCLAIM_DEFAULT_COUNT)
     count_max = max(1, EFFECT_BYTES_MAX // _claim_bytes(*args[1:4]))
     return [*args, b"COUNT", b"%d" % count_max] if count > count_max else None
 
@@ -66,13 +68,11 @@ def limit_xclaim(args: list[bytes]) -> None:
 
 def expires_long_field(args: Sequence[bytes]) -> bool:
     """Return whether a hash command gives an expiry time to a field whose name exceeds the limit."""
-    name, options = args[0].lower(), [word.lower() for word in args[2:10]]
-    if b"fields" not in options:
+    always_expires = b"expire" in args[0].lower()
+    options = last_options(args, 3 if always_expires else 2, EXPIRY_OPTIONS)
+    if b"fields" not in options or not (always_expires or EXPIRY_OPTIONS.keys() & options):
         return False
-    options = options[: options.index(b"fields")]
-    if name in (b"hgetex", b"hsetex") and _EXPIRY_OPTIONS.isdisjoint(options):
-        return False
-    fields = args[len(options) + 4 :: 2 if name == b"hsetex" else 1]
+    fields = options[b"fields"].values[1 :: words_per_field(args)]
     return max(map(len, fields), default=0) > EXPIRING_FIELD_BYTES_MAX
 
 
@@ -80,9 +80,9 @@ def _claim_bytes(*names: bytes) -> int:
     return CLAIM_BYTES + sum(map(len, names))
 
 
-def _integer_at(args: list[bytes], at: int) -> int:
-    """Return `args[at]` as an integer, or 0 if it is missing or invalid."""
-    return (strict_integer(args[at]) or 0) if at < len(args) else 0
+def _count(options: Mapping[bytes, Option], *, default: int) -> int:
+    """Return the value of the option COUNT, `default` if there is no such option, or 0 if it is invalid."""
+    return (strict_integer(b"".join(options[b"count"].values)) or 0) if b"count" in options else default
 
 
 def too_large_error(name: str, advice: str) -> Err:

@@ -290,6 +290,7 @@ RULES: Final[tuple[CommandRule, ...]] = (
         name="expiry of several fields",
         commands=("hexpire", "hexpireat", "hpexpire", "hpexpireat"),
         safe_arity=6,
+        lua=_lua("lua/rewrites/field_expiry.lua"),
         native=Rule.FIELD_EXPIRY,
         examples=(
             Example("HEXPIRE|HEXPIREAT|HPEXPIRE|HPEXPIREAT k <9*13> FIELDS 2 a b", _HASH, runs="hexists"),

@@ -7,29 +7,36 @@ Left out: delivery counts and idle consumers of streams (decision 21).
 """
 
 from collections.abc import Sequence
-from itertools import pairwise
 from typing import Final
 
-OPTIONS_END: Final = 64  # options are searched for in this many words
+from azimuth.cluster.front.protocol.options import (
+    EXPIRY_OPTIONS,
+    SORT_OPTIONS,
+    each_option,
+    last_options,
+    option_name,
+)
+
 _ABSENT_FIELD: Final = b"\0azimuth.absent\0"
 
 
-def _first_field(args: Sequence[bytes]) -> int:
-    """Return the position of a hash command's first field, or len(args) if the keyword FIELDS is missing."""
+def _field_positions(args: Sequence[bytes]) -> range:
+    """Return the positions of a hash command's fields. The range is empty if FIELDS is missing."""
     name = args[0].lower()
     if b"expire" not in name:
-        return 2 if name == b"hdel" else 4
-    return next((at + 2 for at in range(3, len(args)) if args[at].lower() == b"fields"), len(args))
+        return range(2 if name == b"hdel" else 4, len(args))
+    fields = last_options(args, 3, {}).get(b"fields")
+    return range(0) if fields is None else range(fields.at + 2, fields.at + 1 + len(fields.values))
 
 
 def has_several_fields(args: Sequence[bytes]) -> bool:
     """Return whether a hash command names more than one field."""
-    return len(args) - _first_field(args) > 1
+    return len(_field_positions(args)) > 1
 
 
 def flushes_in_background(args: Sequence[bytes]) -> bool:
     """Return whether a FLUSHALL or FLUSHDB has the option ASYNC."""
-    return len(args) == 2 and args[1].lower() == b"async"
+    return len(args) == 2 and option_name(args[1]) == b"async"
 
 
 def rejected_flush(args: Sequence[bytes]) -> list[bytes]:
@@ -38,40 +45,37 @@ def rejected_flush(args: Sequence[bytes]) -> list[bytes]:
 
 
 def keeps_ttl(args: Sequence[bytes]) -> bool:
-    """Return whether an HSETEX command appears to have the option KEEPTTL. False positives are possible."""
-    return any(word.lower() == b"keepttl" for word in args[2:OPTIONS_END])
+    """Return whether an HSETEX command has the option KEEPTTL."""
+    return b"keepttl" in last_options(args, 2, EXPIRY_OPTIONS)
 
 
 def depends_on_existing_fields(args: Sequence[bytes]) -> bool:
-    """Return whether an HSETEX command appears to have the option KEEPTTL or FNX. False positives are
-    possible."""
-    return any(word.lower() in (b"keepttl", b"fnx") for word in args[2:OPTIONS_END])
+    """Return whether an HSETEX command has the option KEEPTTL or FNX."""
+    return any(option.name in (b"keepttl", b"fnx") for option in each_option(args, 2, EXPIRY_OPTIONS))
 
 
 def stores_by_pattern(args: Sequence[bytes]) -> bool:
-    """Return whether a SORT … STORE may store different results on the primary and on a replica.
-
-    That can happen if it reads hash fields (`->`) or combines BY with ALPHA. False positives are harmless:
-    such a SORT is replaced with a Lua script, which parses the options exactly.
-    """
-    words = {word.lower() for word in args[2:]}
-    reads_fields = not words.isdisjoint((b"by", b"get")) and any(b"->" in word for word in words)
-    return b"store" in words and ({b"by", b"alpha"} <= words or reads_fields)
+    """Return whether a SORT … STORE may store different results on the primary and on a replica. That can
+    happen if it reads hash fields (`->`) or combines BY with ALPHA."""
+    options = list(each_option(args, 2, SORT_OPTIONS))
+    names = {option.name for option in options}
+    patterns = (word for option in options if option.name in (b"by", b"get") for word in option.values)
+    return b"store" in names and ({b"by", b"alpha"} <= names or any(b"->" in word for word in patterns))
 
 
 def stores_by_encoding(args: Sequence[bytes]) -> bool:
     """Return whether a ZRANGESTORE has BYLEX or a negative LIMIT offset. The result then depends on the
     sorted set's internal encoding, which may differ on a replica."""
-    options = [word.lower() for word in args[5:]]
-    offsets = [word for option, word in pairwise(options) if option == b"limit"]
-    return b"bylex" in options or any(offset.startswith(b"-") for offset in offsets)
+    options = last_options(args, 5, {b"limit": 2})
+    return b"bylex" in options or (b"limit" in options and b"".join(options[b"limit"].values[:1])[:1] == b"-")
 
 
 def with_absent_field(args: Sequence[bytes]) -> list[bytes]:
-    """Return a call of a hash command whose only field does not exist."""
+    """Return a call of a hash command whose only field does not exist. The command must name a field."""
     if args[0].lower() == b"hdel":
         return [*args[:2], _ABSENT_FIELD]
-    return [*args[: _first_field(args) - 1], b"1", _ABSENT_FIELD]
+    fields = _field_positions(args)
+    return [*args[: fields.start - 1], b"1", _ABSENT_FIELD, *args[fields.stop :]]
 
 
 def with_contradicting_options(args: Sequence[bytes]) -> list[bytes]:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from azimuth.cluster.front.protocol.options import option_name
 from azimuth.cluster.front.protocol.resp import strict_integer
 
 
@@ -63,7 +64,7 @@ class KeySpec(NamedTuple):
         else:
             places = range(len(args) + self.begin, 1, -1)
         for place in places:
-            if 1 <= place < len(args) and args[place].upper() == self.keyword:
+            if 1 <= place < len(args) and option_name(args[place]).upper() == self.keyword:
                 return place + 1
         return 0
 

@@ -46,9 +46,15 @@ const CommandSpec *table_find(const CommandTable *table, const Slice *args, int 
 
 /* -- keys ------------------------------------------------------------------------------------------------ */
 
+bool option_is(Slice argument, const char *word) {
+    size_t size = strlen(word);
+    bool is_cut = argument.size > size && argument.data[size] == 0;
+    return slice_is((Slice){argument.data, is_cut ? size : argument.size}, word);
+}
+
 int find_word(const Slice *args, int count, int start, const char *word) {
     for (int place = start; place < count; place++)
-        if (slice_is(args[place], word))
+        if (option_is(args[place], word))
             return place;
     return 0;
 }
@@ -83,7 +89,7 @@ int find_keys(const CommandSpec *spec, const Slice *args, int count, KeyRange *r
         found += added;
     }
     for (int place = 2; spec->flags & COMMAND_STORES && place + 1 < count; place++) {
-        if (!slice_is(args[place], "store") && !slice_is(args[place], "storedist"))
+        if (!option_is(args[place], "store") && !option_is(args[place], "storedist"))
             continue;
         if (found == KEY_RANGES_MAX)
             return -1;

@@ -14,6 +14,7 @@
 #include "front.h"
 
 enum { EFFECT_BYTES_MAX = 48 << 20, CLAIM_BYTES = 240, AUTOCLAIM_DEFAULT_COUNT = 100, CURSOR_BYTES_MAX = 48 };
+enum { STREAM_BYTES_DIVISOR = 4 }; /* as in commands/effect_guards.py */
 enum { COMPARED_KEYS_MAX = 256 }; /* the search for a repeated key takes quadratic time */
 enum { HUGE_NUMBER_DIGITS = 19, PATH_PARTS_MAX = 1000 }; /* as in commands/json_guards.py */
 enum { HUGE_STEP_DIGITS = 10, LEVELS_MAX = 128, ORDINARY_NUMBER_BYTES_MAX = 30 }; /* as in valkey_json_guards.py */
@@ -45,8 +46,20 @@ static void translate_script(const Request *request, Batch *batch) {
 
 /* -- determinism ----------------------------------------------------------------------------------------- */
 
+/* Return how many fields a command such as HEXPIRE names. Options may precede and follow them. */
+static int64_t expiring_fields(const Request *request) {
+    int64_t fields = 0;
+    for (int at = 3; at < request->count; at++) {
+        if (!option_is(request->args[at], "fields"))
+            continue;
+        int64_t words_left = request->count - at - 2, wanted = words_left < 0 ? 0 : slice_number(request->args[at + 1]);
+        fields = wanted <= 0 ? 0 : wanted < words_left ? wanted : words_left;
+        at += 1 + (int)fields;
+    }
+    return fields;
+}
+
 bool is_replaced_with_lua(const Request *request) {
-    int fields_at;
     switch (request->spec->rule) {
     case RULE_LUA:
         return true;
@@ -55,8 +68,7 @@ bool is_replaced_with_lua(const Request *request) {
     case RULE_FIELDS:
         return request->count > 5;
     case RULE_FIELD_EXPIRY:
-        fields_at = find_word(request->args, request->count, 3, "fields");
-        return fields_at > 0 && request->count > fields_at + 3;
+        return expiring_fields(request) > 1;
     default:
         return false;
     }
@@ -196,28 +208,41 @@ static bool has_unusual_options(const Request *request) {
 typedef struct {
     int streams_at;    /* the position of the keyword STREAMS */
     int64_t count;     /* the option COUNT; not positive if it is missing or invalid */
-    int64_t count_max; /* the largest COUNT whose effects fit into a log entry; INT64_MAX if any does */
+    int64_t count_max; /* the largest COUNT whose effects fit into a log entry; INT64_MAX if any does, 0 if none */
 } GroupRead;
 
 static GroupRead parse_xreadgroup(const Request *request) {
     const Slice *args = request->args;
     GroupRead read = {.count_max = INT64_MAX};
-    size_t names_size = 0, bytes_per_count = 0;
+    size_t names_size = 0, bytes_per_count = 0, stream_bytes = 0;
+    bool has_noack = false, may_claim = false;
     int at = 1;
-    for (; at < request->count && !slice_is(args[at], "streams"); at += slice_is(args[at], "group") ? 3 : 2) {
-        if (slice_is(args[at], "noack"))
-            return read; /* only the group's position is logged */
-        if (slice_is(args[at], "count") && at + 1 < request->count)
-            read.count = slice_number(args[at + 1]);
-        else if (slice_is(args[at], "group") && at + 2 < request->count)
+    for (; at < request->count && !option_is(args[at], "streams"); at++) {
+        if (option_is(args[at], "group") && at + 2 < request->count) {
             names_size = args[at + 1].size + args[at + 2].size;
+            at += 2;
+        } else if (option_is(args[at], "count") && at + 1 < request->count) {
+            read.count = slice_number(args[++at]);
+        } else if (option_is(args[at], "block")) {
+            at++;
+        } else if (option_is(args[at], "noack")) {
+            has_noack = true;
+        } else {
+            may_claim = true; /* CLAIM, or an unknown option */
+            at += option_is(args[at], "claim");
+        }
     }
     int streams = (request->count - at - 1) / 2;
-    for (int key = at + 1; key <= at + streams; key++)
-        if (slice_is(args[key + streams], ">"))
-            bytes_per_count += CLAIM_BYTES + args[key].size + names_size;
+    for (int key = at + 1; key <= at + streams; key++) {
+        size_t size = CLAIM_BYTES + args[key].size + names_size;
+        stream_bytes += size;
+        if (option_is(args[key + streams], ">"))
+            bytes_per_count += size;
+    }
     read.streams_at = at;
-    if (bytes_per_count > 0)
+    if (stream_bytes > EFFECT_BYTES_MAX / STREAM_BYTES_DIVISOR)
+        read.count_max = 0;
+    else if (bytes_per_count > 0 && (may_claim || !has_noack))
         read.count_max = (int64_t)(EFFECT_BYTES_MAX / bytes_per_count);
     return read;
 }
@@ -245,7 +270,7 @@ static int64_t claims_max(const Slice *args) {
 static bool xautoclaim_fits(const Request *request) {
     int64_t count = AUTOCLAIM_DEFAULT_COUNT;
     for (int at = 6; at + 1 < request->count; at++)
-        if (slice_is(request->args[at], "count"))
+        if (option_is(request->args[at], "count"))
             count = slice_number(request->args[at + 1]);
     return count >= 0 && count <= claims_max(request->args);
 }

@@ -100,5 +100,8 @@ typedef struct {
 /* Store the positions of the command's keys in `ranges`, which has room for KEY_RANGES_MAX. Returns the number of
    ranges, or -1 if the arguments are invalid. */
 int find_keys(const CommandSpec *spec, const Slice *args, int count, KeyRange *ranges);
-/* Return the position of the first argument from `start` on that equals the lower-case `word`, or 0. */
+/* Return whether the engine takes `argument` for the lower-case option `word`. It ignores the letter case, and a zero
+   byte with everything after it. */
+bool option_is(Slice argument, const char *word);
+/* Return the position of the first argument from `start` on for which `option_is` holds, or 0. */
 int find_word(const Slice *args, int count, int start, const char *word);

@@ -37,6 +37,14 @@ def limited(line: str) -> str:
         ),
         ("XREADGROUP GROUP noack streams STREAMS s >", "XREADGROUP GROUP noack streams COUNT 10 STREAMS s >"),
         ("XAUTOCLAIM s g c 0 0 COUNT 11 JUSTID", "XAUTOCLAIM s g c 0 0 COUNT 11 JUSTID COUNT 10"),
+        (
+            "XREADGROUP NOACK GROUP g c CLAIM 0 STREAMS s >",
+            "XREADGROUP NOACK GROUP g c CLAIM 0 COUNT 10 STREAMS s >",
+        ),
+        (
+            "XREADGROUP GROUP g c NOACK UNKNOWN STREAMS s >",
+            "XREADGROUP GROUP g c NOACK UNKNOWN COUNT 10 STREAMS s >",
+        ),
         ("XAUTOCLAIM s g c 0 0", "XAUTOCLAIM s g c 0 0 COUNT 10"),
     ],
 )
@@ -64,7 +72,12 @@ def test_small_and_invalid_commands_are_unchanged(line: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "line", ["XCLAIM s g c 0" + " 1-1" * 11, "XREADGROUP GROUP g c STREAMS" + " s" * 11 + " >" * 11]
+    "line",
+    [
+        "XCLAIM s g c 0" + " 1-1" * 11,
+        "XREADGROUP GROUP g c STREAMS" + " s" * 11 + " >" * 11,
+        "XREADGROUP GROUP g c NOACK STREAMS" + " s" * 11 + " 0" * 11,  # logs a new consumer for each stream
+    ],
 )
 def test_a_command_that_cannot_be_limited_is_refused(line: str) -> None:
     with pytest.raises(Err, match="it was not executed"):

@@ -1,18 +1,17 @@
 -- HLEN counts the expired fields that are still stored, HKEYS does not. A script cannot find out its own
 -- database, so only a command that runs `alone` may select another one.
--- luacheck: read globals in_chunks is_refused lacks too_large
+-- luacheck: read globals in_chunks is_refused lacks last_options too_large
+include('../options.lua')
 local function rewrite(run, words, alone)
   if is_refused(words, 3) then return run(unpack(words)) end
-  local from, to, database = words[2], words[3]
+  local from, to, option = words[2], words[3], last_options(words, 4, {db = 1}).db
+  local database = option and words[option.last]
   local refusal = lacks(words, {'type', from})
   if not refusal and redis.call('type', from).ok ~= 'hash' then return run(unpack(words)) end
   refusal = refusal or lacks(words, {'hlen', from}, {'hkeys', from})
   if refusal then return nil, refusal end
   local fields = redis.call('hkeys', from)
   if #fields == redis.call('hlen', from) then return run(unpack(words)) end
-  for at = 4, #words do
-    if tostring(words[at]):lower() == 'db' then database = words[at + 1] end
-  end
   if database and not alone then
     return nil, 'TRYAGAIN The hash has expired fields that are not removed yet: retry, or send COPY with DB \z
       outside a script'

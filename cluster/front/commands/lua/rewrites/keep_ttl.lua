@@ -1,13 +1,9 @@
 -- The engine logs an HDEL of the expired fields first. If the hash has no others, that deletes the key on a
 -- replica, and its expiry time with it. Lua cannot pass more than 8,000 arguments.
--- luacheck: read globals is_refused lacks
+-- luacheck: read globals is_refused lacks last_options
+include('../options.lua')
 local function rewrite(run, words)
-  local key, keeps = words[2], false
-  for at = 3, #words do
-    local option = tostring(words[at]):lower()
-    if option == 'fields' then break end
-    keeps = keeps or option == 'keepttl'
-  end
+  local key, keeps = words[2], last_options(words, 3, {ex = 1, px = 1, exat = 1, pxat = 1}).keepttl
   if keeps and #words > 7807 then
     return nil, 'ERR HSETEX with KEEPTTL takes at most 3900 fields: send them in several commands'
   end

@@ -1,9 +1,9 @@
--- luacheck: read globals in_chunks is_refused lacks too_large
+-- luacheck: read globals in_chunks is_refused lacks last_options too_large
+include('../options.lua')
 local function rewrite(run, words)
-  local stores, seen = words[1]:lower() == 'zrangestore', {}
+  local stores, seen = words[1]:lower() == 'zrangestore', last_options(words, 6, {limit = 2})
   local to, from = words[2], words[stores and 3 or 2]
-  for at = 6, #words do seen[tostring(words[at]):lower()] = at end
-  local from_end = seen.limit and tostring(words[seen.limit + 1]):find('^-')
+  local from_end = seen.limit and tostring(words[seen.limit.first + 1]):find('^-')
   local is_safe = stores and (seen.withscores or not (seen.bylex or from_end))
   if is_safe or is_refused(words, 4, not stores and 4) then return run(unpack(words)) end
   local refusal = lacks(words, {'zrange', from, 0, 0}, {'zscore', from, ''})

@@ -1,12 +1,11 @@
 -- The SORT without STORE only measures the result: it compares by locale, and STORE compares bytes. An empty
 -- result is logged as DEL, because a DEL after the SORT would change nothing and so would not be logged.
--- luacheck: read globals in_chunks is_refused lacks too_large
+-- luacheck: read globals each_option in_chunks is_refused lacks too_large
+include('../options.lua')
 local function rewrite(run, words)
   if is_refused(words, 2) then return run(unpack(words)) end
-  local preview, seen, at, to = {words[1], words[2], 'get', '#'}, {}, 3
-  while at <= #words do
-    local option = tostring(words[at]):lower()
-    local last = at + (({by = 1, get = 1, store = 1, limit = 2})[option] or 0)
+  local preview, seen, to = {words[1], words[2], 'get', '#'}, {}
+  for option, at, last in each_option(words, 3, {by = 1, get = 1, store = 1, limit = 2}) do
     if last > #words then return run(unpack(words)) end
     if option == 'store' then to = words[last] else
       for each = at, last do preview[#preview + 1] = words[each] end
@@ -14,7 +13,7 @@ local function rewrite(run, words)
     if (option == 'by' or option == 'get') and tostring(words[last]):find('*', 1, true) then
       seen[option], seen.field = true, seen.field or words[last]:find('->', 1, true)
     end
-    seen.alpha, at = seen.alpha or option == 'alpha', last + 1
+    seen.alpha = seen.alpha or option == 'alpha'
   end
   if not (to and (seen.field or seen.by and seen.alpha)) then return run(unpack(words)) end
   local refusal = lacks(words, {'lrange', to, 0, -1}, {'del', to}, {'rpush', to, ''})
