@@ -20,6 +20,7 @@ from azimuth.cluster import errors
 from azimuth.cluster.errors import Outcome, ReplyError
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import KEYS, load
+from azimuth.cluster.sim.excuses import Excuse
 from tests.live.clients.faulty_node import FakeNode, in_turn
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -59,6 +60,12 @@ def slug(heading: str) -> str:
     return plain.replace(" ", "-")
 
 
+def anchors_of(document: Path) -> list[str]:
+    """Return the anchors of all headings in `document`."""
+    headings = re.findall(r"^#+ (.+)$", without_code(document.read_text(encoding="utf-8")), re.M)
+    return [slug(heading) for heading in headings]
+
+
 def load_script(name: str) -> ModuleType:
     spec = importlib.util.spec_from_file_location(f"azimuth_{name}", ROOT / "docs" / f"{name}.py")
     assert spec is not None and spec.loader is not None
@@ -96,8 +103,13 @@ def test_links_resolve(document: Path) -> None:
         found = (document.parent / name).resolve() if name else document
         assert found.exists(), f"{target} does not exist"
         if anchor:
-            headings = re.findall(r"^#+ (.+)$", without_code(found.read_text(encoding="utf-8")), re.M)
-            assert anchor in [slug(heading) for heading in headings], f"{target}: no such heading"
+            assert anchor in anchors_of(found), f"{target}: no such heading"
+
+
+def test_every_excuse_of_the_simulator_cites_a_section_that_exists() -> None:
+    for excuse in Excuse:
+        page, anchor = excuse.section.split("#")
+        assert anchor in anchors_of(ROOT / "docs" / page), f"{excuse.name}: no section {excuse.section}"
 
 
 def test_every_page_is_in_the_index_and_in_the_site_navigation() -> None:

@@ -5,6 +5,7 @@ Runs happen in other processes (`cli/sim/pool.py`), so Ctrl-C ends a sweep at on
 
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, field
@@ -34,6 +35,7 @@ from azimuth.cli.testing.run_options import (
     subjects_option,
 )
 from azimuth.cli.testing.scenario import find, load
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.scenario.schema import Scenario
 from azimuth.cluster.sim.workloads.history import Violation
 
@@ -55,7 +57,8 @@ class Tally:
     acked: int = 0
     lost: int = 0
     failures: "list[Summary]" = field(default_factory=list)
-    marks: set[str] = field(default_factory=set)  # those that any seed has reached
+    marks: Counter[str] = field(default_factory=Counter)  # the total of each mark that a seed has reached
+    seeds_with_mark: Counter[str] = field(default_factory=Counter)
     began: float = field(default_factory=time.perf_counter)
     wall_s: float = 0.0
     cpu_s: float = 0.0  # CPU time of the workers, including start-up; known only after they exit
@@ -66,6 +69,7 @@ class Tally:
         self.acked += summary.acked
         self.lost += summary.lost
         self.marks.update(summary.marks)
+        self.seeds_with_mark.update(summary.marks.keys())
         if not summary.ok:
             self.failures.append(summary)
             self.failures.sort(key=lambda failure: failure.seed)
@@ -161,6 +165,8 @@ def sweep(
             if len(chosen) > 1:
                 console.print(Text(f"\n{subject}", "bold"))
             print_tally(console, tally, call_again, interrupted > 0)
+            if subject == "azimuth" and tally.seeds:
+                print_excuses(console, tally)
         if measurement is not None:
             from azimuth.cli.sim.coverage.measurement import print_report
 
@@ -278,6 +284,15 @@ def tally_object(tally: Tally, call_again: "Callable[[Summary], str]", interrupt
         "acked": tally.acked,
         "lost": tally.lost,
         "interrupted": interrupted,
+        "excuses": {
+            excuse.mark: {
+                "uses": tally.marks[excuse.mark],
+                "seeds": tally.seeds_with_mark[excuse.mark],
+                "promise": excuse.promise,
+                "section": f"docs/{excuse.section}",
+            }
+            for excuse in Excuse
+        },
     }
 
 
@@ -309,6 +324,15 @@ def print_tally(
         ),
         soft_wrap=True,
     )
+
+
+def print_excuses(console: Console, tally: Tally) -> None:
+    """Print how often the checks have used each excuse, and which excuses they have never used."""
+    names = sorted((excuse.mark for excuse in Excuse), key=lambda name: -tally.marks[name])
+    used = [f"{name} {tally.marks[name]:,}" for name in names if tally.marks[name]]
+    unused = [name for name in names if not tally.marks[name]]
+    for title, entries in ("excuses used", used), ("excuses never used", unused):
+        console.print(Text(f"{title}: {', '.join(entries) or 'none'}", "dim"))
 
 
 # -- determinism -------------------------------------------------------------------------------------------

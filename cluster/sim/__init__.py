@@ -29,6 +29,7 @@ real processes cover those.
 | `scenario`, `scenario_run` | runs described by a file |
 | `invariants` | checks during a run, liveness deadlines, availability measurement |
 | `checkers` | checks of the whole history |
+| `excuses` | all cases in which a check reports nothing, with the promises that allow them |
 | `simulation`, `outcome` | the phases of a run, and its result |
 | `sweep`, `shrink`, `replay`, `drills` | many seeds, shrinking, replay files, zone failure drills |
 

@@ -26,6 +26,7 @@ from typing import Any, Protocol, cast
 import hiredis
 
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults.splitting import split_at_random
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
@@ -42,6 +43,7 @@ from azimuth.cluster.types import NodeId, ShardId
 LOGIN = pack([b"AUTH", WRITER.encode(), PASSWORD.encode()])
 # As by Valkey, a large argument is refused with this error instead of NOAUTH if the login has failed.
 TOO_LARGE_BEFORE_LOGIN = "ERR Protocol error: invalid bulk length"
+_ERRORS_WITHOUT_LOGIN = ("NOAUTH", "WRONGPASS", TOO_LARGE_BEFORE_LOGIN)
 READING_DELAY_US_MAX = 150_000
 
 
@@ -184,6 +186,8 @@ class Connection:
             self._check_error(reply := replies.pop(0))
             self.login_failed = isinstance(reply, hiredis.ReplyError)
         if self.login_failed:
+            refused = sum(str(one).startswith(_ERRORS_WITHOUT_LOGIN) for one in replies)
+            Excuse.FAILED_LOGIN.count(self._sim.trace.marks, refused)
             return [
                 hiredis.ReplyError("NOAUTH") if str(one) == TOO_LARGE_BEFORE_LOGIN else one for one in replies
             ]
@@ -359,7 +363,7 @@ class Listener(Connection):
             self._sim.world.after(client.rng.randrange(1_000_000), partial(self.delay_reading, client.rng))
 
     def leave(self, *, is_final: bool = False) -> None:
-        """End the subscription. `is_final` means that every lost message has been reported by now."""
+        """End the subscription. `is_final` means that all faults have ended long enough ago."""
         if not self.is_behind_forwarder:
             self._closed()
         elif self.open:
@@ -375,6 +379,11 @@ class Listener(Connection):
             return
         self._to_client_us = max(self._to_client_us + 1, self._sim.world.now + self._client.delay())
         self._sim.world.at(self._to_client_us, partial(self._on_pushes, replies))
+
+    def close(self) -> None:
+        is_subscribed = self.open and self._pending.op.subscribed_us is not None
+        Excuse.SUBSCRIBER_DISCONNECTED.count(self._sim.trace.marks, is_subscribed)
+        super().close()
 
     def _on_pushes(self, replies: list[Any]) -> None:
         op = self._pending.op
@@ -449,6 +458,7 @@ class SimClient:
         run with a router, some do so: in a transaction with a key, or at any node without the router."""
         op = pending.op
         op.is_relayed = self.router is None or (self.sim.config.seed % 2 == 0 and op.number % 4 == 0)
+        op.met_old_release = bool(self.sim.config.old_release_percent)
         if op.is_relayed and self.router is not None and op.number % 8 == 0:
             nodes = [node for _, nodes in sorted(self.sim.serving_nodes.items()) for node in nodes]
             pending.machine = self.sim.machines[nodes[op.number // 8 % len(nodes)]]

@@ -26,6 +26,7 @@ from azimuth.cluster.sim.dialogue_runner import (
     Words,
     error_code,
 )
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.kernel.clock import WALL_START_US
 from azimuth.cluster.sim.kernel.config import ReferenceLoad
 from azimuth.cluster.sim.machine.process import Machine
@@ -210,7 +211,7 @@ class ReferenceClient(DialogueRunner):
             if end > len(replies) or error_code(replies[end - 1]) == IN_DOUBT:
                 in_doubt.update(*(names.intersection(words) for words in commands if words[0] not in _READS))
             elif (reply := replies[end - 1]) is None and request[0][0] == "WATCH":
-                self.sim.trace.marks["reference_watch_lost"] += 1  # by a failover, a slot move or an expiry
+                Excuse.REFERENCE_WATCH_LOST.count(self.sim.trace.marks)  # or its key has expired
             elif not error_code(reply):
                 results = [reply] if len(request) == 1 else reply
                 if not isinstance(results, list) or len(results) != len(commands):
@@ -227,7 +228,7 @@ class ReferenceClient(DialogueRunner):
         expiry_ms = model.expires.get(key)
         if words[0] == "GET" and reply is None and expiry_ms in _SHORT_EXPIRIES_MS:
             model.delete(key)
-            self.sim.trace.marks["reference_key_expired"] += 1
+            Excuse.REFERENCE_KEY_EXPIRED.count(self.sim.trace.marks)
         elif words[0] == "PEXPIRETIME" and expiry_ms == _RELATIVE_EXPIRY_MS and isinstance(reply, int):
             is_close = abs(reply - _RELATIVE_EXPIRY_MS) <= _CLOCK_ERROR_MS_MAX
             model.expires[key] = reply if is_close else _RELATIVE_EXPIRY_MS

@@ -22,6 +22,7 @@ from azimuth.cluster.sim.archive.run import SimArchive
 from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.client import Driver, Listener, SimClient
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
 from azimuth.cluster.sim.faults.maintenance import finish_upgrades, upgrade_outdated
@@ -35,6 +36,7 @@ from azimuth.cluster.sim.invariants.deadlines import (
     reboot_deadline_us,
     router_deadline_us,
     serve_deadline_us,
+    slow_disks_us,
 )
 from azimuth.cluster.sim.kernel.conditions import ForAll
 from azimuth.cluster.sim.kernel.config import SimConfig
@@ -231,7 +233,8 @@ class Simulation(SimCluster):
         for az in azs:
             if az in healthy and not self._holds_quorums(quorum):
                 quorum.append(az)
-        if not self._holds_quorums(quorum):
+        marks = self.trace.marks
+        if Excuse.NO_UNDAMAGED_QUORUM.use_if(not self._holds_quorums(quorum), marks):
             return
         self.trace.phase(f"liveness: {' '.join(sorted(quorum))} healed")
         healed = [machine for machine in self.machines_in_order if machine.az in quorum]
@@ -240,8 +243,11 @@ class Simulation(SimCluster):
         # Consensus cannot detect two faults, so they are healed everywhere: a leader that reaches its
         # followers but not its clients, and a leader whose engine hangs (it gets ten seconds, because a
         # script may run long).
+        Excuse.UNHEALED_CLIENT_LINK.count(marks, len(self.client_cut))
         self.client_cut.clear()
         for machine in self.machines_in_order:
+            is_hung = machine.process is not None and machine.process.is_engine_hung
+            Excuse.UNHEALED_ENGINE.count(marks, is_hung or machine.engine_slow_us > 0)
             machine.kill_at = None  # no more kills: the quorum's leader might die just before the deadline
             machine.engine_slow_us = 0
             if machine.process is not None:
@@ -263,26 +269,32 @@ class Simulation(SimCluster):
         self.go(self.network.backlog_us({machine.id for machine in healed}))
         backing_off = self._shards_backing_off(healed)
         reboot_due = self.world.now + reboot_deadline_us(self.config)
+        usually_due = self.world.now + serve_deadline_us(self.config) - slow_disks_us(self.config)
         self.go(timeout_us)  # long enough for a deposed leader to notice
         served = self.go(serve_deadline_us(self.config) - timeout_us, self._every_shard_serves)
+        Excuse.SLOW_DISKS.count(marks, served and self.world.now > usually_due)
         for _ in range(WASTED_ELECTIONS_MAX):
             if served or self._votes_for_lossy_nodes(healed) <= wasted_votes:
                 break
+            Excuse.VOTE_FOR_LOSSY_NODE.count(marks)
             wasted_votes |= self._votes_for_lossy_nodes(healed)
             self.trace.phase(
                 "liveness: the deadline starts again, because a node behind a lossy link got votes"
             )
             served = self.go(serve_deadline_us(self.config), self._every_shard_serves)
         if not served and all(self._serves(one.id) or one.id in backing_off for one in self.topology.shards):
+            Excuse.ENGINE_BACKOFF.count(marks)
             served = self.go(max(0, reboot_due - self.world.now), self._every_shard_serves)
         installing = was_installing or _any_installs(healed)  # a node may be between two transfers now
         if not served and (installing or self.trace.marks["began_anew"] > installed):
+            Excuse.SNAPSHOT_TRANSFER.count(marks)
             served = self.go(install_deadline_us(self.config), self._every_shard_serves)
         if not served:
             missing = [shard.id for shard in self.topology.shards if not self._serves(shard.id)]
             self._fail_unserved(missing, "had no primary", began)
         acked = self.go(find_deadline_us(self.config), self._every_shard_acked)
         if not acked and _any_installs(healed):
+            Excuse.SNAPSHOT_TRANSFER.count(marks)
             acked = self.go(install_deadline_us(self.config), self._every_shard_acked)
         probe.stop()
         if not acked:
@@ -304,6 +316,8 @@ class Simulation(SimCluster):
         if not acked:
             missing = sorted(set(self.serving_nodes) - set(self.first_ack_after))
             self._fail_unserved(missing, "could not be reached through the router", began)
+        took_long = self.world.now - self.acks_from > serve_deadline_us(self.config)
+        Excuse.ROUTER_RECONNECT.count(self.trace.marks, took_long)
         self.trace.marks["router_served_again"] += 1
 
     def _shards_backing_off(self, healed: Sequence[Machine]) -> set[ShardId]:
@@ -391,6 +405,8 @@ class Simulation(SimCluster):
             self.go(self.config.op_timeout_us, lambda: not any(driver.busy for driver in self.drivers))
         if not self.go(CONVERGE_US, self._settled):
             self._fail_liveness(f"replicas did not converge: {self._positions()}")
+        corrupt = {machine.id for machine in (*self.machines_in_order, *self.replacing) if machine.corrupt}
+        Excuse.CORRUPT_NODE.count(self.trace.marks, len(corrupt))
         redirects = ForAll(lambda: product(self.shards, self.machines_in_order), self._redirects_to_primary)
         if not self.go(CONVERGE_US, redirects):
             wrong = (f"{machine.id} of {shard}" for shard, machine in redirects.counterexamples())
@@ -410,6 +426,7 @@ class Simulation(SimCluster):
         self._compare_digests()
         if self.safety is not None and (text := self.safety.needless_transfers(self.machines_in_order)):
             self._fail_liveness(text)
+        Excuse.TRANSFER_RESTARTED.count(self.trace.marks, self.trace.marks["snapshot_transfer_replaced"])
 
     def _end_subscriptions(self) -> None:
         """Let the remaining listeners unsubscribe, once any lost message must have been reported."""
@@ -419,8 +436,8 @@ class Simulation(SimCluster):
 
         if listeners() and any(op.is_relayed for op in self.history):
             self.go(LOSS_REPORT_US + 4 * self.config.raft.round_trip_us, lambda: not listeners())
-        for listener in listeners():  # an old release reports no loss of a relayed message
-            listener.leave(is_final=not self.config.old_release_percent)
+        for listener in listeners():
+            listener.leave(is_final=True)
         if listeners():
             self.go(2 * self.config.op_timeout_us, lambda: not listeners())
 
@@ -538,7 +555,7 @@ class Simulation(SimCluster):
 
     def _outcome(self) -> Outcome:
         run = self._observe()
-        found = check_history(self.history, run.clock_skew_us)
+        found = check_history(self.history, run.clock_skew_us, self.trace.marks)
         if self.safety is not None:
             for op, values in zip(self.history, self.values_of, strict=True):
                 if op.result is Result.FAIL:

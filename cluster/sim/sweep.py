@@ -8,8 +8,8 @@ large sweep nor goes unnoticed.
 """
 
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError, shown
@@ -42,7 +42,7 @@ class Summary:
     acked: int
     lost: int
     ops: int  # operations that clients began before the final reads
-    marks: tuple[str, ...] = ()  # the names of the marks that the run has reached
+    marks: Mapping[str, int] = field(default_factory=dict)  # the count of each mark that the run has reached
 
     @property
     def ok(self) -> bool:
@@ -118,7 +118,7 @@ def summarize(outcome: Outcome) -> Summary:
         acked=outcome.acked,
         lost=outcome.lost,
         ops=outcome.acked + outcome.in_doubt + outcome.failed,
-        marks=tuple(name for name, count in outcome.marks.items() if count),
+        marks={name: count for name, count in outcome.marks.items() if count},
     )
 
 

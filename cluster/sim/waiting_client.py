@@ -14,6 +14,7 @@ from azimuth.cluster.node.features import Feature
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.client import Connection, Pending
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
@@ -33,10 +34,12 @@ def check_wait(sim: SimCluster, primary: Machine, offset: int, count: int) -> Vi
     node = primary.node.inner
     members = (one for one in node.shard.nodes if not (one.journal_only or one.joining))
     replicas = [sim.machines[one.id] for one in members if one.id != primary.id]
-    stale = [
-        one.id for one in replicas if node.features.has(one.id, Feature.APPLIED) and _is_stale(one, offset)
-    ]
-    if len(stale) <= max(0, len(replicas) - count):
+    stale = [one.id for one in replicas if _is_stale(one, offset)]
+    stale_max = max(0, len(replicas) - count)
+    if len(stale) <= stale_max:
+        return None
+    stale = [one for one in stale if node.features.has(one, Feature.APPLIED)]
+    if Excuse.OLD_RELEASE_IN_WAIT.use_if(len(stale) <= stale_max, sim.trace.marks):
         return None
     text = f"WAIT returned {count}, but reads on {', '.join(stale)} miss writes before offset {offset}"
     return Violation(STALE_READ, primary.id, text)

@@ -7,6 +7,7 @@
 4. **No silent gap**: without one of its objects, the archive gives an error or still satisfies 1 to 3.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import cast
@@ -19,6 +20,7 @@ from azimuth.cluster.shard.archive.replay import ReplayReader
 from azimuth.cluster.shard.routing.slots import check_coverage
 from azimuth.cluster.sim.archive.history import ShardHistory
 from azimuth.cluster.sim.archive.store import MemoryStore
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.model.replay import replayed
 from azimuth.cluster.types import ShardId, Slot
@@ -31,9 +33,15 @@ class RestoreChecker:
     """The checker of restores from one archive. Its methods yield a text for each violation."""
 
     def __init__(
-        self, histories: Mapping[ShardId, ShardHistory], keys: FileKeys | None, skew_ms: int
+        self,
+        histories: Mapping[ShardId, ShardHistory],
+        keys: FileKeys | None,
+        skew_ms: int,
+        marks: Counter[str],
     ) -> None:
-        """Create the checker. `skew_ms` is the furthest that a primary's clock was from the true time."""
+        """Create the checker. `skew_ms` is the furthest that a primary's clock was from the true time.
+        Excuses are counted in `marks`."""
+        self._marks = marks
         self._histories = histories
         self._keys = keys
         self._skew_ms = skew_ms
@@ -47,7 +55,7 @@ class RestoreChecker:
             return
         for replay in plan.replays:
             yield from self._check_replay(catalog, replay)
-        if self._skew_ms <= SKEW_MS_MAX:
+        if not Excuse.RESTORE_CLOCK_SKEW.use_if(self._skew_ms > SKEW_MS_MAX, self._marks):
             yield from self._check_time(plan)
 
     def check_without(self, catalog: Catalog, plan: RestorePlan, name: str) -> Iterator[str]:

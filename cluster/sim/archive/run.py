@@ -190,7 +190,8 @@ class SimArchive:
 
     def checker(self) -> RestoreChecker:
         """Return a checker that knows everything that has been committed so far."""
-        return RestoreChecker({it: self.history(it) for it in self._sim.shards}, self.keys, self._skew_ms)
+        histories = {shard: self.history(shard) for shard in self._sim.shards}
+        return RestoreChecker(histories, self.keys, self._skew_ms, self._sim.trace.marks)
 
     def history(self, shard: ShardId) -> ShardHistory:
         sim, marks = self._sim, MarkFormat(self._cluster.cluster_id)

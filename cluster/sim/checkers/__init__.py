@@ -45,6 +45,7 @@ two), and whether a history is long or contended enough to prove anything. `cove
 against lost writes.
 """
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -65,7 +66,8 @@ from azimuth.cluster.sim.checkers.sessions import ClockSkew, check_session, no_s
 from azimuth.cluster.sim.checkers.sets import check_set
 from azimuth.cluster.sim.checkers.streams import check_stream
 from azimuth.cluster.sim.checkers.transactions import check_transactions
-from azimuth.cluster.sim.workloads.history import NOT_LINEARIZABLE, Op, Violation, by_key, of_workload
+from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.sim.workloads.history import NOT_LINEARIZABLE, Op, Result, Violation, by_key, of_workload
 
 __all__ = ["check_digests", "check_history"]
 
@@ -91,14 +93,24 @@ WHOLE_HISTORY = "transaction"
 NOT_JUDGED = "effects"  # its replies are not checked; `check_digests` checks the resulting data
 
 
-def check_history(history: Sequence[Op], skew_us: ClockSkew = no_skew) -> list[Violation]:
-    """Return all violations in a history of any mix of workloads, in a deterministic order."""
+def check_history(
+    history: Sequence[Op], skew_us: ClockSkew = no_skew, marks: Counter[str] | None = None
+) -> list[Violation]:
+    """Return all violations in a history of any mix of workloads, in a deterministic order. The excuses that
+    the history needs are counted in `marks`."""
+    marks = Counter() if marks is None else marks
+    Excuse.EFFECTS_REPLY.count(marks, sum(op.result is Result.OK for op in of_workload(history, NOT_JUDGED)))
     violations = list(malformed(history))
     for op in history:
         if op.workload not in CHECKERS and op.workload not in (WHOLE_HISTORY, NOT_JUDGED):
             text = f"#{op.number}: there is no checker for workload {op.workload}"
             violations.append(Violation(NOT_LINEARIZABLE, op.key, text, (op.number,)))
-    checkers = CHECKERS | {"session": partial(check_session, skew_us=skew_us)}
+    checkers = CHECKERS | {
+        "session": partial(check_session, skew_us=skew_us, marks=marks),
+        "queue": partial(check_queue, marks=marks),
+        "message": partial(check_message, marks=marks),
+        "broadcast": partial(check_broadcast, marks=marks),
+    }
     for workload, check in checkers.items():
         for key, ops in by_key(of_workload(history, workload)).items():
             violations += check(key, ops)

@@ -16,7 +16,7 @@ acknowledged messages that were published after its subscription was confirmed:
 4. It receives each of them that was acknowledged before it unsubscribed, or before a message that it has
    received was published. They arrive in order.
 5. A message that is relayed from another shard may be late. But if the subscriber is still connected at the
-   end of the run, it has received those too.
+   end of the run, it has received those too, unless an old release had to report the loss.
 
 A message whose publication is in doubt may be received. Cost: O(n log n) for each subscriber.
 """
@@ -25,6 +25,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from azimuth.cluster.sim.checkers.common.findings import Findings, elements, is_count, shown, writes_of
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     DOUBLE_APPLY,
@@ -36,18 +37,17 @@ from azimuth.cluster.sim.workloads.history import (
 )
 
 
-def check_message(key: str, ops: Sequence[Op]) -> list[Violation]:
+def check_message(key: str, ops: Sequence[Op], marks: Counter[str] | None = None) -> list[Violation]:
     """Return all violations on one sharded channel."""
-    return _check(key, ops, ordered=True)
+    return _check(ops, Findings(key, marks), ordered=True)
 
 
-def check_broadcast(key: str, ops: Sequence[Op]) -> list[Violation]:
+def check_broadcast(key: str, ops: Sequence[Op], marks: Counter[str] | None = None) -> list[Violation]:
     """Return all violations on one cluster-wide channel."""
-    return _check(key, ops, ordered=False)
+    return _check(ops, Findings(key, marks), ordered=False)
 
 
-def _check(key: str, ops: Sequence[Op], *, ordered: bool) -> list[Violation]:
-    findings = Findings(key)
+def _check(ops: Sequence[Op], findings: Findings, *, ordered: bool) -> list[Violation]:
     published = writes_of(ops, "PUBLISH", findings)
     for op in ops:
         if op.command not in ("PUBLISH", "LISTEN"):
@@ -79,17 +79,18 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
         assert isinstance(value, str)
         if value in known:
             repeats[value] += 1
-            if repeats[value] > (source.resends if op.subscribed_us is None else 0):
+            was_resent = op.subscribed_us is None and repeats[value] <= source.resends
+            if not Excuse.CLUSTER_MESSAGE_REPEATED.use_if(was_resent, findings.marks):
                 text = f"#{op.number} heard {shown(value)} of #{source.number} twice"
                 findings.add(DOUBLE_APPLY, text, source, op)
             continue
         known[value] = source
         is_ordered = ordered or (op.subscribed_us is not None and not source.is_relayed)
+        is_late = latest is not None and source.result is Result.OK and source.ended_us < latest.began_us
         if (
-            is_ordered
-            and latest is not None
-            and source.result is Result.OK
-            and source.ended_us < latest.began_us
+            latest is not None
+            and is_late
+            and not Excuse.RELAYED_MESSAGE_LATE.use_if(not is_ordered, findings.marks)
         ):
             text = (
                 f"#{op.number} heard {shown(latest.argument)} of #{latest.number} before {shown(value)} of "
@@ -98,17 +99,29 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
             findings.add(ORDER, text, source, latest, op)
         if latest is None or source.began_us > latest.began_us:
             latest = source
+    missed = [
+        source for value, source in published.items() if source.result is Result.OK and value not in known
+    ]
+    latest_us = 0 if latest is None else latest.began_us
     if op.subscribed_us is None:
+        first_us = min((source.ended_us for source in known.values()), default=latest_us)
+        gaps = sum(first_us < source.began_us and source.ended_us < latest_us for source in missed)
+        Excuse.CLUSTER_MESSAGE_MISSED.count(findings.marks, gaps)
         return
-    due_until_us = max(op.unsubscribed_us or 0, 0 if latest is None else latest.began_us)
+    due_until_us = max(op.unsubscribed_us or 0, latest_us)
+    for source in missed:
+        if op.subscribed_us < source.began_us and source.ended_us < due_until_us:
+            _report_missed(op, source, findings)
+
+
+def _report_missed(op: Op, source: Op, findings: Findings) -> None:
+    """Report that the subscriber `op` behind a forwarder has missed the message of `source`, unless that
+    message is relayed and has an excuse."""
     is_at_end = op.final and op.unsubscribed_us is not None
-    for value, source in published.items():
-        is_due = op.subscribed_us < source.began_us and source.ended_us < due_until_us
-        if (
-            source.result is Result.OK
-            and is_due
-            and value not in known
-            and (is_at_end or not source.is_relayed)
-        ):
-            text = f"#{op.number} stayed connected, but missed {shown(value)} of #{source.number}"
-            findings.add(LOST_WRITE, text, source, op)
+    if source.is_relayed and not is_at_end:
+        Excuse.RELAYED_MESSAGE_LATE.count(findings.marks)
+    elif source.is_relayed and source.met_old_release:
+        Excuse.OLD_RELEASE_LOSES_MESSAGE.count(findings.marks)
+    else:
+        text = f"#{op.number} stayed connected, but missed {shown(source.argument)} of #{source.number}"
+        findings.add(LOST_WRITE, text, source, op)

@@ -12,10 +12,12 @@ flight. Each value goes to one worker:
 The check is sound but not exact, because 4 and 5 only consider pairs. Cost: O(n log n).
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from azimuth.cluster.sim.checkers.common.findings import Findings, elements, is_count, shown, writes_of
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     DOUBLE_APPLY,
@@ -41,9 +43,9 @@ class Item:
         return self.take.began_us
 
 
-def check_queue(key: str, ops: Sequence[Op]) -> list[Violation]:
+def check_queue(key: str, ops: Sequence[Op], marks: Counter[str] | None = None) -> list[Violation]:
     """Return all violations in the `queue` operations on one key."""
-    findings = Findings(key)
+    findings = Findings(key, marks)
     pushes = writes_of(ops, "PUSH", findings)
     items: dict[str, Item] = {}
     for op in ops:
@@ -119,6 +121,7 @@ def _check_lost(
     ]
     missing = [op for value, op in ended if value not in items]
     doubtful = [op for op in ops if op.command == "TAKE" and op.result is Result.DOUBT]
+    Excuse.POP_IN_DOUBT.count(findings.marks, min(len(missing), len(doubtful)))
     for op in missing[len(doubtful) :]:
         text = (
             f"{shown(op.argument)} of #{op.number} is acknowledged, but was neither taken nor left"

@@ -21,11 +21,13 @@ use, plus a walk back from each empty read to the newest value that it should re
 """
 
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from azimuth.cluster.sim.checkers.common.findings import BEFORE_ALL_US, Findings, is_count, shown
 from azimuth.cluster.sim.checkers.register import check_register
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     EXPIRED,
@@ -69,9 +71,11 @@ class Span:
         return self.write.result is Result.OK
 
 
-def check_session(key: str, ops: Sequence[Op], skew_us: ClockSkew = no_skew) -> list[Violation]:
+def check_session(
+    key: str, ops: Sequence[Op], skew_us: ClockSkew = no_skew, marks: Counter[str] | None = None
+) -> list[Violation]:
     """Return all violations on one key of the `session` workload, which uses GET and SET with a TTL."""
-    findings = Findings(key)
+    findings = Findings(key, marks)
     spans: dict[str, Span] = {}
     register_ops: list[Op] = []  # translated for the register checker
     empty: list[Op] = []  # reads that returned null
@@ -119,7 +123,10 @@ def _check_late(spans: Sequence[Span], skew_us: ClockSkew, findings: Findings) -
     for span in spans:
         for op in span.reads:
             late_us = op.began_us - (span.by_us + span.ttl_us)
-            if late_us > CLOCKS_APART_US and late_us > CLOCKS_APART_US + skew_us(span.write, op):
+            if late_us <= 0:
+                continue
+            is_in_skew = late_us <= CLOCKS_APART_US or late_us <= CLOCKS_APART_US + skew_us(span.write, op)
+            if not Excuse.EXPIRY_CLOCK_SKEW.use_if(is_in_skew, findings.marks):
                 text = (
                     f"#{op.number} shows {shown(span.value)} of #{span.write.number} {late_us} µs after its "
                     f"{span.ttl_us // 1000} ms were over"
@@ -175,11 +182,13 @@ class _Empty:
 
     def check(self, reads: Sequence[Op], findings: Findings) -> None:
         for op in sorted(reads, key=lambda op: (op.began_us, op.number)):
-            newest = self.newest(op, acked=False)
-            is_early = newest is not None and not self.may_have_expired(op, newest.at_us)
-            if newest is not None and is_early and not self.is_explained_by_clock(op):
-                self.blame(op, newest, findings)
+            proof = self.proof_against(op)
+            if proof is not None and not self.is_explained_by_clock(op):
+                self.blame(op, proof, findings)
                 continue
+            without_skew = replace(op, ended_us=op.ended_us - CLOCKS_APART_US)
+            is_early = proof is not None or self.proof_against(without_skew) is not None
+            Excuse.EXPIRY_CLOCK_SKEW.count(findings.marks, is_early)
             before = bisect_left(self.in_effect, op.began_us)
             if before and self.furthest[before - 1][0] > op.ended_us:
                 _, span, last = self.furthest[before - 1]
@@ -188,6 +197,11 @@ class _Empty:
                     f"and before #{last.number} shows it"
                 )
                 findings.add(STALE_READ, text, span.write, last, op)
+
+    def proof_against(self, op: Op) -> _Proof | None:
+        """Return the evidence that the key cannot have expired before the GET `op` ended, or None."""
+        newest = self.newest(op, acked=False)
+        return None if newest is None or self.may_have_expired(op, newest.at_us) else newest
 
     def newest(self, op: Op, *, acked: bool) -> _Proof | None:
         """Find the latest evidence that the key existed throughout the GET `op`, which returned null.

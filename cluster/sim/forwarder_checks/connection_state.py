@@ -5,6 +5,7 @@ from typing import Final
 
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import Dialogue, error_code
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.scripts import NUMBERED, NUMBERED_DIGEST
@@ -57,7 +58,10 @@ class BlockingPopCheck(DialogueClient):
         took_us = self.sim.world.now - began_us
         is_early = took_us < self._block_us * self._slowest_rate - 2_000  # timeouts count whole milliseconds
         has_jumps = any(fault.kind in _CLOCK_FAULTS for fault in self.sim.config.faults)
-        if self.check_reply(words, reply, None) and is_early and not has_jumps:
+        has_timed_out_early = self.check_reply(words, reply, None) and is_early
+        if has_timed_out_early and not Excuse.TIMEOUT_AFTER_CLOCK_JUMP.use_if(
+            has_jumps, self.sim.trace.marks
+        ):
             self.report(LOST_STATE, f"{' '.join(words)} has timed out after {took_us // 1000} ms")
 
     def _on_forwarded(self, forwarder: NodeId, leader: NodeId, args: Sequence[bytes]) -> None:

@@ -6,6 +6,7 @@ from typing import Final
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import IN_DOUBT, Dialogue, Words, error_code
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.workloads.history import ORDER
@@ -29,7 +30,8 @@ class KeylessCheck(DialogueClient):
         while not any(map(error_code, replies)) and not self.sim.faults_are_permanent:
             yield self.rng.randrange(100_000)
             replies = yield [words]
-            if any(text.startswith(_SLOT_MOVES) for _, text in self.sim.trace.faults):
+            have_slots_moved = any(text.startswith(_SLOT_MOVES) for _, text in self.sim.trace.faults)
+            if Excuse.KEYS_DURING_SLOT_MOVE.use_if(have_slots_moved, self.sim.trace.marks):
                 return
             found = sorted(map(bytes.decode, replies[0])) if isinstance(replies[0], list) else replies[0]
             self.sim.trace.marks["keyless_checked"] += self.check_reply(words, found, keys)
@@ -108,7 +110,8 @@ class OrderCheck(DialogueClient):
         is_late = (
             shown not in self._later[written] and self.committed.get(shown, -1) > self.committed[written]
         )
-        if not (is_late and self._slots[shown] == self._slots[written]):
+        is_late = is_late and self._slots[shown] == self._slots[written]
+        if not Excuse.LATE_WRITE_IN_DOUBT.use_if(is_late, self.sim.trace.marks):
             self.sim.trace.marks["order_checked"] += self.check_reply(words, reply, written.encode())
 
     def _on_forwarded(self, forwarder: NodeId, leader: NodeId, args: Sequence[bytes]) -> None:
@@ -121,7 +124,8 @@ class OrderCheck(DialogueClient):
                 continue
             if self._slots[value] != self._slots[later] and not self.sim.config.plain:
                 was_refused = self._sent_to[later][-1] in self._sent_to[value][:-1]
-                if self.sim.config.pipeline_order == "slot" or was_refused:
+                is_ordered = self.sim.config.pipeline_order == "total"
+                if not is_ordered or Excuse.REDIRECTED_COMMAND_LATE.use_if(was_refused, self.sim.trace.marks):
                     self.sim.trace.marks["other_slot_committed_first"] += 1
                     continue
             self.report(ORDER, f"{value} is committed after {later}, which follows it in its pipeline")

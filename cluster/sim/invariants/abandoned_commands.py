@@ -11,8 +11,9 @@ through a former leader that passes it on (front/engine/forwarding.py).
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.completion_records import tokens_in
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.model.parser import CommandReader
@@ -24,13 +25,20 @@ WAIT_US_MIN: Final = 300_000  # without a reply; a forwarder's own limit is lowe
 NOTICE_TURNS_MAX: Final = 10  # until the data thread and Python have both seen the end, and sent their output
 
 
+class _Abandoned(NamedTuple):
+    """The end of a connection on which a command was unanswered."""
+
+    forwarder: NodeId
+    waits_since_us: int
+    gone_us: int
+
+
 class AbandonedCommands:
     """The values of the commands whose clients have gone."""
 
     def __init__(self, sim: Environment) -> None:
         self._sim = sim
-        # By forwarder and token: when the client began to wait, and when it left
-        self._times_us: dict[tuple[NodeId, bytes], tuple[int, int]] = {}
+        self._abandoned: dict[bytes, _Abandoned] = {}  # by token
 
     def on_client_gone(self, forwarder: NodeId, unanswered: bytes, waits_since_us: int) -> None:
         """Record that the end of a connection has reached `forwarder`. `unanswered` are commands of that
@@ -39,16 +47,27 @@ class AbandonedCommands:
         reader.feed(unanswered)
         tokens = tokens_in(list(iter(reader.next, None)))
         self._sim.trace.marks["write_abandoned"] += bool(tokens)
-        self._times_us |= {(forwarder, token): (waits_since_us, self._sim.world.now) for token in tokens}
+        self._abandoned |= dict.fromkeys(tokens, _Abandoned(forwarder, waits_since_us, self._sim.world.now))
 
     def on_forwarded(self, forwarder: NodeId, leader: NodeId, args: Sequence[bytes]) -> None:
         """Check that `forwarder` may send the command `args` now."""
-        now_us = self._sim.world.now
-        for token in tokens_in([args]) if self._times_us else ():
-            times_us = self._times_us.get((forwarder, token), (now_us, now_us))
-            waited_us, late_us = (now_us - at_us for at_us in times_us)
-            if waited_us >= WAIT_US_MIN and late_us > NOTICE_TURNS_MAX * self._sim.config.turn_us:
+        for token in tokens_in([args]) if self._abandoned else ():
+            if (abandoned := self._abandoned.get(token)) is None:
+                continue
+            late_us = self._sim.world.now - abandoned.gone_us
+            if (excuse := self._find_excuse(forwarder, abandoned)) is not None:
+                excuse.count(self._sim.trace.marks)
+            else:
                 text = (
                     f"{forwarder} sends {token.decode()} to {leader}, {late_us} us after its client has gone"
                 )
                 self._sim.violate(Violation(ABANDONED, forwarder, text))
+
+    def _find_excuse(self, sender: NodeId, abandoned: _Abandoned) -> Excuse | None:
+        """Return why `sender` may send an abandoned command now, or None."""
+        now_us = self._sim.world.now
+        if now_us - abandoned.waits_since_us < WAIT_US_MIN:
+            return Excuse.ABANDONED_WITHOUT_WAIT
+        if now_us - abandoned.gone_us <= NOTICE_TURNS_MAX * self._sim.config.turn_us:
+            return Excuse.ABANDONED_UNNOTICED
+        return Excuse.ABANDONED_PASSED_ON if sender != abandoned.forwarder else None

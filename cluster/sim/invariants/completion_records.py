@@ -19,6 +19,7 @@ from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.ledger import TAG, CommandId, decode_records
 from azimuth.cluster.shard.stream import HEADER_BYTES
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.types import ShardId, Subscribers
 
@@ -57,7 +58,7 @@ class CompletionRecords:
     def on_sent_without_number(self, block: Sequence[Sequence[bytes]]) -> None:
         """Stop expecting records for the values in `block`, which may have been sent with a number before."""
         for token in tokens_in(block):
-            self._senders.pop(token, None)
+            Excuse.WRITE_WITHOUT_NUMBER.count(self._marks, self._senders.pop(token, None) is not None)
 
     def on_committed(self, shard: ShardId, entry: Entry) -> None:
         """Check the next committed entry of `shard`. Raises AssertionError if it lacks the effects of a

@@ -33,9 +33,13 @@ def serve_deadline_us(config: SimConfig) -> int:
     This is three election timeouts plus the time for 12 disk syncs and network round trips. On very slow
     disks it allows for 30 instead of 12.
     """
-    syncs = 30 if config.sync_max_us > SLOW_SYNC_US else 12
-    slow_us = syncs * _exchange_us(config)
+    slow_us = 12 * _exchange_us(config) + slow_disks_us(config)
     return SERVE_TIMEOUTS * config.raft.election_timeout_max_ms * 1000 + slow_us
+
+
+def slow_disks_us(config: SimConfig) -> int:
+    """Return the part of `serve_deadline_us` that only a run with very slow disks gets."""
+    return 18 * _exchange_us(config) if config.sync_max_us > SLOW_SYNC_US else 0
 
 
 def reboot_deadline_us(config: SimConfig) -> int:

@@ -1,17 +1,16 @@
 """Invariant 20: a client does not notice a failover if its router, or its node in a plain cluster, survives.
 
 The node must not disconnect such a client, give it an error for an outage, or leave it without a reply,
-unless a `Limit` has applied since the client sent its command. The check does not ask the node for its
-reason. It reads the connections between the nodes, and samples the faults.
+unless a limit has applied since the client sent its command. The limits are the excuses whose names begin
+with LIMIT (sim/excuses.py). The check does not ask the node for its reason. It reads the connections between
+the nodes, and samples the faults.
 
 The run's `marks` count what was checked: `settlement_recorded`, `settlement_absent` and `settlement_in_doubt`
-are the primaries' answers, `settlement_resent` is the writes that were sent again, and `limit_<name>` is the
-failures that a limit explains.
+are the primaries' answers, and `settlement_resent` is the writes that were sent again.
 """
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from enum import Enum
 from functools import partial
 from string import digits
 from typing import Any, Final
@@ -24,6 +23,7 @@ from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoR
 from azimuth.cluster.router.host import PRIMARY_WAIT_US
 from azimuth.cluster.router.poller import POLL_US, RECONNECT_US, SILENCE_US
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, CommandId
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.abandoned_commands import AbandonedCommands
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
 from azimuth.cluster.sim.kernel.environment import Environment
@@ -52,33 +52,8 @@ _REFUSALS: Final = (b"-MOVED ", b"-CLUSTERDOWN ", lost_replies()[1])  # a router
 _ANY_CLIENT: Final = ""
 _ENCODING_BYTES: Final = 32  # at least what RESP adds to a value
 _READS_OF_VALUES: Final = (b"GET", b"LRANGE", b"SMEMBERS", b"BLPOP")
-
-
-class Limit(Enum):
-    """A case in which the manual does not promise that a command is settled."""
-
-    OWN_PRIMARY = "own_primary"  # the client's node has stopped being the primary, so it did not forward
-    REMOVED = "removed"  # the client's node was replaced, and dismisses its clients
-    NEW_NODE = "new_node"  # it has started empty, and disconnects its clients when it learns of the users
-    PAUSED = "paused"  # the client's node was paused, or its clock has jumped
-    NO_PRIMARY = "no_primary"  # it could not reach one in time
-    OWN_ENGINE = "own_engine"  # its engine is starting, and some commands such as AUTH wait for that
-    RESENDS = "resends"
-    UNBOUND = "unbound"  # a member lacks the feature, or the primary has not heard from it yet
-    LOST_READ = "lost_read"  # the primary's engine has died, and no write was in flight
-    DIVIDED_ENTRY = "divided_entry"  # by a snapshot
-    COMPACTED = "compacted"
-    LARGE_REPLY = "large_reply"  # the connection has read a key whose values may be too large to record
-    # The connection of a blocked pop, or of a command under WATCH, has ended while its primary stayed
-    BROKEN_LINK = "broken_link"
-    OVERTAKEN = "overtaken"  # a node has refused a router's command, and then run a later one for its slot
-
-
 # The marks whose names are composed while a run counts them, so that a search of the source cannot find them
-COMPOSED_MARKS: Final = (
-    *(f"limit_{limit.value}" for limit in Limit),
-    *(f"settlement_{name.lower()}" for name in ("recorded", *NoReply.__members__)),
-)
+COMPOSED_MARKS: Final = tuple(f"settlement_{name.lower()}" for name in ("recorded", *NoReply.__members__))
 
 
 class SettlementCheck:
@@ -94,7 +69,7 @@ class SettlementCheck:
         self.links: dict[bytes, _ObservedLink] = {}  # by the key of their connection
         self.forked_us: dict[tuple[NodeId, int], int] = {}  # the last fork of a primary in a term
         self._machines = machines
-        self._applied_us: dict[tuple[NodeId, str, Limit], int] = {}  # the last time, by node and client
+        self._applied_us: dict[tuple[NodeId, str, Excuse], int] = {}  # the last time, by node and client
         self._lost_us: dict[tuple[NodeId, str], list[int]] = {}  # the ends of connections that had commands
         self._refused_us: dict[tuple[NodeId, str], int] = {}  # the last refusal of a client's command
         self._unreachable_us: dict[NodeId, int] = {}  # the last time at which a node could reach no primary
@@ -108,7 +83,7 @@ class SettlementCheck:
     def observe_link(self, process: SimProcess, leader: NodeId) -> LinkObserver:
         return _ObservedLink(self, process.id, self._machines[leader])
 
-    def on_limit(self, node: NodeId, address: str, limit: Limit) -> None:
+    def on_limit(self, node: NodeId, address: str, limit: Excuse) -> None:
         self._applied_us[node, address, limit] = self.sim.world.now
 
     def on_connection_ended(self, node: NodeId, address: str) -> None:
@@ -154,12 +129,12 @@ class SettlementCheck:
         self.sim.world.after(SAMPLE_US, self._sample)
 
     def _sample_pause(self, machine: Machine) -> None:
-        """Record the limit PAUSED if `machine` is paused, or its clock has jumped since the last sample."""
+        """Record LIMIT_PAUSED if `machine` is paused, or its clock has jumped since the last sample."""
         clock_us = machine.clock.now_us()
         has_jumped = clock_us - self._clocks.get(machine.id, clock_us) >= PAUSE_US_MIN
         self._clocks[machine.id] = clock_us
         if has_jumped or (machine.process is not None and machine.process.paused):
-            self.on_limit(machine.id, _ANY_CLIENT, Limit.PAUSED)
+            self.on_limit(machine.id, _ANY_CLIENT, Excuse.LIMIT_PAUSED)
 
     def _is_known_to_router(self, primary: Machine) -> bool:
         """Return whether the router reaches `primary`, and no member that has a later term."""
@@ -209,7 +184,7 @@ class SettlementCheck:
             wait_us -= self._machines[node].clock.jumped_since(since_us)
         has_waited = self._has_waited(since_us, wait_us) and self._was_unreachable(node, IN_TRANSIT_US_MAX)
         if has_waited and op is not None:  # recorded, because the node may close the connection after INDOUBT
-            self.on_limit(node, address, Limit.NO_PRIMARY)
+            self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
         self._judge(node, address, op, "disconnected", since_us, lacks_primary=False)
 
     def on_error(self, node: NodeId, address: str, op: Op, code: str) -> None:
@@ -217,20 +192,20 @@ class SettlementCheck:
         if code == "INDOUBT":
             self.on_disconnected(node, address, op)
         elif code == "READONLY" and self.sim.config.sources:
-            return  # a migration refuses writes
+            Excuse.READONLY_IN_MIGRATION.count(self.sim.trace.marks)
         elif code == "TRYAGAIN" and self._refused_us.get((node, address), 0) >= op.began_us:
-            self.sim.trace.marks[f"limit_{Limit.OVERTAKEN.value}"] += 1
+            Excuse.LIMIT_OVERTAKEN.count(self.sim.trace.marks)
         elif code in OUTAGE_ERRORS:
             wait_us = PRIMARY_WAIT_US if node == ROUTER else self.sim.config.unavailable_wait_us
             # Commands share the timeout of an earlier command that waited for a primary.
             lacks_primary = self._was_unreachable(node, self.sim.world.now - op.began_us + wait_us)
             running = None if node == ROUTER else self._machines[node].node
             if isinstance(running, AzimuthNode) and not running.settled:
-                self.on_limit(node, address, Limit.OWN_ENGINE)
+                self.on_limit(node, address, Excuse.LIMIT_OWN_ENGINE)
             elif lacks_primary or wait_us < WAIT_US_MIN:
                 # Recorded, because the node closes the connection if AUTH or SELECT fails, or if it has
                 # been without a leader for long (node/clients/availability.py)
-                self.on_limit(node, address, Limit.NO_PRIMARY)
+                self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
             self._judge(node, address, op, f"answered {code} to", op.began_us, lacks_primary=False)
 
     def on_timeout(self, node: NodeId, address: str, op: Op) -> None:
@@ -250,9 +225,11 @@ class SettlementCheck:
     def _judge(
         self, node: NodeId, address: str, op: Op | None, what: str, since_us: int, *, lacks_primary: bool
     ) -> None:
-        limit = self._limit_since(node, address, since_us) or (Limit.NO_PRIMARY if lacks_primary else None)
+        limit = self._limit_since(node, address, since_us) or (
+            Excuse.LIMIT_NO_PRIMARY if lacks_primary else None
+        )
         if limit is not None:
-            self.sim.trace.marks[f"limit_{limit.value}"] += 1
+            limit.count(self.sim.trace.marks)
             return
         numbers = () if op is None or op.number < 0 else (op.number,)  # of an operation in the history
         waiting = "was idle"
@@ -262,28 +239,30 @@ class SettlementCheck:
         text = f"{node} {what} {address}, which {waiting}, and no limit of the settlement applies"
         self.sim.violate(Violation(UNSETTLED, node, text, numbers))
 
-    def _limit_since(self, node: NodeId, address: str, since_us: int) -> Limit | None:
+    def _limit_since(self, node: NodeId, address: str, since_us: int) -> Excuse | None:
         """Return a limit that has applied to a client at or after the time `since_us`, or None."""
         running = None if node == ROUTER else self._machines[node].node
         if running is not None:
             self._sample_pause(self._machines[node])  # a jump ends timeouts before the next sample
         if isinstance(running, AzimuthNode) and running.was_removed:
-            return Limit.REMOVED
+            return Excuse.LIMIT_REMOVED
         if isinstance(running, AzimuthNode) and running.may_lack_users and self.sim.config.users:
-            return Limit.NEW_NODE
+            return Excuse.LIMIT_NEW_NODE
         for at_us, actor, event, fields in reversed(self.sim.trace.noted):
             if at_us < since_us:
                 break
             if (actor, event) == (node, "serving_changed") and fields["old"] == "primary":
-                return Limit.OWN_PRIMARY
+                return Excuse.LIMIT_OWN_PRIMARY
         clients = address, _ANY_CLIENT
-        for limit in Limit:
+        for limit in Excuse:
             if any(self._applied_us.get((node, client, limit), 0) >= since_us for client in clients):
                 return limit
         if any(link.is_unbound_for(node, address) for link in self.links.values()):
-            return Limit.UNBOUND
+            return Excuse.LIMIT_UNBOUND
         lost = [at_us for client in clients for at_us in self._lost_us.get((node, client), ())]
-        return Limit.RESENDS if sum(at_us >= since_us for at_us in lost) > LOST_CONNECTIONS_MAX else None
+        return (
+            Excuse.LIMIT_RESENDS if sum(at_us >= since_us for at_us in lost) > LOST_CONNECTIONS_MAX else None
+        )
 
 
 class _ObservedLink(LinkObserver):
@@ -359,7 +338,7 @@ class _ObservedLink(LinkObserver):
         recent = self._reply_tail + data  # a farewell may be sent in pieces
         self._reply_tail = recent[1 - _FAREWELL_BYTES :]
         if _FAREWELL.search(recent) and node is not None and node.leads and not node.serves:
-            self._apply(Limit.LOST_READ)
+            self._apply(Excuse.LIMIT_LOST_READ)
         if not self._check.sim.config.plain and any(refusal in recent for refusal in _REFUSALS):
             self._check.on_refused(self._forwarder, self._address)
         if self._awaited or not self._key:  # a refusal of the connection may begin before its first command
@@ -387,7 +366,7 @@ class _ObservedLink(LinkObserver):
             self._check.on_connection_ended(self._forwarder, self._address)
         may_have_sent = self._has_commands or self._check.sim.config.native  # C may have buffered them
         if not self._has_ended and may_have_sent and self._may_be_unbound:
-            self._apply(Limit.UNBOUND)
+            self._apply(Excuse.LIMIT_UNBOUND)
         self._has_ended = True
 
     def on_closed_at_leader(self) -> None:
@@ -403,7 +382,7 @@ class _ObservedLink(LinkObserver):
             if outcome == NoReply.IN_DOUBT and (limit := self._cause_of_doubt(query, number)) is not None:
                 self._apply(limit)
 
-    def _cause_of_doubt(self, query: Query, number: int) -> Limit | None:
+    def _cause_of_doubt(self, query: Query, number: int) -> Excuse | None:
         """Return why this connection's leader cannot know the outcome of a lost command, or None."""
         lost, node = self._check.links[query.key], self._leader.node
         assert isinstance(node, AzimuthNode)
@@ -411,13 +390,13 @@ class _ObservedLink(LinkObserver):
         if lost._is_open_at_leader and lost._leader is self._leader:
             lost.on_closed_at_leader()  # the query has closed it, but a stream's end is sent after the answer
         if has_own_lane and lost._ended_in_term:
-            return Limit.BROKEN_LINK
+            return Excuse.LIMIT_BROKEN_LINK
         if node.raft.first_index > query.since + 1:
-            return Limit.COMPACTED
+            return Excuse.LIMIT_COMPACTED
         if any(self._check.may_be_large(key.decode()) for key in lost._keys_read):
-            return Limit.LARGE_REPLY
+            return Excuse.LIMIT_LARGE_REPLY
         forked_us = self._check.forked_us.get((lost._leader.id, query.term), 0)
-        return Limit.DIVIDED_ENTRY if forked_us >= sent_us - FORK_US_MAX else None
+        return Excuse.LIMIT_DIVIDED_ENTRY if forked_us >= sent_us - FORK_US_MAX else None
 
-    def _apply(self, limit: Limit) -> None:
+    def _apply(self, limit: Excuse) -> None:
         self._check.on_limit(self._forwarder, self._address, limit)

@@ -25,7 +25,8 @@ def answer(seed: int, subject: str, scenario: object) -> Summary:
     breaks = seed % 100 == 13
     lost = (Violation(LOST_WRITE, "k", "v1 is gone", (1, 2)),) if breaks else ()
     trace = os.environ.get("PYTHONHASHSEED", "") if seed == 5 else "00000000"
-    return Summary(seed, subject, lost, trace, 7, 2_000_000, 100, len(lost), 100)
+    marks = {"pop_in_doubt": seed} if seed else {}
+    return Summary(seed, subject, lost, trace, 7, 2_000_000, 100, len(lost), 100, marks)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from click.testing import CliRunner, Result
 from azimuth.cli.commands import cli
 from azimuth.cli.sim import pool
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.machine.process import SimProcess
@@ -161,7 +162,9 @@ def test_a_lost_write_is_shown_with_the_operations_that_prove_it(
 
     monkeypatch.setattr(
         "azimuth.cluster.sim.simulation.check_history",
-        lambda history, skew_us: [Violation(LOST_WRITE, "{t0}list0", "v1 is gone", (0, len(history) - 1))],
+        lambda history, skew_us, marks: [
+            Violation(LOST_WRITE, "{t0}list0", "v1 is gone", (0, len(history) - 1))
+        ],
     )
     result = sim("run", "--seed", "1")
     assert result.exit_code == 1
@@ -230,6 +233,16 @@ def test_sweep_sums_the_results_of_its_workers(fake_worker: None) -> None:
     assert (found["seeds"], found["asked"], found["failures"], found["interrupted"]) == (2, 2, [], False)
     assert found["virtual_s"] == 4.0 and found["virtual_s_per_s"] > 0
     assert found["virtual_s_per_cpu_s"] > 0
+
+
+def test_sweep_reports_how_often_each_excuse_was_used(fake_worker: None) -> None:
+    text = sim("sweep", "--seeds", "0..4").stdout
+    assert "excuses used: pop_in_doubt 6\nexcuses never used: limit_own_primary, " in text
+    found = json.loads(sim("sweep", "--seeds", "0..4", "--json").stdout)["excuses"]
+    assert list(found) == [excuse.mark for excuse in Excuse]
+    assert (found["pop_in_doubt"]["uses"], found["pop_in_doubt"]["seeds"]) == (6, 3)
+    assert (found["limit_resends"]["uses"], found["limit_resends"]["seeds"]) == (0, 0)
+    assert found["pop_in_doubt"]["section"] == "docs/use/errors.md#a-write-in-doubt"
 
 
 def test_sweep_stops_at_the_first_failure_and_prints_the_repeat_command(fake_worker: None) -> None:

@@ -5,6 +5,7 @@ finding, and its operation is then treated as in doubt. Only the first hundred f
 per key, except of the kinds that a run's result counts.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import TypeGuard
 
@@ -26,8 +27,10 @@ BEFORE_ALL_US = -(1 << 62)  # the time of every key's initial state
 class Findings:
     """The violations of one key, in the order in which they were found."""
 
-    def __init__(self, key: str) -> None:
+    def __init__(self, key: str, marks: Counter[str] | None = None) -> None:
+        """Start without violations. The checker counts the excuses that it uses in `marks`."""
         self.key = key
+        self.marks: Counter[str] = Counter() if marks is None else marks
         self.violations: list[Violation] = []
         self.named: set[str] = set()  # values that are lost or out of place
         self._counts: dict[str, int] = {}

@@ -1,0 +1,152 @@
+"""The list of all excuses. An excuse is a case in which a check sees a bad outcome, or cannot look for one,
+and reports nothing.
+
+Each excuse names the section of the manual that allows it, and is no wider than that section. A check counts
+each use as a mark of the run, and `azimuth sim sweep` reports the totals. An excuse that no seed uses hides
+bugs for no reason, and is removed.
+"""
+
+from collections import Counter
+from enum import Enum, unique
+from typing import Final
+
+_ABANDONED: Final = "reference/exactly-once.md#a-command-that-the-client-has-given-up"
+_CLOSED: Final = "reference/exactly-once.md#when-the-connection-is-closed"
+_NOT_EXECUTED: Final = "reference/exactly-once.md#when-the-command-was-not-executed"
+_CLUSTER_SUBSCRIBERS: Final = "reference/messages.md#subscribers-of-a-node-in-cluster-mode"
+_RELAYED: Final = "reference/messages.md#several-shards"
+_PHASES: Final = "internals/simulator.md#phases-of-a-run"
+_IN_DOUBT: Final = "use/errors.md#a-write-in-doubt"
+_UPGRADE_FROM_0_3: Final = "reference/upgrade.md#from-030-or-earlier"
+
+
+@unique
+class Excuse(Enum):
+    """An excuse, with a `section` of the manual below docs/, and the `promise` that this section makes."""
+
+    # A forwarder may disconnect a client, refuse its command or delay the reply (invariants/settlement.py).
+    LIMIT_OWN_PRIMARY = _CLOSED, "The clients of a primary have no forwarder when that primary steps down."
+    LIMIT_REMOVED = "operate/scaling.md#replace-a-node", "A node that was replaced serves no clients."
+    LIMIT_NEW_NODE = (
+        "reference/security.md#nodes-that-are-behind",
+        "A change of users also applies to open connections, such as those of a node that has started empty.",
+    )
+    LIMIT_PAUSED = _CLOSED, "The client's own node may fail, which includes a pause or a jump of its clock."
+    LIMIT_NO_PRIMARY = _CLOSED, "A forwarder waits only for a limited time for a primary that it can reach."
+    LIMIT_OWN_ENGINE = _CLOSED, "A node whose engine restarts may refuse a login."
+    LIMIT_RESENDS = _CLOSED, "A command is sent again at most twice."
+    LIMIT_UNBOUND = _UPGRADE_FROM_0_3, "Writes are settled only once all members are known to be upgraded."
+    LIMIT_LOST_READ = _CLOSED, "Reads without a write are not sent again after the crash of an engine."
+    LIMIT_DIVIDED_ENTRY = _CLOSED, "The log cannot prove the outcome of a command that spans a snapshot."
+    LIMIT_COMPACTED = _CLOSED, "A compacted log cannot prove the outcome of a command."
+    LIMIT_LARGE_REPLY = _CLOSED, "A large reply is not recorded."
+    LIMIT_BROKEN_LINK = (
+        _CLOSED,
+        "A blocked pop, or a command after WATCH, is not settled if only the link to the primary breaks.",
+    )
+    LIMIT_OVERTAKEN = (
+        _NOT_EXECUTED,
+        "A router answers TRYAGAIN if a node has refused a command, and has run a later write for its slot.",
+    )
+    READONLY_IN_MIGRATION = "operate/migrate.md#live-migration", "A migration refuses writes with READONLY."
+
+    # A healed cluster may need more time (simulation.py and invariants/deadlines.py).
+    NO_UNDAMAGED_QUORUM = (
+        "reference/recovery.md#what-survives-which-failure",
+        "A shard may stop if a second zone fails before the first has caught up.",
+    )
+    VOTE_FOR_LOSSY_NODE = _PHASES, "The deadline starts again if a node behind a lossy link gets votes."
+    ENGINE_BACKOFF = _PHASES, "A shard whose engines all wait for their restart gets the time for that."
+    SNAPSHOT_TRANSFER = _PHASES, "A shard gets the time for a snapshot transfer if one of its nodes needs it."
+    SLOW_DISKS = _PHASES, "Very slow disks get the time for 30 syncs instead of 12."
+    UNHEALED_ENGINE = (
+        "reference/recovery.md#a-silent-engine",
+        "A silent engine gets ten seconds, so hung and slow engines are healed in all zones.",
+    )
+    UNHEALED_CLIENT_LINK = (
+        "reference/gray-failures.md#what-is-not-detected",
+        "A fault between clients and nodes causes no failover, so these links are healed in all zones.",
+    )
+    ROUTER_RECONNECT = _CLOSED, "After a partition, a router can need 3 s to reach a node again."
+    CORRUPT_NODE = (
+        "operate/recovery.md#exit-codes-of-a-node",
+        "A node that cannot replace its damaged log needs an operator, so it need not converge.",
+    )
+    TRANSFER_RESTARTED = (
+        "internals/architecture.md#node-snapshots",
+        "A follower downloads its leader's snapshot, so a new leader or a timeout starts the transfer again.",
+    )
+
+    # Histories (checkers/, archive/checker.py and the clients).
+    EFFECTS_REPLY = (
+        "reference/scenario-files.md#the-file",
+        "The workload `effects` is checked only by comparing the replicas.",
+    )
+    POP_IN_DOUBT = _IN_DOUBT, "A pop in doubt may have removed an element."
+    EXPIRY_CLOCK_SKEW = "operate/gray-failures.md#clock-skew", "Keys expire by the current primary's clock."
+    REFERENCE_KEY_EXPIRED = (
+        "operate/gray-failures.md#clock-skew",
+        "A primary whose clock is ahead expires keys early, so a key with a short TTL may be missing.",
+    )
+    REFERENCE_WATCH_LOST = _NOT_EXECUTED, "EXEC returns null if a watched key has moved to another primary."
+    RESTORE_CLOCK_SKEW = (
+        "reference/log-archive.md#what-is-restored",
+        "Each shard is cut by its primary's clock, so a time is ambiguous if the clocks are far off.",
+    )
+    FAILED_LOGIN = (
+        "reference/errors.md#errors-in-a-pipeline",
+        "A login can fail during an outage, and the commands behind it are then not executed.",
+    )
+    OLD_RELEASE_IN_WAIT = _UPGRADE_FROM_0_3, "A read after WAIT can be stale beside an old release."
+
+    # Published messages (checkers/pubsub.py and client.py).
+    CLUSTER_MESSAGE_MISSED = _CLUSTER_SUBSCRIBERS, "A subscriber in cluster mode can miss messages."
+    CLUSTER_MESSAGE_REPEATED = _CLUSTER_SUBSCRIBERS, "It can get a message twice if that is sent again."
+    RELAYED_MESSAGE_LATE = _RELAYED, "Later messages can overtake a relayed message."
+    OLD_RELEASE_LOSES_MESSAGE = (
+        "reference/upgrade.md#from-040-or-earlier",
+        "An old release does not report the loss of a relayed message.",
+    )
+    SUBSCRIBER_DISCONNECTED = (
+        "reference/messages.md#when-a-subscriber-is-disconnected",
+        "A subscriber behind a forwarder gets every message, or its connection is closed.",
+    )
+
+    # The commands of one connection (invariants/ and forwarder_checks/).
+    ABANDONED_WITHOUT_WAIT = _ABANDONED, "A command that has not had to wait is sent after the end of input."
+    ABANDONED_UNNOTICED = _ABANDONED, "A command is sent if the forwarder has not read the end of input yet."
+    ABANDONED_PASSED_ON = _ABANDONED, "A command that was already sent can still run."
+    KEYS_DURING_SLOT_MOVE = "reference/router.md#commands-without-keys", "KEYS can miss a key that is moving."
+    TIMEOUT_AFTER_CLOCK_JUMP = (
+        "reference/exactly-once.md#the-state-of-a-connection",
+        "A blocking command gets the time that it has left, which a clock that jumps ahead shortens.",
+    )
+    REDIRECTED_COMMAND_LATE = (
+        "reference/router.md#the-order-of-a-pipeline",
+        "A redirected command can run after a later command for another slot.",
+    )
+    LATE_WRITE_IN_DOUBT = _IN_DOUBT, "A write in doubt may run later, and overwrite newer writes."
+    WRITE_WITHOUT_NUMBER = (
+        _UPGRADE_FROM_0_3,
+        "A write needs no completion record while writes are not settled.",
+    )
+
+    def __init__(self, section: str, promise: str) -> None:
+        self.section = section
+        self.promise = promise
+
+    @property
+    def mark(self) -> str:
+        """The name under which a run counts the uses of this excuse."""
+        return self.name.lower()
+
+    def count(self, marks: Counter[str], uses: int = 1) -> None:
+        """Add `uses` of this excuse to a run's `marks`."""
+        if uses:
+            marks[self.mark] += uses
+
+    def use_if(self, applies: bool, marks: Counter[str]) -> bool:
+        """Count one use of this excuse if it `applies`, and return `applies`. The caller has already seen the
+        outcome that needs the excuse."""
+        self.count(marks, applies)
+        return applies
