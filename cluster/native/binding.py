@@ -21,6 +21,7 @@ from azimuth.cluster.front.engine.native_core import (
     ClientStatus,
     ClientUsage,
     LostReplies,
+    MemoryLimits,
     NativeState,
     Policy,
     ReturnedCommand,
@@ -92,6 +93,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self._front.command_bytes_max = min(command_bytes_max, NATIVE_COMMAND_BYTES_MAX)
         self._front.transaction_bytes_max = min(command_bytes_max, lib.TRANSACTION_BYTES_MAX)
         self.set_policy(Policy())
+        self.set_memory_limits(MemoryLimits())
         self._has_threads = False
         self._descriptors: list[int] = []  # used by the threads
         self._hangups = 0  # disconnects of blocked clients that `take_events` has reported
@@ -139,6 +141,11 @@ class Front(HandoffLog, LaneCalls, TableCalls):
             self._forget_replies()
         mark = b"%d" % policy.cursor_mark if policy.cursor_mark else b""
         self._front.policy = {**policy._asdict(), "cursor_mark": mark}
+
+    @locked
+    def set_memory_limits(self, limits: MemoryLimits) -> None:
+        self._front.memory_limits = limits._asdict()
+        lib.thread_wake(self._thread)
 
     @locked
     def reset(self, offset: int) -> None:
@@ -334,7 +341,26 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         while client := lib.client_next(self._front, ids):
             client.has_grown = False
             grown.append((client.id, client.reported_bytes))
+        limits, use = self._front.memory_limits, self._front.memory_use
+        if grown:  # the caller then sets limits that include this growth
+            limits.admitted_bytes -= use.unreported_bytes
+            limits.readable_bytes -= use.unreported_bytes
+        use.unreported_bytes = 0
         return grown
+
+    def pending_bytes(self) -> int:
+        """Return the memory that C holds or expects for clients, and that `take_grown` has not reported. This
+        frequent call takes no lock."""
+        use = self._front.memory_use
+        return int(use.unreported_bytes + use.expected_bytes)
+
+    def large_reply_bytes(self, number: int) -> int:
+        """Return the size of the last reply of a client that is handed off, or 0 if that was small."""
+        return int(self._clients[number].large_reply_bytes)
+
+    def set_large_reply_bytes(self, number: int, size: int) -> None:
+        """Set that size. This takes no lock, because C does not use it while the client is handed off."""
+        self._clients[number].large_reply_bytes = size
 
     @locked
     def take_state(self, number: int) -> ClientState | None:

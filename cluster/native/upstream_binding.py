@@ -63,7 +63,9 @@ class UpstreamBinding(Guarded):
             if self._proxy.connections[index].is_open:
                 self.close_connection(index)
         state = self._state
-        free(state.farewell, state.to_flush, state.delayed, state.noted, self._proxy.ready)
+        free(
+            state.farewell, state.to_flush, state.delayed, state.noted, self._proxy.ready, self._proxy.paused
+        )
 
     # -- upstreams -----------------------------------------------------------------------------------------
 

@@ -57,8 +57,16 @@ class RouterSettings:
     command_bytes_max: int = COMMAND_BYTES_MAX
     client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX
     keeps_memory_limit: bool = False  # the operator has chosen it, so the nodes' limit does not replace it
+    adopted_memory_bytes_max: int = 1 << 60  # otherwise the router's own memory caps it at this
     needs_users: bool = False  # reachable from other machines, so a cluster without users is not served
     contains_client_errors: bool = False  # see front/engine/client_errors.py
+
+    def memory_budget_bytes(self, at_nodes: int = 0) -> int:
+        """Return the budget for the clients' memory, given that of the nodes, or 0 if that is unknown."""
+        if self.keeps_memory_limit:
+            return self.client_memory_bytes_max
+        wanted = at_nodes or self.client_memory_bytes_max or CLIENT_MEMORY_BYTES_MAX
+        return min(wanted, self.adopted_memory_bytes_max)
 
 
 class _NodePort(NamedTuple):

@@ -24,12 +24,8 @@ class RouterNativeHost:
         self, host: RouterHost, memory_budget: MemoryBudget, table: Callable[[], CommandTable]
     ) -> None:
         self.now_us, self.call_soon = host.now_us, host.call_soon
-        self._memory_budget = memory_budget
+        self.memory_budget = memory_budget
         self._table = table
-
-    def on_native_growth(self, session: object, held_bytes: int) -> None:
-        if isinstance(session, Session):  # a refused connection has none
-            self._memory_budget.on_native_growth(session, held_bytes)
 
     def restore_client(self, session: object, state: ClientState, connection: OpensLanes | None) -> None:
         assert isinstance(session, Session) and connection is None

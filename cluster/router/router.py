@@ -103,7 +103,7 @@ class Router:
             self.turns,
             self.forwarder,
             sessions_max=lambda: settings.sessions_max,
-            memory_bytes_max=settings.client_memory_bytes_max,
+            memory_bytes_max=settings.memory_budget_bytes(),
         )
         self.memory_budget = self.open_sessions.memory_budget
         self.connection_limit = self.open_sessions.connection_limit
@@ -289,8 +289,8 @@ class Router:
         """Adopt the largest size limits that the nodes report. Each node enforces its own in any case."""
         reports = self.routes.reports.values()
         memory_bytes_max = max((one.client_memory_bytes_max or 0 for one in reports), default=0)
-        if memory_bytes_max and not self._settings.keeps_memory_limit:
-            self.memory_budget.bytes_max = memory_bytes_max
+        if memory_bytes_max:
+            self.memory_budget.bytes_max = self._settings.memory_budget_bytes(memory_bytes_max)
         command_bytes_max = max((one.command_bytes_max or 0 for one in reports), default=0)
         if command_bytes_max not in (0, self._command_bytes_max):
             self._command_bytes_max = command_bytes_max

@@ -22,7 +22,7 @@ from azimuth.cluster.az.regions import read_regions
 from azimuth.cluster.az.topology import PORT_MAX, NodeSpec, ShardSpec, Topology, check_placement
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
-from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
+from azimuth.cluster.front.engine.memory_meter import COMMANDS_IN_BUDGET
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS, RaftConfig, read_timing, timing_values
 from azimuth.cluster.runtime.config_options import (
@@ -122,8 +122,8 @@ class Limits:
         ),
     ] = COMMAND_BYTES_MAX
     client_memory_bytes_max: Annotated[
-        int, Option("unread replies, incomplete commands and the like, of all clients of a node")
-    ] = CLIENT_MEMORY_BYTES_MAX
+        int, Option("the buffers of all clients of a node; 0 follows the node's memory")
+    ] = 0
 
     @classmethod
     def for_round_trip(cls, round_trip_ms: int) -> "Limits":
@@ -133,7 +133,10 @@ class Limits:
 
     def __post_init__(self) -> None:
         check_values(_LIMIT_KEYS, self)
-        if self.client_memory_bytes_max < 4 * self.command_bytes_max:
+        if (
+            self.client_memory_bytes_max
+            and self.client_memory_bytes_max < COMMANDS_IN_BUDGET * self.command_bytes_max
+        ):
             raise ConfigError("limits.client_memory_bytes_max: must be at least 4 times command_bytes_max")
 
 

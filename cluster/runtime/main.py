@@ -28,7 +28,7 @@ from azimuth.cluster.runtime.net.listener import bind
 from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.readiness import ReadinessPort
 from azimuth.cluster.runtime.startup import restartable_host_errors
-from azimuth.cluster.runtime.system.process_setup import Stderr, exit_code_of, keep_memory
+from azimuth.cluster.runtime.system.process_setup import Stderr, exit_code_of
 from azimuth.cluster.types import NodeId
 
 WAY_OUT: Final = "; see 'A lost or damaged disk' in docs/operate/recovery.md"
@@ -96,7 +96,6 @@ def run(
     config = with_addresses(load(config_path), node_id, addresses or {})
     check_runnable(config, config_path, node_id)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    keep_memory()
     directory = data or config_path.parent / "nodes" / node_id
     try:
         # Libraries print warnings to sys.stderr, which must not block the node either.

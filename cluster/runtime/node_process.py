@@ -30,7 +30,7 @@ import grpc
 
 from azimuth import __version__
 from azimuth.cluster import native
-from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import (
     ConfigError,
     EngineError,
@@ -72,8 +72,9 @@ from azimuth.cluster.runtime.health import (
 from azimuth.cluster.runtime.info_fields import process_facts
 from azimuth.cluster.runtime.logs.background_writer import flush_writers
 from azimuth.cluster.runtime.logs.events import History
-from azimuth.cluster.runtime.memory.clients import release_client_memory
-from azimuth.cluster.runtime.memory.node import NodeMemory
+from azimuth.cluster.runtime.memory.clients import default_node_budget, kept_bytes, release_client_memory
+from azimuth.cluster.runtime.memory.limits import memory_pools
+from azimuth.cluster.runtime.memory.node import NodeMemory, share_bytes
 from azimuth.cluster.runtime.migration.admin import MigrationAdmin
 from azimuth.cluster.runtime.migration.links import SourceLinks
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
@@ -100,6 +101,7 @@ from azimuth.cluster.runtime.system.process_setup import (
     EXIT_DISK,
     EXIT_USAGE,
     JsonLog,
+    keep_memory,
     leave_no_core,
     log_dropped_lines,
     now_us,
@@ -351,7 +353,7 @@ class NodeProcess:
                 unavailable_wait_us=config.limits.unavailable_wait_ms * 1000,
                 sessions_max=sessions_max,
                 command_bytes_max=config.limits.command_bytes_max,
-                client_memory_bytes_max=config.limits.client_memory_bytes_max,
+                client_memory_bytes_max=_client_memory_bytes_max(config, self.spec, self.topology),
                 primaries_return_after_us=config.primaries_return_after_s * 1_000_000,
                 auto_replace_after_us=config.auto_replace_after_s * 1_000_000,
                 sentinel_master_name=config.sentinel_master_name,
@@ -400,6 +402,7 @@ class NodeProcess:
         )
         self.settings = LiveSettings(config, self.node, self.engine, self._resolver)
         memory.start(self.node.parameters.memory, self.loop)
+        keep_memory(kept_bytes(self.node.clients.memory_budget.bytes_max))
         release_client_memory(self.node.clients.memory_budget, self.loop)
         self.snapshots.follow(self.node)
         self.node.disk_guard.on_refusal_changed.add(memory.refuse_writes)
@@ -781,3 +784,9 @@ def snapshot_policy(settings: SnapshotSettings) -> SnapshotPolicy:
 def replication_id(cluster_id: str, shard: str) -> str:
     """Return the 40 hex digits that all engines of a shard use as their Redis replication id."""
     return hashlib.sha1(f"{cluster_id}/{shard}".encode()).hexdigest()
+
+
+def _client_memory_bytes_max(config: ClusterConfig, node: NodeSpec, topology: Topology) -> int:
+    """Return the budget for the memory of the node's clients: the configured one, or else the default."""
+    limits, memory_bytes = config.limits, share_bytes(node, topology.nodes, memory_pools())
+    return limits.client_memory_bytes_max or default_node_budget(memory_bytes, limits.command_bytes_max)

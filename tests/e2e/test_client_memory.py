@@ -44,7 +44,7 @@ def test_stalled_readers_are_disconnected_and_their_memory_is_returned(plain: Ru
     bystander, before = Connection(address), process.memory_info().rss
     stalled = [socket.create_connection(address, DEADLINE_S) for _ in range(12)]
     for connection in stalled:
-        connection.sendall(hiredis.pack_command(("GET", "k")) * 200)
+        connection.sendall(hiredis.pack_command(("MGET", *["k"] * 30)))
     wait_until(lambda: bystander.call("CLIENT", "LIST").count(b"\n") <= 8, "readers are disconnected")
     allowed = CLIENT_MEMORY_BYTES_MAX // STALLED_SHARE + 64 * MB
     wait_until(lambda: process.memory_info().rss - before < allowed, "the memory is returned")

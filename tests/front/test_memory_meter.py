@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from azimuth.cluster.front.engine.lane import UNREAD_PIECES_MAX, ClientLane
-from azimuth.cluster.front.engine.memory_meter import DISCARDED, MemoryMeter
+from azimuth.cluster.front.engine.memory_meter import DISCARDED, FlowControl, MemoryMeter
 from azimuth.cluster.front.protocol.resp import encode_bulk
 
 ELEMENT = encode_bulk(bytes(50_000))
@@ -15,7 +15,7 @@ LARGE_REPLY = b"*40\r\n" + ELEMENT * 40
 
 class Receiver:
     def __init__(self) -> None:
-        self.memory = MemoryMeter(lambda: None)
+        self.memory = MemoryMeter(lambda: None, FlowControl())
         self.replies = []
 
     def deliver(self, data: bytes, count: int) -> None:
@@ -73,3 +73,19 @@ def test_lane_pauses_reading_until_it_has_parsed_its_backlog() -> None:
     while scheduled:
         scheduled.pop(0)()
     assert connection.is_reading and len(client.replies) == UNREAD_PIECES_MAX
+
+
+def test_lane_stops_reading_in_a_large_reply_while_the_budget_is_full() -> None:
+    connection, scheduled, receiver = Connection(), [], Receiver()
+    lane, flow = open_lane(connection, scheduled, receiver), receiver.memory.flow
+    lane.on_data(LARGE_REPLY[:20_000])
+    flow.is_full = True
+    lane.on_data(LARGE_REPLY[20_000:])
+    while scheduled:
+        scheduled.pop(0)()
+    assert not connection.is_reading and receiver.memory.reply_bytes == 20_000
+    flow.is_full = False
+    flow.paused_lanes.pop()()
+    while scheduled:
+        scheduled.pop(0)()
+    assert connection.is_reading and receiver.replies == [LARGE_REPLY]

@@ -5,12 +5,13 @@ import random
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import LostReplies
+from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, WINDOW_BYTES_MAX
+from azimuth.cluster.front.engine.native_core import LostReplies, MemoryLimits
 from azimuth.cluster.front.protocol.resp import encode_bulk
-from azimuth.cluster.front.session.read_window import WINDOW_BYTES, WINDOW_FIRST
 from tests.native.scripted_front import ScriptedFront, encode, real_table, role
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+WINDOW_FIRST = 1 + EXTRA_READS_MAX
 ELEMENT = encode_bulk(bytes(50_000))
 LARGE_REPLY = b"*40\r\n" + ELEMENT * 40
 
@@ -60,20 +61,54 @@ def test_reads_wait_for_their_window_and_writes_do_not(front):
     front.send(reader, encode("GET k") * 200)
     assert front.sent(front.shared).count(b"GET") == WINDOW_FIRST
     front.answer(
-        front.shared, b"$-1\r\n" * (WINDOW_FIRST - 1) + encode_bulk(bytes(WINDOW_BYTES // 3)) + role()
+        front.shared, b"$-1\r\n" * (WINDOW_FIRST - 1) + encode_bulk(bytes(WINDOW_BYTES_MAX // 3)) + role()
     )
     front.turn()
     assert front.sent(front.shared).count(b"GET") == 2
     front.send(front.client(), encode("INCR k") * 200)
-    front.answer(front.shared, b"$-1\r\n" * 2 + role())
+    front.answer(front.shared, (b"$-1\r\n" + role()) * 2)  # a reply that may be large has its own ROLE
     assert front.sent(front.shared).count(b"INCR") == 200
 
 
-def test_sweep_frees_the_unused_capacity_of_an_idle_client(front):
+@pytest.mark.parametrize(("size", "is_kept"), [(20_000, True), (500_000, False)])
+def test_unused_capacity_is_freed_by_a_sweep_or_at_once_if_it_is_large(front, size, is_kept):
     client = front.client()
     front.send(client, "GET k")
-    front.answer(front.shared, encode_bulk(bytes(500_000)) + role())
+    front.answer(front.shared, encode_bulk(bytes(size)) + role())
     out = front.core._clients[client].out
-    assert out.capacity > 500_000
+    assert (out.capacity > 0) == is_kept
     front.core.sweep()
     assert out.capacity == 0
+
+
+def test_new_clients_share_one_allowance_of_extra_reads_and_return_it(front):
+    first, second = front.client(), front.client()
+    front.core.receive(first, encode("GET k") * WINDOW_FIRST)
+    front.send(second, encode("GET k") * 2)
+    assert front.sent(front.shared).count(b"GET") == WINDOW_FIRST + 1
+    front.answer(front.shared, b"$-1\r\n" * (WINDOW_FIRST + 1) + role())
+    front.turn()
+    assert front.sent(front.shared).count(b"GET") == 1
+    assert front.core._front.memory_use.extra_reads == 0
+
+
+def test_only_large_transfers_go_to_python_while_memory_is_short(front):
+    reader, writer, other = front.client(), front.client(), front.client()
+    front.send(reader, "GET k")
+    front.answer(front.shared, ELEMENT + role())
+    front.core.set_memory_limits(MemoryLimits(admitted_bytes=-1))
+    front.send(reader, "GET k")
+    front.send(writer, encode("SET k " + "v" * 50_000)[:20_000])
+    front.send(other, "GET k")
+    assert set(front.unread) == {reader, writer}
+
+
+def test_replies_stay_in_the_engine_while_the_budget_is_full(front):
+    client = front.client()
+    front.send(client, "GET k")
+    front.core.set_memory_limits(MemoryLimits(readable_bytes=-1))
+    front.answer(front.shared, ELEMENT + role())
+    assert front.replies(client) == b"" and front.core.waiting_bytes() == 0
+    front.core.set_memory_limits(MemoryLimits())
+    front.turn()
+    assert front.replies(client) == ELEMENT

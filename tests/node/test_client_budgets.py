@@ -6,9 +6,10 @@ import hiredis
 import pytest
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX
 from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.front.session.output import SendProgress
-from azimuth.cluster.front.session.read_window import INFLIGHT_MAX, WINDOW_BYTES, WINDOW_FIRST, next_window
+from azimuth.cluster.front.session.read_window import INFLIGHT_MAX, next_window
 from azimuth.cluster.node.clients.memory_budget import STALL_S
 from azimuth.cluster.shard.acl import Access, User
 from tests.support.node_world import Client, Member, World, text
@@ -151,7 +152,8 @@ def test_input_and_state_count_against_the_budget(world, held) -> None:
     for client in clients:
         client.connection.receive(HELD_INPUTS[held])
         world.run(50_000)
-    assert any(client.closed for client in clients) and not all(client.closed for client in clients)
+    assert any(client.closed or client.session.pipeline.awaits_memory for client in clients)
+    assert not all(client.closed for client in clients)
     assert 0 < budget.held_bytes <= budget.bytes_max
 
 
@@ -179,19 +181,20 @@ def test_memory_is_no_longer_counted_once_it_is_released(world) -> None:
 
 
 def test_read_window_grows_with_small_replies_and_shrinks_with_large_ones() -> None:
-    assert next_window(WINDOW_FIRST, WINDOW_FIRST, 1000) == 2 * WINDOW_FIRST
-    assert next_window(INFLIGHT_MAX, 1, 10) == INFLIGHT_MAX
-    assert next_window(INFLIGHT_MAX, 1, WINDOW_BYTES // 4) == 4
-    assert next_window(INFLIGHT_MAX, 1, 2 * WINDOW_BYTES) == 1
+    assert next_window(32, 32, 1000, BUDGET) == 64
+    assert next_window(INFLIGHT_MAX, 1, 10, BUDGET) == INFLIGHT_MAX
+    assert next_window(INFLIGHT_MAX, 1, BUDGET // 4, BUDGET) == 4
+    assert next_window(INFLIGHT_MAX, 1, 2 * BUDGET, BUDGET) == 1
 
 
 def test_only_the_first_reads_of_a_pipeline_run_if_the_client_does_not_read(world) -> None:
     reader = SlowReader(world, world.primary())
-    world.primary().node.clients.memory_budget.bytes_max = 100 * BUDGET
+    world.primary().node.clients.memory_budget.bytes_max = 500 * BUDGET
+    world.run(SECOND)
     reader.connection.set_backpressure(reader.connection is not reader.session)  # the native path's socket
     reader.connection.receive(pack("GET", "k") * 500)
     world.run(100_000)
-    assert WINDOW_FIRST <= reader.session.usage().commands <= 4 * WINDOW_FIRST
+    assert EXTRA_READS_MAX < reader.session.usage().commands <= 4 * EXTRA_READS_MAX
 
 
 # -- descriptors ---------------------------------------------------------------------------------------------
@@ -261,3 +264,46 @@ def test_client_list_has_one_line_for_each_client_even_if_addresses_repeat(plain
         assert sum(b" sub=1 " in line for line in lines) == 3
     asker = next(client for client in clients[::2] if client.session.leader is not None)
     assert asker.call("CLIENT", "KILL", "IP", "10.0.0.1") == 5
+
+
+# -- backpressure before disconnection -----------------------------------------------------------------------
+
+
+def test_reads_with_large_replies_wait_for_memory_and_other_commands_do_not(world) -> None:
+    member = world.primary()
+    budget, bystander = member.node.clients.memory_budget, world.client(member)
+    readers = [SlowReader(world, member) for _ in range(20)]
+    for reader in readers:
+        reader.send("GET", "k")
+        world.run(20_000)
+        reader.read(len(reader.raw))
+        reader.session.set_backpressure(False)
+    world.run(SECOND)
+    size = len(readers[0].raw)
+    for reader in readers:
+        reader.send("GET", "k")
+    world.run(100_000)
+    assert 0 < sum(len(reader.raw) == 2 * size for reader in readers) < len(readers) // 2
+    assert bystander.call("EXISTS", "k") == 1
+    for _ in range(10):
+        for reader in readers:
+            reader.read(reader.session.output.send_progress().unsent)
+        world.run(20_000)
+    assert [len(reader.raw) for reader in readers] == [2 * size] * len(readers)
+    assert budget.evicted == 0
+
+
+@pytest.mark.parametrize("do_read", [True, False])
+def test_node_pauses_beyond_the_budget_and_disconnects_only_if_that_does_not_help(world, do_read) -> None:
+    member = world.primary()
+    budget, bystander = member.node.clients.memory_budget, world.client(member)
+    readers = [SlowReader(world, member) for _ in range(11)]
+    for reader in readers:
+        reader.send("GET", "k")
+        world.run(10_000)
+    assert budget.flow.is_full and budget.evicted == 0
+    for reader in readers if do_read else ():
+        reader.read(len(reader.raw))
+    world.run(2 * SECOND)
+    assert not budget.flow.is_full and (budget.evicted == 0) == do_read
+    assert bystander.call("GET", "k") == VALUE

@@ -26,12 +26,14 @@ from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.router.host import RouterSettings, format_address
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.router.status import RouterStatus
+from azimuth.cluster.runtime.memory.clients import largest_router_budget, release_client_memory
+from azimuth.cluster.runtime.memory.limits import memory_pools
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen, prepare
 from azimuth.cluster.runtime.net.native_sockets import SocketDialer, ThreadIo, adopt_socket
 from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.security.tls import Identity, Reloaded, load_authority
-from azimuth.cluster.runtime.security.tls_layer import Tls
+from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
 from azimuth.cluster.runtime.system.process_setup import JsonLog, leave_no_core, now_us, raise_descriptors
 from azimuth.cluster.runtime.valkey.connections import LaneLink
 from azimuth.cluster.types import Log, NodeId, Subscribers
@@ -155,7 +157,8 @@ class LoopHost:
         with ExitStack() as on_error:
             on_error.callback(connection.close)
             tls = Tls(self._context(), address[0])
-            await tls.handshake(connection)
+            async with asyncio.timeout(HANDSHAKE_S):
+                await tls.handshake(connection)
             on_error.pop_all()
         return connection, tls
 
@@ -170,16 +173,11 @@ class LoopHost:
         return True
 
     async def _dial(self, link: LaneLink, address: Address) -> None:
-        tls: dict[str, Any] = {}
-        if self._context is not None:
-            tls = {
-                "ssl": self._context(),
-                "server_hostname": address[0],
-                "ssl_handshake_timeout": HANDSHAKE_S,
-            }
         try:
-            connection = await self.open_socket(address)
-            await self._loop.create_connection(lambda: link, sock=connection, **tls)
+            connection, tls = await self.open_socket_with_tls(address)
+            await self._loop.create_connection(
+                lambda: link if tls is None else TlsLayer(tls, link), sock=connection
+            )
         except OSError as error:
             if isinstance(error, ssl.SSLError) and self._tls_errors.get(address) != str(error):
                 self._tls_errors[address] = str(error)
@@ -225,6 +223,7 @@ async def _serve(
             settings,
             address=address or (settings.address[0], 0),
             sessions_max=_fit_open_files(settings.sessions_max, log),
+            adopted_memory_bytes_max=largest_router_budget(memory_pools()),
         )
         router = Router(host, settings, random.SystemRandom(), log)
         host.on_connect_error.add(router.poller.on_connect_error)
@@ -246,6 +245,7 @@ async def _serve(
         for bound, context in contexts.items():
             listen(bound)
             listeners.append(Listener(bound, connect, check, context, log, adopt))
+        release_client_memory(router.memory_budget, loop)
         gc.freeze()
         gc.set_threshold(50_000, 20, 50)
         on_listening(Listening(address, monitoring))

@@ -23,7 +23,7 @@ from typing import Final, Protocol
 from azimuth.cluster.engine.protocol import DetachableLane, OpensLanes, PausableLane
 from azimuth.cluster.front.engine.client_errors import ErrorOwner
 from azimuth.cluster.front.engine.lane_completions import LaneCompletions
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, LargeReplies
+from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, LargeReplies, MemoryMeter, meter_of
 from azimuth.cluster.front.engine.reply_frames import ReplyFrames
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
@@ -255,6 +255,7 @@ class ClientLane:
         self._splitter = ReplySplitter()
         self._large_replies = LargeReplies(self._splitter)
         self._is_paused = False
+        self._owner_memory: MemoryMeter | None = None  # of the only client of the lane, if that is known
         self._unread: deque[bytes] = deque()  # pieces that the splitter has not been given yet
         self._scheduled = False
         self._out_bytes = self._out_commands = 0  # since the last ROLE in `_out`
@@ -356,6 +357,10 @@ class ClientLane:
         self._pending.extend([queued or _SKIP] * skipped)
         self._gathered += skipped
         self._submit(receiver, raw, skipped + 1)
+
+    def expect_reply(self, size: int) -> None:
+        """Count a reply of `size` bytes like a command of that size, because it waits for the next ROLE."""
+        self._out_bytes += size
 
     def submit_and_discard(self, raw: bytes) -> None:
         """Queue one command and discard its reply."""
@@ -472,6 +477,10 @@ class ClientLane:
         self._replies = []
         self._early = None
         self._out.clear()
+        self._count_unread(-sum(map(len, self._unread)))
+        self._unread.clear()
+        self._splitter.discard_scanned()  # only the garbage collector frees a closed lane
+        self._sent, self._submitted = [], []
         self._lane.close()
         if self.completions:
             self.completions.close()
@@ -501,30 +510,49 @@ class ClientLane:
         once. A large one is parsed in steps, over later iterations of the event loop."""
         if self.closed:
             return
-        if not self._unread and len(data) <= STEP_BYTES:
+        if not self._unread and len(data) <= STEP_BYTES and not self._must_await_memory:
             self._read_step(data)
             return
-        if self.completions:
+        if self.completions and (self._unread or len(data) > STEP_BYTES):
             self.completions.on_reply_begun(None)  # no reply before that of a blocking command is so large
         if not self._unread:
             self._turns.wait(self)
         self._unread.append(data)
         self._turns.expect(len(self._unread) * len(data))  # an estimate: the loop reads faster than the lane
-        if len(self._unread) >= UNREAD_PIECES_MAX and not self._is_paused:
+        self._count_unread(len(data))
+        # There can be a lane for each client, so those read ahead only one piece.
+        if len(self._unread) >= UNREAD_PIECES_MAX or self._owner_memory is not None:
             self._set_paused(True)
 
+    def _count_unread(self, size: int) -> None:
+        if (memory := self._owner_memory) is not None:
+            memory.unparsed_bytes += size
+            memory.add(max(0, size))
+
+    @property
+    def _must_await_memory(self) -> bool:
+        """Whether the memory budget is full, and the lane is in the middle of a large reply."""
+        large = self._large_replies
+        return large.is_in_progress and large.flow is not None and large.flow.is_full
+
     def _set_paused(self, is_paused: bool) -> None:
-        self._is_paused = is_paused
-        if isinstance(self._lane, PausableLane):
+        if is_paused != self._is_paused and isinstance(self._lane, PausableLane):
             self._lane.set_reading(not is_paused)
+        self._is_paused = is_paused
 
     def take_turn(self) -> None:
         if self.closed:
+            return
+        if self._must_await_memory:
+            assert self._large_replies.flow is not None
+            self._large_replies.flow.paused_lanes.append(lambda: self._turns.wait(self))
+            self._set_paused(True)
             return
         data = self._unread.popleft()
         if len(data) > STEP_BYTES:
             self._unread.appendleft(data[STEP_BYTES:])
             data = data[:STEP_BYTES]
+        self._count_unread(-len(data))
         self._turns.spend(STEP_WORK)
         if self._unread:
             self._turns.wait(self)
@@ -742,6 +770,7 @@ class PushingLane(ClientLane):
     def push_to(self, receiver: Blocking) -> None:
         """Set the receiver of push messages. Call this before any other method."""
         self._receiver = receiver
+        self._owner_memory = meter_of(client_of(receiver))
 
     def _set_apart(self, receiver: Receiver) -> None:
         """Queue a ROLE command ahead of the next client command, if push messages are waiting to be

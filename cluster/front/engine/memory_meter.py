@@ -10,17 +10,36 @@ from typing import Final
 
 from azimuth.cluster.front.protocol.resp import ReplySplitter
 
-CLIENT_MEMORY_BYTES_MAX: Final = 512 << 20  # the default budget
+CLIENT_MEMORY_BYTES_MAX: Final = 512 << 20  # the default budget, unless the process has little memory
+COMMANDS_IN_BUDGET: Final = 4  # a node's budget has room for at least this many of the largest commands
 GROWTH_BYTES_MIN: Final = 16 << 10  # a client that holds less is not counted
+# A write in flight is also an effect, a log entry, a WAL record and messages to the other members.
+WRITE_COPIES: Final = 8
+WINDOW_BYTES_MAX: Final = 16 << 20  # see front/session/read_window.py, also for the next
+EXTRA_READS_MAX: Final = 31
 DISCARDED: Final = b"-ERR the reply was discarded, because its client has disconnected\r\n"
+
+
+class FlowControl:
+    """The limits that the memory budget currently puts on all sessions and lanes of a process."""
+
+    def __init__(self) -> None:
+        self.window_bytes = WINDOW_BYTES_MAX
+        self.extra_reads_max = EXTRA_READS_MAX
+        self.extra_reads = 0  # that the sessions have taken
+        self.is_short = False  # a client may have only `GROWTH_BYTES_MIN` of commands in flight
+        self.is_full = False  # a lane that receives a large reply must stop reading
+        self.paused_lanes: list[Callable[[], None]] = []  # each resumes one lane
 
 
 class MemoryMeter:
     """The counter of bytes that were added for one client since it was last measured."""
 
-    __slots__ = ("_added_bytes", "_on_growth", "is_closed", "reply_bytes")
+    __slots__ = ("_added_bytes", "_on_growth", "flow", "is_closed", "reply_bytes", "unparsed_bytes")
 
-    def __init__(self, on_growth: Callable[[], None]) -> None:
+    def __init__(self, on_growth: Callable[[], None], flow: FlowControl) -> None:
+        self.flow = flow
+        self.unparsed_bytes = 0  # that the client's own lanes have received and not parsed yet
         self.reply_bytes = 0  # of large replies that are still in a lane or at the gate
         self.is_closed = False  # the client is being disconnected, so nothing is kept for it
         self._added_bytes = 0
@@ -41,12 +60,19 @@ class MemoryMeter:
         self.reply_bytes = max(0, self.reply_bytes - size)
 
 
+def meter_of(client: object) -> MemoryMeter | None:
+    """Return the meter of a reply's recipient, or None if the reply is for the node itself."""
+    meter = getattr(client, "memory", None)
+    return meter if isinstance(meter, MemoryMeter) else None
+
+
 class LargeReplies:
     """The accounting of the large replies on one lane. Each is charged to its client as it arrives, or is
     discarded piece by piece if that client has disconnected."""
 
     def __init__(self, splitter: ReplySplitter) -> None:
         self.is_in_progress = False  # a large reply is incomplete
+        self.flow: FlowControl | None = None  # known once a client has got a large reply
         self._splitter = splitter
         self._charged_bytes = 0  # of that reply
 
@@ -64,9 +90,9 @@ class LargeReplies:
 
     def _maybe_charge(self, client: object, size: int) -> bool:
         """Charge the current reply, which now has `size` bytes. Returns False if nobody will read it."""
-        meter = getattr(client, "memory", None)
-        if not isinstance(meter, MemoryMeter):  # the reply is for the node itself
+        if (meter := meter_of(client)) is None:
             return True
+        self.flow = meter.flow
         if meter.is_closed:
             return False
         meter.add_arriving_reply(size - self._charged_bytes)

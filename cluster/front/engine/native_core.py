@@ -6,6 +6,7 @@ from enum import Enum, IntEnum, IntFlag
 from typing import NamedTuple, Protocol
 
 from azimuth.cluster.front.engine.forwarded import Request
+from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, WINDOW_BYTES_MAX
 from azimuth.cluster.front.engine.native_log import LogCore
 from azimuth.cluster.front.protocol.key_spec import KeySpec
 from azimuth.cluster.shard.ledger import Ledger
@@ -91,6 +92,15 @@ class Policy(NamedTuple):
     reads_ahead: bool = False  # the memory budget has room for input that cannot be handled yet
     slow_us: int = 1 << 62  # a batch that takes this long is reported for SLOWLOG
     cursor_mark: int = 0  # front/engine/cursors.py
+
+
+class MemoryLimits(NamedTuple):
+    """The state of the clients' memory budget that C must follow (node/clients/memory_budget.py)."""
+
+    admitted_bytes: int = 1 << 60  # after this much growth, large transfers go to Python, which admits them
+    readable_bytes: int = 1 << 60  # after this much growth, C reads no replies and messages
+    window_bytes: int = WINDOW_BYTES_MAX  # see front/session/read_window.py, also for the next
+    extra_reads: int = EXTRA_READS_MAX
 
 
 class ClientProfile(NamedTuple):
@@ -308,6 +318,10 @@ class Core(LogCore, Protocol):
     def status(self, client: int, /) -> ClientStatus: ...
     def measure_memory(self, client: int, /) -> ClientMemory: ...
     def take_grown(self) -> list[tuple[int, int]]: ...
+    def set_memory_limits(self, limits: MemoryLimits, /) -> None: ...
+    def pending_bytes(self) -> int: ...
+    def large_reply_bytes(self, client: int, /) -> int: ...
+    def set_large_reply_bytes(self, client: int, size: int, /) -> None: ...
     def take_state(self, client: int, /) -> ClientState | None: ...
     def take_name_commands(self, client: int, /) -> list[list[bytes]]: ...
     def has_lost_write(self, client: int, /) -> bool: ...

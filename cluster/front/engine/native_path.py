@@ -24,6 +24,7 @@ from azimuth.cluster.front.engine.native_core import (
     ClientState,
     Kind,
     LostReplies,
+    MemoryLimits,
     NativeRoute,
     NativeState,
     Policy,
@@ -76,19 +77,30 @@ class NativeEngineHost(Protocol):
         ...
 
 
+class NativeBudget(Protocol):
+    """The memory budget of the clients (node/clients/memory_budget.py)."""
+
+    on_measured: Subscribers[[]]  # notified when `native_limits` may have changed other than by C's growth
+    native_pending_bytes: Callable[[], int]  # see `Core.pending_bytes`
+
+    @property
+    def native_limits(self) -> MemoryLimits: ...
+    def on_native_growth(self, session: object, held_bytes: int) -> None:
+        """Record that the memory that C holds for `session` has grown to `held_bytes`."""
+        ...
+
+
 class NativePathHost(Protocol):
     """The callbacks of a node or a router for `NativePath`."""
 
+    @property
+    def memory_budget(self) -> NativeBudget: ...
     @property
     def engine_host(self) -> NativeEngineHost | None: ...
     @property
     def cluster_enabled(self) -> bool: ...
     def now_us(self) -> int: ...
     def call_soon(self, callback: Callable[[], None]) -> None: ...
-    def on_native_growth(self, session: object, held_bytes: int) -> None:
-        """Record that the memory that C holds for `session` has grown to `held_bytes`."""
-        ...
-
     def restore_client(self, session: object, state: ClientState, connection: OpensLanes | None) -> None:
         """Give `session` its client's state from C. `connection` holds the WATCH or the settings, if there
         are any."""
@@ -167,6 +179,10 @@ class NativePath:
         self._proven = 0
         self._last_update = (0, 0, 0)  # last passed to the core: committed, end of the lease, proven
         self._settling: list[tuple[int, Receiver]] = []
+        self._memory_limits: MemoryLimits | None = None  # as C has them
+        host.memory_budget.native_pending_bytes = self.core.pending_bytes
+        host.memory_budget.on_measured.add(self._pass_memory_limits)
+        self._pass_memory_limits()
         io.start(self._turn)
 
     # -- state passed to the core -------------------------------------------------------------------------
@@ -241,6 +257,11 @@ class NativePath:
         if policy != self._policy:
             self._policy = policy
             self.core.set_policy(policy)
+
+    def _pass_memory_limits(self) -> None:
+        if (limits := self._host.memory_budget.native_limits) != self._memory_limits:
+            self._memory_limits = limits
+            self.core.set_memory_limits(limits)
 
     def own(self, ranges: Iterable[SlotRange], held: Iterable[Slot]) -> None:
         """Set the shard's slots: `ranges`. C serves all of them except those in `held`."""
@@ -354,8 +375,11 @@ class NativePath:
     def _turn(self) -> None:
         self._scheduled = False
         self._handle_client_events()
-        for client, held_bytes in self.core.take_grown():
-            self._host.on_native_growth(self._session_of(client), held_bytes)
+        if grown := self.core.take_grown():
+            for client, held_bytes in grown:
+                self._host.memory_budget.on_native_growth(self._session_of(client), held_bytes)
+            self._memory_limits = None  # C has subtracted the growth from them
+            self._pass_memory_limits()
         if self.closed:
             return
         standing = self.standing

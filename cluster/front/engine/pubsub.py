@@ -170,6 +170,7 @@ class Subscriptions:
         if self._lane is not None:
             self._lane.close()
             self._lane = self._own_node_lane = None
+        self._splitter.discard_scanned()
         self.is_paused = False
 
     def refuse(self) -> None:

@@ -170,6 +170,13 @@ class CommandParser:
         return len(self._buffer) + self._position + ARGUMENT_OVERHEAD_BYTES * len(self._args)
 
     @property
+    def missing_bytes(self) -> int:
+        """The number of bytes that must still arrive for the current argument, unless it is discarded."""
+        if self._state is not _ARGUMENT or self._error is not None:
+            return 0
+        return max(0, self._position + self._argument_bytes_left - len(self._buffer))
+
+    @property
     def is_between_commands(self) -> bool:
         return self._state is _COMMAND
 

@@ -51,6 +51,11 @@ class CommandQueue:
         return self._parser.buffered
 
     @property
+    def missing_bytes(self) -> int:
+        """The number of bytes that the client has announced for an incomplete argument, and not sent yet."""
+        return self._parser.missing_bytes
+
+    @property
     def memory_bytes(self) -> int:
         """An estimate of the memory of all input that has not been dispatched."""
         deferred = self._retries if self.held is None else (self.held, *self._retries)
@@ -120,10 +125,11 @@ class CommandQueue:
             self.held = None
         self._retries.extendleft(reversed(commands))
 
-    def update_reading(self, *, is_stalled: bool, must_see_end: bool) -> None:
-        """Pause reading from the socket while a stalled client has too much unparsed input, and resume
-        otherwise. The limit is higher if the node `must_see_end` of the connection behind that input."""
-        is_full = is_stalled and self.buffered > (BLOCKED_BYTES_MAX if must_see_end else BUFFERED_BYTES_MAX)
+    def update_reading(self, *, is_stalled: bool, must_see_end: bool, awaits_memory: bool) -> None:
+        """Pause reading from the socket while the client `awaits_memory`, or is stalled and has too much
+        unparsed input. That limit is higher if the node `must_see_end` of the connection behind the input."""
+        bytes_max = BLOCKED_BYTES_MAX if must_see_end else BUFFERED_BYTES_MAX
+        is_full = awaits_memory or (is_stalled and self.buffered > bytes_max)
         if is_full and not self._is_reading_paused:
             self._is_reading_paused = True
             self._transport.pause_reading()

@@ -3,6 +3,7 @@ client controls must be counted here."""
 
 from typing import Final, NamedTuple
 
+from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, WRITE_COPIES
 from azimuth.cluster.front.protocol.resp import ARGUMENT_OVERHEAD_BYTES
 from azimuth.cluster.front.session.session import Session
 
@@ -15,23 +16,35 @@ class MemoryUsage(NamedTuple):
     held_bytes: int
     transferred_bytes: int  # received from the client and sent to it, in total
     waits_for_node: bool  # the node, and not the client, is the reason why the bytes are still held
+    unsent_bytes: int  # the part of `held_bytes` that the client frees by reading
+    is_executing: bool  # the client has commands in flight, and none blocks
+    copied_bytes: int  # an estimate for the other copies of the session's commands in flight
 
 
 def memory_usage(session: Session) -> MemoryUsage:
     in_c, progress, replies = session.native.measure_memory(), session.output.send_progress(), session.replies
+    # The event loop keeps the whole of a reply that it has partly sent. C reports that part itself.
+    keeps_reply = progress.unsent > 0 and not session.native.client_id
     held_bytes = (
         in_c.held_bytes
-        + progress.unsent
+        + max(progress.unsent, replies.large_reply_bytes if keeps_reply else 0)
         + session.input.memory_bytes
         + replies.memory_bytes
+        + session.memory.unparsed_bytes
         + _state_bytes(session)
     )
-    is_executing = in_c.awaits_replies or bool(replies) or session.pipeline.stall is not None
+    is_executing = in_c.awaits_replies or (bool(replies) and replies.blocked_in is None)
+    is_waiting = is_executing or session.pipeline.stall is not None or session.pipeline.awaits_memory
     is_own_delay = session.output.is_backpressured or replies.blocked_in is not None
     return MemoryUsage(
         held_bytes,
         progress.sent + max(session.input.bytes_in, in_c.bytes_in),
-        waits_for_node=is_executing and not is_own_delay,
+        waits_for_node=is_waiting and not is_own_delay,
+        unsent_bytes=progress.unsent,
+        is_executing=is_executing,
+        copied_bytes=(WRITE_COPIES - 1) * replies.command_bytes
+        if replies.command_bytes >= GROWTH_BYTES_MIN and replies
+        else 0,
     )
 
 

@@ -159,6 +159,7 @@ class ThreadClient(SocketTransport):
         if unread is None or self._maybe_multiplex(session, unread):
             return
         if not self._is_handed_off:
+            session.replies.large_reply_bytes = self._core.large_reply_bytes(self._number)
             self._native_path.restore(self._number)
             self._postpone_drain(DRAIN_INTERVAL_US)
         elif not ended and self._is_drain_due(session):
@@ -257,6 +258,8 @@ class ThreadClient(SocketTransport):
         if self._gone or self._is_draining or not (self._native_path.serves and session.can_use_native_path):
             return False
         session.prepare_native_path()
+        if self._is_handed_off:
+            self._core.set_large_reply_bytes(self._number, session.replies.large_reply_bytes)
         self._is_handed_off = self._waits = False
         self._core.receive(self._number, unread, is_returned=True)
         return True

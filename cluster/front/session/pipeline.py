@@ -13,7 +13,7 @@ from typing import Final, Protocol
 from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
+from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, WRITE_COPIES
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.engine.work_budget import work_of
 from azimuth.cluster.front.protocol.resp import Command, CommandTooLarge, ProtocolError
@@ -22,12 +22,11 @@ from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX, Comm
 from azimuth.cluster.front.session.effect_limits import limit_effects
 from azimuth.cluster.front.session.host import HostAnswer, SessionHost
 from azimuth.cluster.front.session.output import Output
-from azimuth.cluster.front.session.read_window import INFLIGHT_MAX
+from azimuth.cluster.front.session.read_window import INFLIGHT_MAX, NEW_CLIENT_REPLY_BYTES, NEW_CLIENT_WINDOW
 from azimuth.cluster.front.session.reply_queue import Effect, ReplyQueue
 from azimuth.cluster.front.settlement.binding import Binding
 from azimuth.cluster.shard.ledger import CommandId
 
-INFLIGHT_BYTES_MAX: Final = 16 << 20  # of one client's commands
 WINDOW_WORK: Final = 2_000  # work charged for parsing one part of a command with many arguments
 TURN_WORK: Final = 2_000  # per client and turn: 125 small commands (front/engine/work_budget.py)
 
@@ -38,6 +37,7 @@ class Stall(Enum):
     DRAIN = "drain"  # until nothing is in flight
     UNAVAILABLE = "unavailable"  # until the shard has a serving primary, or the wait times out
     TURN = "turn"  # until other clients have had their turn
+    MEMORY = "memory"  # until the memory budget has room for a large reply
     PAUSED = "paused"  # until `resume_parsing`
     CLOSING = "closing"  # QUIT or a protocol error: nothing more is read
 
@@ -72,8 +72,20 @@ class Pipeline:
     handler: CommandHandler  # set by the session, because the handler needs this object first
 
     def __init__(
-        self, client: Client, host: SessionHost, commands: CommandQueue, replies: ReplyQueue, output: Output
+        self,
+        client: Client,
+        host: SessionHost,
+        commands: CommandQueue,
+        replies: ReplyQueue,
+        output: Output,
+        maybe_reserve: Callable[[int], bool],
     ) -> None:
+        """`maybe_reserve(size)` must reserve memory for a large transfer. If it returns False, it must call
+        `on_memory_reserved` later."""
+        self.awaits_memory = False  # for a large reply, or for more of a large input
+        self._maybe_reserve = maybe_reserve
+        self._has_reply_reserved = False
+        self._input_reserved_until = 0  # a value of `commands.bytes_in`
         self.commands = commands
         self.replies = replies
         self.stall: Stall | None = None
@@ -146,7 +158,12 @@ class Pipeline:
             is_stalled = not state.may_read_ahead()
         was_paused = is_stalled and state.check_for_pause is not None and state.check_for_pause()
         must_see_end = self.replies.blocked_in is not None or (was_paused and bool(self._client.user))
-        self.commands.update_reading(is_stalled=is_stalled, must_see_end=must_see_end)
+        # A forwarder must notice that a waiting client has gone (abandonment.py), even if memory is short.
+        may_be_abandoned = self.stall not in (None, Stall.TURN) and self._host.is_forwarding
+        awaits_memory = not (must_see_end or may_be_abandoned or self._maybe_admit_input())
+        self.commands.update_reading(
+            is_stalled=is_stalled, must_see_end=must_see_end, awaits_memory=awaits_memory
+        )
 
     @property
     def _is_running(self) -> bool:
@@ -190,19 +207,25 @@ class Pipeline:
         turns, mode = self._host.turns, self.replies.mode
         if not self.replies:
             self.replies.command_bytes = self._output.memory.reply_bytes = 0
-        elif self._is_window_full(command):
+        elif self._is_window_full:
             self.hold(command, Stall.DRAIN)
             return
         if self._work_in_turn >= TURN_WORK or turns.left <= 0:
             self.hold(command, Stall.TURN)
             turns.wait(self)
             return
+        if (expected_bytes := self._admit_read(command)) is None:
+            return
         work = work_of(len(command.args), len(command.raw))
         self._work_in_turn += work
         turns.spend(work)
         self.replies.command_bytes += len(command.raw)
+        if self.replies.command_bytes >= GROWTH_BYTES_MIN:
+            self._output.memory.add(len(command.raw))
         if not mode.skips_next:
             self._dispatch(command)
+            if expected_bytes and self.replies.lane is not None:
+                self.replies.lane.expect_reply(expected_bytes)
             return
         mode.begin_command()  # the command after CLIENT REPLY SKIP runs alone
         self._dispatch(command)
@@ -212,18 +235,6 @@ class Pipeline:
             self.stall = self.stall or Stall.DRAIN
         else:
             mode.skips_current = False
-
-    def _is_window_full(self, command: Command) -> bool:
-        """Return whether `command` must wait because too much is in flight (see also read_window.py)."""
-        replies, table = self.replies, self._host.table
-        if len(replies) >= INFLIGHT_MAX or replies.command_bytes >= INFLIGHT_BYTES_MAX:
-            return True
-        if len(replies) < replies.read_window or table is None:
-            return False
-        try:
-            return table.lookup(command.args).is_read
-        except ReplyError:
-            return False
 
     def _dispatch(self, command: Command) -> None:
         try:
@@ -243,6 +254,74 @@ class Pipeline:
         if self.stall is stall:
             self.stall = None
             self.run()
+
+    # -- memory (node/clients/memory_budget.py) ----------------------------------------------------------
+
+    @property
+    def _is_window_full(self) -> bool:
+        """Whether any command must wait, because too much is in flight."""
+        replies, flow = self.replies, self._output.memory.flow
+        bytes_max = GROWTH_BYTES_MIN if flow.is_short else flow.window_bytes
+        return len(replies) >= INFLIGHT_MAX or replies.command_bytes >= bytes_max
+
+    def _admit_read(self, command: Command) -> int | None:
+        """Hold `command` and return None if it is a read that must wait for its window (read_window.py), or
+        for memory for its reply. Otherwise return the size to assume for a large reply, or 0."""
+        replies = self.replies
+        in_flight, size = len(replies), replies.large_reply_bytes
+        is_usual = not size and in_flight < replies.read_window > NEW_CLIENT_WINDOW
+        if is_usual or not self._is_read(command):
+            return 0
+        if in_flight >= replies.read_window and not replies.maybe_take_extra_read():
+            self.hold(command, Stall.DRAIN)
+            return None
+        if size and not self._has_reply_reserved and not self._maybe_reserve((in_flight + 1) * size):
+            self.awaits_memory = True
+            self.hold(command, Stall.MEMORY)
+            return None
+        self._has_reply_reserved = False
+        return size or (0 if in_flight else NEW_CLIENT_REPLY_BYTES)
+
+    def _is_read(self, command: Command) -> bool:
+        try:
+            return self._host.table is not None and self._host.table.lookup(command.args).is_read
+        except ReplyError:
+            return False
+
+    @property
+    def _next_input_bytes(self) -> int:
+        """The size of the input to reserve memory for: the rest of an argument, or as much as has arrived."""
+        return self.commands.missing_bytes or self.commands.buffered
+
+    @property
+    def has_input_reserved(self) -> bool:
+        """Whether the node is reading a large command for which it has reserved memory."""
+        commands = self.commands
+        return self._is_running and commands.buffered > 0 and commands.bytes_in < self._input_reserved_until
+
+    def _maybe_admit_input(self) -> bool:
+        """Reserve memory for more input if the client is sending much. Returns whether it may be read."""
+        commands = self.commands
+        if commands.bytes_in < self._input_reserved_until or not commands.buffered:
+            return True
+        if commands.buffered + commands.missing_bytes < GROWTH_BYTES_MIN or self._client.closed:
+            return True
+        size = self._next_input_bytes
+        copies = WRITE_COPIES if self._is_running else 1
+        self.awaits_memory = self.awaits_memory or not self._maybe_reserve(copies * size)
+        if not self.awaits_memory:
+            self._input_reserved_until = commands.bytes_in + size
+        return not self.awaits_memory
+
+    def on_memory_reserved(self) -> None:
+        """Continue the transfer for which `maybe_reserve` has returned False."""
+        self.awaits_memory = False
+        if self.stall is Stall.MEMORY:
+            self._has_reply_reserved = True
+            self._resume_from(Stall.MEMORY)
+        else:
+            self._input_reserved_until = self.commands.bytes_in + self._next_input_bytes
+            self.update_reading()
 
     # -- pausing -----------------------------------------------------------------------------------------
 

@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from enum import Enum
 
 from azimuth.cluster.front.engine.lane import ClientLane, Receiver
+from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.output import Output
-from azimuth.cluster.front.session.read_window import WINDOW_FIRST, next_window
+from azimuth.cluster.front.session.read_window import next_window
 
 
 class Effect(Enum):
@@ -80,7 +81,8 @@ class ReplyQueue:
         self.lane: ClientLane | None = None  # the lane of the commands in flight
         self.blocking: BlockingCommand | None = None
         self.mode = ReplyMode()
-        self.read_window = WINDOW_FIRST  # a read waits while this many commands are in flight
+        self.read_window = 1  # a read waits while this many commands are in flight
+        self.large_reply_bytes = 0  # the size of the last reply if that was large
         self.command_bytes = 0  # an estimate for the commands in flight; valid only while there are any
         self._receiver = receiver
         self._output = output
@@ -88,6 +90,8 @@ class ReplyQueue:
         # Push messages that arrived while replies were pending, each with the number of replies before it.
         self._deferred_pushes: list[tuple[int, bytes]] = []
         self._deferred_bytes = 0
+        self._flow = output.memory.flow
+        self._extra_reads = 0  # taken from the shared allowance, until nothing is in flight
 
     def __len__(self) -> int:
         return len(self._inflight)
@@ -117,6 +121,18 @@ class ReplyQueue:
         """Whether replies are expected from an engine connection that has been closed."""
         return bool(self._inflight) and self.lane is not None and self.lane.closed
 
+    def maybe_take_extra_read(self) -> bool:
+        """Allow one read beyond the window (read_window.py). Returns False if the read must wait."""
+        if self.large_reply_bytes or self._flow.extra_reads >= self._flow.extra_reads_max:
+            return False
+        self._extra_reads += 1
+        self._flow.extra_reads += 1
+        return True
+
+    def _return_extra_reads(self) -> None:
+        self._flow.extra_reads -= self._extra_reads
+        self._extra_reads = 0
+
     def add(self, entry: InFlight) -> None:
         """Record a command whose reply is expected."""
         self._inflight.append(entry)
@@ -141,10 +157,13 @@ class ReplyQueue:
         if count:
             self._output.memory.on_replies_delivered(len(data))
             self.command_bytes -= self.command_bytes * count // len(self._inflight)
-            self.read_window = next_window(self.read_window, count, len(data))
+            self.read_window = next_window(self.read_window, count, len(data), self._flow.window_bytes)
+            self.large_reply_bytes = len(data) // count if len(data) >= GROWTH_BYTES_MIN * count else 0
         self.write(data)
         for _ in range(count):
             self._inflight.popleft()
+        if self._extra_reads and not self._inflight:
+            self._return_extra_reads()
         deferred, self._deferred_pushes = self._deferred_pushes, []
         for replies_before, push in deferred:
             if replies_before <= count:
@@ -175,6 +194,7 @@ class ReplyQueue:
     def clear(self) -> None:
         """Forget the commands in flight without answering them."""
         self._inflight.clear()
+        self._return_extra_reads()
         self._output.memory.reply_bytes = 0
 
     def release_memory(self) -> None:

@@ -15,7 +15,7 @@ from azimuth.cluster.front.commands.tracking_redirect import Relay
 from azimuth.cluster.front.engine.client_errors import call_for, contained
 from azimuth.cluster.front.engine.forwarding import LeaderFront, returned_reply
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
-from azimuth.cluster.front.engine.memory_meter import MemoryMeter
+from azimuth.cluster.front.engine.memory_meter import FlowControl, MemoryMeter
 from azimuth.cluster.front.engine.native_core import ClientProfile
 from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, greeting
 from azimuth.cluster.front.engine.pubsub import Subscriptions
@@ -47,8 +47,14 @@ READ_RETRIES_MAX: Final = 2
 class SessionBudget(Protocol):
     """The node's limit on the memory of all sessions (node/clients/memory_budget.py)."""
 
+    flow: FlowControl
+
     def on_growth(self, session: "Session") -> None:
         """Measure a session that may hold more memory than before."""
+        ...
+
+    def maybe_reserve(self, session: "Session", size: int) -> bool:
+        """Reserve `size` bytes for a large transfer, or return False and resume the session later."""
         ...
 
 
@@ -99,11 +105,14 @@ class Session:
         self._has_sent_farewell = False
         self._read_retries = 0  # since the last reply
 
-        self.memory = MemoryMeter(partial(host.memory_budget.on_growth, self))
+        budget = host.memory_budget
+        self.memory = MemoryMeter(partial(budget.on_growth, self), budget.flow)
         self.output = Output(transport, self.memory)
         self.input = CommandQueue(transport, command_bytes_max, is_logged_in=bool(self.user))
         self.replies = ReplyQueue(self, self.output)
-        self.pipeline = Pipeline(self, host, self.input, self.replies, self.output)
+        self.pipeline = Pipeline(
+            self, host, self.input, self.replies, self.output, partial(budget.maybe_reserve, self)
+        )
         self.watch = Watch()
         self.tracking = Tracking(self, host, self.output)
         self.subscriber = Subscriber(self, host, self.pipeline, self.output, self.lanes_lost)
@@ -342,7 +351,9 @@ class Session:
             if self._timeouts.count_closing_second(self.output.send_progress().sent):
                 self.output.abort()
             return
-        is_reading = self.pipeline.stall is None and not self.output.is_backpressured
+        is_reading = self.pipeline.stall is None and not (
+            self.output.is_backpressured or self.pipeline.awaits_memory
+        )
         if self._timeouts.count_second(
             commands=self.input.parsed,
             incomplete_bytes=self.input.buffered if is_reading else 0,

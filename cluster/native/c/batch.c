@@ -37,6 +37,8 @@ void lane_submit(Front *front, Lane *lane, Reply reply, Slice commands, Slice di
     }
     reply.sequence = client->answered + client->inflight;
     reply.id = client->id_of_command;
+    /* A reply stays in the lane until the next ROLE is answered, so large ones count like large commands. */
+    lane->bytes_since_role += reply.writes ? 0 : client_expected_reply_bytes(client);
     lane->has_unsent_numbered |= reply.id.number > 0;
     reply.delays_entry = reply.writes && reply.kind != REPLY_BLOCKING;
     gather(front, lane, &reply, commands, digests);

@@ -10,8 +10,10 @@ char *buffer_reserve(Buffer *buffer, size_t size) {
         return buffer->data + buffer->end;
     /* Grow if more than half is in use, otherwise only compact. So each byte is moved a bounded number of times. */
     capacity = held > capacity / 2 ? capacity * 2 : capacity;
-    while (capacity < SMALLEST_CAPACITY || capacity - held < size)
-        capacity = capacity < SMALLEST_CAPACITY ? SMALLEST_CAPACITY : capacity * 2;
+    if (capacity < SMALLEST_CAPACITY)
+        capacity = SMALLEST_CAPACITY;
+    if (capacity - held < size)
+        capacity = 2 * capacity < held + size ? held + size : 2 * capacity;
     if (buffer->begin > 0)
         memmove(buffer->data, buffer_start(buffer), held);
     buffer->begin = 0;

@@ -47,6 +47,7 @@ void client_answer(Front *front, Client *client, const char *data, size_t size) 
     INVARIANT(client->inflight > 0, "each command gets one reply");
     client_send(front, client, data, size);
     client->answered++;
+    client_count_answer(front, client);
     send_cached_replies(front, client);
     if (--client->inflight > 0)
         return;

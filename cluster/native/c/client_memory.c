@@ -5,8 +5,11 @@
 
 enum {
     GROWTH_BYTES_MIN = 16 << 10, /* as in cluster/front/engine/memory_meter.py */
-    WINDOW_BYTES = 16 << 20,     /* as in cluster/front/session/read_window.py, like the next */
-    WINDOW_FIRST = 32,
+    NEW_CLIENT_WINDOW = 8,       /* as in cluster/front/session/read_window.py, like the next */
+    NEW_CLIENT_REPLY_BYTES = 128 << 10,
+    WRITE_COPIES = 8, /* as in cluster/front/engine/memory_meter.py */
+    REUSED_BYTES_MAX = 16 << 20,
+    COMPACTED_BYTES_MIN = 128 << 10,
     CAPACITY_KEPT = 16 << 10,
 };
 
@@ -31,9 +34,33 @@ static size_t sharded_memory(const ShardedClient *sharded) {
     return size;
 }
 
+/* Return the size of the client's commands in a lane to the engine. An upstream's buffers are measured. */
+static size_t commands_memory(const Client *client) {
+    bool is_forwarded = client->upstreams[UPSTREAM_COMMANDS] != NULL || client->sharded.links_count > 0;
+    return is_forwarded || client->command_bytes < GROWTH_BYTES_MIN ? 0 : client->command_bytes;
+}
+
+/* Return the memory of the client's output. The part that was sent stays in memory until the buffer shrinks.
+   So does spare capacity, which has usually held other data, unless it belongs to a huge reply. */
+static size_t output_memory(const Buffer *out) {
+    bool has_spare = out->end >= GROWTH_BYTES_MIN && out->capacity <= REUSED_BYTES_MAX;
+    return has_spare ? out->capacity : out->end;
+}
+
+static bool may_compact(const Buffer *input) {
+    return input->begin >= COMPACTED_BYTES_MIN && input->capacity <= REUSED_BYTES_MAX;
+}
+
+/* Return the memory of the client's input, with the part that was taken if `client_compact_input` frees it.
+ */
+static size_t input_memory(const Buffer *input) {
+    return buffer_size(input) + (may_compact(input) ? input->begin : 0);
+}
+
 size_t client_memory(const Client *client) {
-    return sharded_memory(&client->sharded) + buffer_size(&client->input) + buffer_size(&client->out) +
-           client->reply_bytes + buffer_size(&client->transaction.commands) +
+    size_t output = output_memory(&client->out);
+    return sharded_memory(&client->sharded) + input_memory(&client->input) + output +
+           commands_memory(client) + client->reply_bytes + buffer_size(&client->transaction.commands) +
            buffer_size(&client->watch.commands) + wire_memory(&client->wire) +
            upstream_memory(client->upstreams[UPSTREAM_COMMANDS]) +
            upstream_memory(client->upstreams[UPSTREAM_SUBSCRIPTIONS]);
@@ -43,10 +70,20 @@ void client_report_growth(Front *front, Client *client) {
     size_t size = client_memory(client);
     if (size < client->reported_bytes + client->reported_bytes / 16 + GROWTH_BYTES_MIN)
         return;
+    front->memory_use.unreported_bytes += size - client->reported_bytes;
     client->reported_bytes = size;
     if (!client->has_grown)
         buffer_append(&front->grown, &client->id, sizeof client->id);
     client->has_grown = true;
+}
+
+bool memory_is_short(const Front *front) {
+    const MemoryUse *use = &front->memory_use;
+    return (int64_t)(use->unreported_bytes + use->expected_bytes) > front->memory_limits.admitted_bytes;
+}
+
+bool memory_is_full(const Front *front) {
+    return (int64_t)front->memory_use.unreported_bytes > front->memory_limits.readable_bytes;
 }
 
 /* -- replies that are still in a lane ------------------------------------------------------------------- */
@@ -73,16 +110,53 @@ void lane_discard(Lane *lane, size_t size) {
 
 /* -- the read window (cluster/front/session/read_window.py) --------------------------------------------- */
 
-bool client_may_send_read(const Client *client) {
-    return client->inflight < (client->read_window > 0 ? client->read_window : WINDOW_FIRST);
+bool client_may_send_read(const Front *front, const Client *client) {
+    if (client->large_reply_bytes > 0)
+        return client->inflight <= client->read_window && !memory_is_short(front);
+    return client->inflight <= client->read_window ||
+           front->memory_use.extra_reads < front->memory_limits.extra_reads;
 }
 
-void client_adapt_window(Client *client, size_t reply_size) {
-    size_t window = client->read_window > 0 ? client->read_window : WINDOW_FIRST;
-    window += window < INFLIGHT_MAX;
-    if (reply_size * window > WINDOW_BYTES)
-        window = reply_size < WINDOW_BYTES ? WINDOW_BYTES / reply_size : 1;
-    client->read_window = (uint32_t)window;
+size_t client_expected_reply_bytes(const Client *client) {
+    bool is_new = client->inflight == 0 && client->read_window < NEW_CLIENT_WINDOW;
+    return client->large_reply_bytes > 0 ? client->large_reply_bytes : is_new ? NEW_CLIENT_REPLY_BYTES : 0;
+}
+
+void client_count_command(Front *front, Client *client, const Request *request) {
+    client->command_bytes += request->bytes.size;
+    bool is_extra = !request->writes && client->inflight > client->read_window + 1;
+    size_t expected = request->writes ? WRITE_COPIES * request->bytes.size : client->large_reply_bytes;
+    client->extra_reads += is_extra;
+    front->memory_use.extra_reads += is_extra;
+    client->expected_bytes += expected;
+    front->memory_use.expected_bytes += expected;
+}
+
+void client_count_answer(Front *front, Client *client) {
+    if (client->inflight == 1) {
+        front->memory_use.extra_reads -= client->extra_reads;
+        front->memory_use.expected_bytes -= client->expected_bytes;
+        client->command_bytes = client->expected_bytes = client->extra_reads = 0;
+    } else if (client->command_bytes + client->expected_bytes >= GROWTH_BYTES_MIN) {
+        size_t finished = client->expected_bytes / client->inflight;
+        client->expected_bytes -= finished;
+        front->memory_use.expected_bytes -= finished;
+        client->command_bytes -= client->command_bytes / client->inflight;
+    }
+}
+
+bool client_may_send_command(const Front *front, const Client *client) {
+    return client->command_bytes < GROWTH_BYTES_MIN ||
+           (client->command_bytes < front->memory_limits.window_bytes && !memory_is_short(front));
+}
+
+void client_adapt_window(const Front *front, Client *client, size_t reply_size) {
+    size_t bytes_max = front->memory_limits.window_bytes, reads = client->read_window + 1;
+    reads += reads < INFLIGHT_MAX;
+    if (reply_size * reads > bytes_max)
+        reads = reply_size < bytes_max ? bytes_max / reply_size : 1;
+    client->read_window = (uint32_t)reads - 1;
+    client->large_reply_bytes = reply_size >= LARGE_REPLY_BYTES ? reply_size : 0;
 }
 
 /* -- unused capacity ------------------------------------------------------------------------------------ */
@@ -94,6 +168,16 @@ static void shrink(Buffer *buffer) {
     append_slice(&smaller, buffer_slice(buffer));
     buffer_free(buffer);
     *buffer = smaller;
+}
+
+void client_compact_input(const Front *front, Client *client) {
+    if (!may_compact(&client->input) || !memory_is_short(front))
+        return;
+    Buffer smaller = {0};
+    buffer_reserve(&smaller, buffer_size(&client->input) + 2 * COMPACTED_BYTES_MIN);
+    append_slice(&smaller, buffer_slice(&client->input));
+    buffer_free(&client->input);
+    client->input = smaller;
 }
 
 static void shrink_wire(const Wire *wire) {
@@ -114,7 +198,7 @@ static void shrink_lane(Lane *lane) {
     shrink_wire(&lane->wire);
 }
 
-static void shrink_client(Client *client) {
+void client_shrink_buffers(Client *client) {
     shrink(&client->input);
     shrink(&client->out);
     shrink(&client->transaction.commands);
@@ -136,5 +220,5 @@ static void shrink_client(Client *client) {
 void front_shrink_buffers(Front *front) {
     for (uint32_t place = 0; place < front->clients_capacity; place++)
         if (front->clients[place] != NULL)
-            shrink_client(front->clients[place]);
+            client_shrink_buffers(front->clients[place]);
 }

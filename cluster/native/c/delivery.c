@@ -112,7 +112,7 @@ static Slice begin_delivery(Front *front, const Lane *lane, Reply *reply) {
     if (client->gone || client->must_close)
         return (Slice){"", 0};
     check_release(front, lane, reply);
-    client_adapt_window(client, reply->size - reply->skipped_size);
+    client_adapt_window(front, client, reply->size - reply->skipped_size);
     send_acknowledgements(front, client, &reply->owed);
     if (error != NULL) {
         append_text(&client->out, error);
@@ -122,11 +122,12 @@ static Slice begin_delivery(Front *front, const Lane *lane, Reply *reply) {
 }
 
 /* Make the lane's receive buffer the client's output, because copying the huge `text` would delay other clients. The
-   reply must be the first in that buffer. Returns false if the client's pending output does not fit in front of it. */
+   reply must be the first in that buffer. Returns false if the client's pending output does not fit in front of it,
+   or if most of the buffer belongs to other replies. */
 static bool move_buffer(Lane *lane, const Reply *reply, Slice text) {
     Buffer *received = &lane->received, *out = &reply->client->out, rest = {0};
     size_t before = (size_t)(text.data - buffer_start(received)), pending = buffer_size(out);
-    if (pending > before)
+    if (pending > before || received->begin > text.size || buffer_size(received) - reply->size > text.size)
         return false;
     buffer_append(&rest, buffer_start(received) + reply->size, buffer_size(received) - reply->size);
     memcpy(buffer_start(received) + before - pending, buffer_start(out), pending);
@@ -134,6 +135,8 @@ static bool move_buffer(Lane *lane, const Reply *reply, Slice text) {
     *out = *received;
     out->end = out->begin + before + text.size;
     out->begin += before - pending;
+    out->capacity = out->end;
+    out->data = reallocate(out->data, out->capacity); /* the memory budget counts no unused capacity */
     *received = rest;
     return true;
 }

@@ -51,13 +51,15 @@ static bool must_wait(const Front *front, const Client *client, const Request *r
     CommandKind kind = request->spec->kind;
     if (client->inflight == 0)
         return false;
+    if (!client_may_send_command(front, client))
+        return true;
     if (front->route == ROUTE_SHARDS)
         return sharding_must_wait(front, client, request);
     if (front->route == ROUTE_LEADER && forward_must_wait(front, client, request))
         return true;
     if (request->blocks && !client->transaction.is_open)
         return true;
-    if (!request->writes && kind == KIND_DATA && !client->transaction.is_open && !client_may_send_read(client))
+    if (!request->writes && kind == KIND_DATA && !client->transaction.is_open && !client_may_send_read(front, client))
         return true;
     if (client->lane == client->dedicated && client->lane->state != LANE_READY)
         return true; /* if the lane cannot be opened, only WATCH fails, and Python makes EXEC return null */
@@ -130,6 +132,8 @@ static bool take_command(Front *front, Client *client) {
         reason = REASON_PROTOCOL;
     else if (request.bytes.size > front->command_bytes_max || request.count > ARGS_MAX)
         reason = REASON_SIZE;
+    else if (length == INCOMPLETE && request.bytes.size >= LARGE_REPLY_BYTES && memory_is_short(front))
+        reason = REASON_BACKLOG;
     else if (length == INCOMPLETE && !client->ended)
         return false;
     else if (length == INCOMPLETE)
@@ -137,7 +141,11 @@ static bool take_command(Front *front, Client *client) {
     else if ((reason = classify_request(front, client, &request)) == REASON_NONE) {
         if (must_wait(front, client, &request))
             return false;
-        reason = dispatch(front, client, &request);
+        uint32_t inflight = client->inflight;
+        bool needs_admission = client->large_reply_bytes > 0 && !request.writes && memory_is_short(front);
+        reason = needs_admission ? REASON_BACKLOG : dispatch(front, client, &request);
+        if (client->inflight > inflight)
+            client_count_command(front, client, &request);
     } else if (reason == REASON_COMMAND && maybe_answer_from_cache(front, client, &request))
         reason = REASON_NONE;
     if (reason != REASON_NONE) {

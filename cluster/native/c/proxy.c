@@ -55,26 +55,27 @@ static void read_connection(Proxy *proxy, int index) {
 }
 
 /* Send what the socket accepts, and wait for the events that the connection needs next. Returns false on error. */
-static bool flush_connection(Proxy *proxy, int index) {
+static bool flush_connection(Proxy *proxy, const Front *front, int index) {
     MultiplexedConnection *connection = &proxy->connections[index];
     Multiplexer *multiplexer = &connection->multiplexer;
+    bool awaits_memory = !multiplexer->accepts && memory_is_full(front);
     if (buffer_size(&multiplexer->out) == 0 && connection->interest == EPOLLIN && !multiplexer_is_paused(multiplexer) &&
-        buffer_size(&multiplexer->input) == 0)
+        buffer_size(&multiplexer->input) == 0 && !awaits_memory)
         return true;
     if (!wire_send(&connection->wire, &multiplexer->out))
         return false;
     multiplexer_receive(multiplexer);
     uint32_t before = connection->interest;
-    connection->interest = (multiplexer_is_paused(multiplexer) ? 0 : EPOLLIN) |
+    connection->interest = (multiplexer_is_paused(multiplexer) || awaits_memory ? 0 : EPOLLIN) |
                            (wire_has_unsent(&connection->wire, &multiplexer->out) ? EPOLLOUT : 0);
     if (multiplexer->broken || connection->interest == before)
         return !multiplexer->broken;
     return watch(proxy, EPOLL_CTL_MOD, connection->wire.socket, IS_CONNECTION | (uint64_t)index, connection->interest);
 }
 
-void proxy_flush_connections(Proxy *proxy) {
+void proxy_flush_connections(Proxy *proxy, const Front *front) {
     for (int index = 0; index < proxy->count; index++)
-        if (is_live(&proxy->connections[index]) && !flush_connection(proxy, index))
+        if (is_live(&proxy->connections[index]) && !flush_connection(proxy, front, index))
             proxy_end_connection(proxy, index);
 }
 
@@ -130,7 +131,19 @@ static void read_upstream(Proxy *proxy, Front *front, Upstream *upstream) {
         end_upstream(proxy, front, upstream);
 }
 
+/* Start or stop reading from the upstream's socket. */
+static void set_reading(Proxy *proxy, const Upstream *upstream, bool is_reading) {
+    const Lane *lane = &upstream->lane;
+    uint32_t events = is_reading ? EPOLLIN | (lane->awaits_writable ? EPOLLOUT : 0) : 0;
+    if (lane->wire.socket >= 0)
+        watch(proxy, EPOLL_CTL_MOD, lane->wire.socket, IS_UPSTREAM | upstream->id, events);
+    if (!is_reading)
+        buffer_append(&proxy->paused, &upstream->id, sizeof upstream->id);
+}
+
 void proxy_flush_upstreams(Proxy *proxy, Front *front) {
+    for (Upstream *paused; !memory_is_full(front) && (paused = upstream_next(front, &proxy->paused)) != NULL;)
+        set_reading(proxy, paused, true);
     for (Upstream *upstream; (upstream = upstream_next(front, &front->upstreams.to_flush)) != NULL;) {
         Lane *lane = &upstream->lane;
         lane->must_flush = false;
@@ -158,7 +171,11 @@ static void on_upstream(Proxy *proxy, Front *front, uint64_t id) {
 
 void proxy_on_event(Proxy *proxy, Front *front, uint64_t id, uint32_t events) {
     int index = (int)(id & (MULTIPLEXED_MAX - 1));
-    if (id & IS_UPSTREAM)
+    bool must_pause = id & IS_UPSTREAM && !(events & (EPOLLHUP | EPOLLERR)) && memory_is_full(front);
+    const Upstream *upstream = must_pause ? upstream_find(front, id & ~IS_UPSTREAM) : NULL;
+    if (upstream != NULL)
+        set_reading(proxy, upstream, false);
+    else if (id & IS_UPSTREAM)
         on_upstream(proxy, front, id);
     else if (id & IS_CONNECTION && is_live(&proxy->connections[index]) && events & ~(uint32_t)EPOLLOUT)
         read_connection(proxy, index);

@@ -82,12 +82,12 @@ bool sharding_must_wait(const Front *front, const Client *client, const Request 
     if (buffer_size(&sharded->parts) >= PARTS_MAX * sizeof(uint16_t))
         return true;
     if (request->slot == SEVERAL_SLOTS)
-        return front->shards.keeps_total_order || !client_may_send_read(client);
+        return front->shards.keeps_total_order || !client_may_send_read(front, client);
     uint16_t shard = front->shards.owners[request->slot];
     if (front->shards.keeps_total_order && (sharded->split > 0 || shard != sharded->last_shard))
         return true;
     if (!request->writes)
-        return !client_may_send_read(client);
+        return !client_may_send_read(front, client);
     /* Python repeats a split read as a whole, which must then not see a later write. */
     return sharded->split > 0 || forward_has_unnumbered(sharded->links[shard].upstream);
 }
@@ -258,7 +258,7 @@ void sharding_deliver(Front *front, Client *client) {
         }
         size_t before = buffer_size(&client->out);
         take_oldest(front, sharded, client->must_close ? NULL : &client->out);
-        client_adapt_window(client, buffer_size(&client->out) - before);
+        client_adapt_window(front, client, buffer_size(&client->out) - before);
         client_answer(front, client, "", 0);
     }
     if (client->answered > answered && client->progress_us != 0)

@@ -11,6 +11,7 @@ enum {
     UNTAKEN_BYTES_MAX = 128 << 10, /* of a client's waiting input; then reading pauses */
     BLOCKED_BYTES_MAX = 16 << 20, /* the same in a blocking command, because a disconnect arrives behind the input */
     FORWARDED_BYTES_MAX = 1 << 20, /* the same behind forwarded commands, for the same reason */
+    CAPACITY_BYTES_MAX = 32 << 10, /* of a client's buffer; a larger one shrinks without waiting for a sweep */
     BACKPRESSURE_BYTES = 1 << 20,        /* of a client's unsent replies; then no more commands are accepted */
 };
 
@@ -82,10 +83,14 @@ static void lose_client(DataThread *thread, Client *client) {
 static bool may_read(const DataThread *thread, const Client *client) {
     if (client->ended || client->closing)
         return false;
-    size_t bytes_max = forward_is_in_flight(client) ? FORWARDED_BYTES_MAX : UNTAKEN_BYTES_MAX;
+    bool is_short = memory_is_short(&thread->front), waits = client->inflight > 0 || client->backpressured;
+    size_t bytes_max = is_short && waits ? READ_BYTES_MAX : UNTAKEN_BYTES_MAX;
+    bytes_max = forward_is_in_flight(client) ? FORWARDED_BYTES_MAX : bytes_max;
     bytes_max = client->blocking.waits ? BLOCKED_BYTES_MAX : bytes_max;
-    bytes_max = thread->front.policy.reads_ahead ? SIZE_MAX : bytes_max;
-    return client->holder == HANDED_OFF ? !client->python_notified : buffer_size(&client->input) < bytes_max;
+    bytes_max = thread->front.policy.reads_ahead && !is_short ? SIZE_MAX : bytes_max;
+    if (client->holder == HANDED_OFF)
+        return !client->python_notified && buffer_size(&client->input) < (is_short ? READ_BYTES_MAX : UNTAKEN_BYTES_MAX);
+    return buffer_size(&client->input) < bytes_max;
 }
 
 static bool has_unsent(const Client *client) { return wire_has_unsent(&client->wire, &client->out); }
@@ -110,6 +115,10 @@ static void send_replies(DataThread *thread, Client *client) {
         lose_client(thread, client);
     size_t left = buffer_size(&client->out);
     client->bytes_out += before - left;
+    /* Many clients may transfer much within one sweep, and the memory budget counts no unused capacity. */
+    if (client->out.capacity > CAPACITY_BYTES_MAX || client->input.capacity > CAPACITY_BYTES_MAX ||
+        client->reported_bytes > CAPACITY_BYTES_MAX)
+        client_shrink_buffers(client);
     if (client->backpressured != (left > BACKPRESSURE_BYTES)) {
         client->backpressured = left > BACKPRESSURE_BYTES;
         note(thread, client);
@@ -152,6 +161,7 @@ static void on_client(DataThread *thread, Client *client, uint32_t events) {
 
 static void serve_client(DataThread *thread, Client *client) {
     front_take_commands(&thread->front, client);
+    client_compact_input(&thread->front, client);
     send_replies(thread, client);
     bool has_input = buffer_size(&client->input) > 0 || buffer_size(&client->sharded.returned) > 0;
     if (client->holder == HANDED_OFF && !client->python_notified && (has_input || client->ended))
@@ -192,7 +202,9 @@ static void read_lane(DataThread *thread, Lane *lane) {
         fail_lane(thread, lane);
 }
 
-static int take_lane_events(DataThread *thread) {
+/* Handle the events of some lanes, and return their number. Unless it `must_read`, it leaves replies in the engine
+   while the clients' memory budget is full. */
+static int take_lane_events(DataThread *thread, bool must_read) {
     struct epoll_event events[EVENTS_MAX];
     Front *front = &thread->front;
     int count = sys()->epoll_wait(thread->lanes_epoll, events, EVENTS_MAX, 0);
@@ -202,7 +214,7 @@ static int take_lane_events(DataThread *thread) {
             fail_lane(thread, lane);
         else if (lane != NULL && events[i].events & EPOLLOUT)
             lane_enqueue(&front->to_flush, lane, &lane->must_flush);
-        if (lane != NULL && !lane->has_failed && events[i].events & ~(uint32_t)EPOLLOUT)
+        if (lane != NULL && !lane->has_failed && events[i].events & ~(uint32_t)EPOLLOUT && (must_read || !memory_is_full(front)))
             read_lane(thread, lane);
     }
     return count;
@@ -210,7 +222,7 @@ static int take_lane_events(DataThread *thread) {
 
 void thread_read_lanes(DataThread *thread) {
     for (size_t rounds = buffer_size(&thread->front.lanes) / sizeof(Lane *) / EVENTS_MAX + 1; rounds > 0; rounds--)
-        if (take_lane_events(thread) < EVENTS_MAX)
+        if (take_lane_events(thread, true) < EVENTS_MAX)
             return;
 }
 
@@ -232,7 +244,7 @@ static void write_lanes(DataThread *thread) {
             write_lane(thread, lane);
         proxy_flush_upstreams(&thread->proxy, &thread->front);
     }
-    proxy_flush_connections(&thread->proxy);
+    proxy_flush_connections(&thread->proxy, &thread->front);
 }
 
 /* -- the log ------------------------------------------------------------------------------------------------- */
@@ -322,7 +334,8 @@ void thread_prepare_wait(DataThread *thread) {
     bool has_log = log->runs && !log->stops;
     watched[WAKES] = (struct pollfd){thread->wakes_us, POLLIN, 0};
     watched[CLIENTS] = (struct pollfd){thread->epoll, POLLIN, 0};
-    watched[LANES] = (struct pollfd){thread->front.broken ? -1 : thread->lanes_epoll, POLLIN, 0};
+    bool reads_lanes = !thread->front.broken && !memory_is_full(&thread->front);
+    watched[LANES] = (struct pollfd){reads_lanes ? thread->lanes_epoll : -1, POLLIN, 0};
     watched[TAP] = (struct pollfd){has_log ? thread->tap : -1, POLLIN, 0};
     for (int i = 0; i < PEERS_MAX; i++) {
         watched[PEERS + i].fd = has_log && i < log->peers_count ? log->peers[i].wire.socket : -1;
@@ -340,7 +353,7 @@ static void take_events(DataThread *thread, const struct pollfd *watched) {
     if (watched[WAKES].revents != 0 && sys()->read(thread->wakes_us, &times, sizeof times) > 0)
         thread->are_woken = false;
     if (watched[LANES].revents != 0)
-        take_lane_events(thread);
+        take_lane_events(thread, false);
     if (log->runs && thread->tap >= 0 && thread->tap == watched[TAP].fd && watched[TAP].revents != 0)
         read_tap(thread);
     for (int i = 0; log->runs && i < log->peers_count; i++)

@@ -120,7 +120,11 @@ typedef struct {
     size_t reply_bytes;    /* of large replies that are still in a lane */
     size_t reported_bytes; /* the client's memory as Python last learnt it */
     bool has_grown;        /* queued in `grown` */
-    uint32_t read_window;  /* a read waits while this many commands are in flight; 0 before the first reply */
+    uint32_t read_window;  /* a read waits while more commands than this are in flight */
+    uint32_t extra_reads;  /* taken from the front's allowance, until nothing is in flight */
+    size_t command_bytes;  /* an estimate for the commands in flight */
+    size_t large_reply_bytes; /* the size of the last reply if that was large, and otherwise 0 */
+    size_t expected_bytes;    /* of the large replies to the reads in flight, and of the copies of the writes */
     /* Used by the data thread: */
     Wire wire;
     uint32_t interest; /* the events registered with epoll */

@@ -43,6 +43,20 @@ typedef struct {
     char cursor_mark[CURSOR_MARK_DIGITS + 1];
 } Policy;
 
+/* The state of the clients' memory budget. Python sets it; see `MemoryLimits` in native_core.py. */
+typedef struct {
+    int64_t admitted_bytes, readable_bytes;
+    size_t window_bytes;
+    uint32_t extra_reads;
+} MemoryLimits;
+
+/* The part of `MemoryLimits` that C has used since. */
+typedef struct {
+    size_t unreported_bytes; /* the growth of the clients in `grown` */
+    size_t expected_bytes;   /* the sum over all clients, like the next */
+    uint32_t extra_reads;
+} MemoryUse;
+
 /* Keys of other shards that were written while a script was in flight (cluster/shard/cross_shard_writes.py). */
 typedef struct {
     uint64_t first, last; /* the end offsets of the first and the last such effect; 0 if there was none */
@@ -61,6 +75,8 @@ typedef struct {
     ScriptTable scripts;
     ReplyCache cache;
     Policy policy;
+    MemoryLimits memory_limits;
+    MemoryUse memory_use;
     Route route;
     uint8_t served[SLOT_BITMAP_BYTES], owned[SLOT_BITMAP_BYTES]; /* a slot that is being migrated is only owned */
     size_t command_bytes_max, transaction_bytes_max;             /* larger ones go to Python */
@@ -142,8 +158,17 @@ void client_report_growth(Front *front, Client *client); /* queues the client in
 /* Count `size` bytes of a large reply as its client's memory. Returns false if nobody will read the reply. */
 bool reply_charge(Front *front, Reply *reply, size_t size);
 void lane_discard(Lane *lane, size_t size); /* removes `size` received bytes at the position `scanned` */
-bool client_may_send_read(const Client *client);
-void client_adapt_window(Client *client, size_t reply_size);
+/* Return whether Python must admit large commands and reads with large replies, because little memory is left. */
+bool memory_is_short(const Front *front);
+bool memory_is_full(const Front *front); /* whether no replies and messages may be read now */
+bool client_may_send_command(const Front *front, const Client *client); /* judged by the size of those in flight */
+bool client_may_send_read(const Front *front, const Client *client);
+size_t client_expected_reply_bytes(const Client *client); /* the size to assume for the reply to its next read */
+void client_count_command(Front *front, Client *client, const Request *request); /* after it has been sent */
+void client_count_answer(Front *front, Client *client); /* before `inflight` is decremented */
+void client_adapt_window(const Front *front, Client *client, size_t reply_size);
+void client_compact_input(const Front *front, Client *client); /* frees what was taken, if memory is short */
+void client_shrink_buffers(Client *client); /* frees the unused capacity of the client's buffers */
 void front_shrink_buffers(Front *front); /* frees the unused capacity of all clients' buffers */
 
 /* -- dispatch.c -- */

@@ -1,29 +1,56 @@
-"""The node-wide budget for the memory that clients hold: unread replies, incomplete commands and so on.
+"""The budget for the memory that the clients of a process hold, such as unread replies and partial commands.
 
-There are two limits. Beyond either, the clients that hold the most are disconnected until the rest fit.
+The process slows clients down before it disconnects any. The steps are:
 
-1. All clients together may hold `bytes_max`. This is enforced as soon as a client grows.
-2. Stalled clients together may hold a quarter of that. A client is stalled if it has transferred less than
-   1 % of what it holds in `STALL_S` seconds, and does not wait for the node. So a client that reads a huge
-   reply never causes the disconnection of smaller clients that pause.
+1. The clients that hold memory share a quarter of `bytes_max` for their windows of commands in flight
+   (front/session/read_window.py).
+2. A large command, or a read by a client whose last reply was large, first needs a reservation. It waits
+   while five eighths of the budget are held or reserved. Other commands are not delayed.
+3. Replies can be larger than expected. Beyond `bytes_max`, the process stops reading from the engine or the
+   primary until clients have read their output. That delays all clients, so it may take only `PAUSE_US_MAX`.
+4. If that does not help, the clients that hold the most are disconnected until the rest fit.
+
+Stalled clients together may hold only a quarter of the budget. A client is stalled if it has transferred less
+than 1 % of what it holds in `STALL_S` seconds, and does not wait for the node. So a client that reads a huge
+reply never causes the disconnection of smaller clients that pause.
 
 Only clients that hold at least `GROWTH_BYTES_MIN` are tracked, so the work does not grow with the number of
-ordinary clients. Time is counted in sweeps, so a node that was suspended disconnects nobody for that.
+ordinary clients. Time is counted in sweeps and polls, so a node that was suspended disconnects nobody for it.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
-from azimuth.cluster.front.session.memory_usage import memory_usage
+from azimuth.cluster.front.engine.client_errors import call_for
+from azimuth.cluster.front.engine.memory_meter import (
+    EXTRA_READS_MAX,
+    GROWTH_BYTES_MIN,
+    WINDOW_BYTES_MAX,
+    FlowControl,
+)
+from azimuth.cluster.front.engine.native_core import MemoryLimits
+from azimuth.cluster.front.session.memory_usage import MemoryUsage, memory_usage
+from azimuth.cluster.front.session.pipeline import Stall
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.types import Log
+from azimuth.cluster.node.clients.forwarder import ForwarderHost
+from azimuth.cluster.types import Log, Subscribers
 
 STALL_S: Final = 5
 STALLED_SHARE: Final = 4  # stalled clients get 1/4 of the budget
 PROGRESS_SHARE: Final = 100  # to transfer 1/100 of the held bytes is progress
 RECHECK_SHARE: Final = 32  # all clients are measured again at most once per 1/32 of the budget in growth
+WINDOWS_SHARE: Final = 4  # the windows of all clients get 1/4 of the budget
+WINDOWS_MIN: Final = 8  # among which that share is divided
+BYTES_PER_EXTRA_READ: Final = 4 << 20  # of the budget
+ADMITTED_FRACTION: Final = 5 / 8  # of the budget, up to which large transfers start
+RESERVATION_SHARE: Final = 2  # one transfer reserves at most 1/2 of the budget, so that it can fit
+LARGEST_SHARE: Final = 4  # one client counts with at most 1/4 of the budget there, or it could block the rest
+OVERRUN_FRACTION: Final = 9 / 8  # of the budget, beyond which clients are disconnected without a pause
+PAUSE_US_MAX: Final = 1_000_000
+PAUSE_US_PER_S: Final = 100_000  # how fast a used pause becomes available again
+POLL_US: Final = 2_000  # between measurements, while clients or lanes wait
+POLL_US_PER_ACCOUNT: Final = 100  # so that measuring takes a bounded share of the time
 
 
 @dataclass(slots=True)
@@ -31,71 +58,189 @@ class _Account:
     """The last known state of a client that holds memory."""
 
     held_bytes: int = 0  # may be too high, because only growth is reported
+    reserved_bytes: int = 0  # what the client may hold during its present large transfer
     transferred_bytes: int = 0  # when the client last made progress
     stalled_s: int = 0
 
+    @property
+    def claimed_bytes(self) -> int:
+        return max(self.held_bytes, self.reserved_bytes)
+
 
 class MemoryBudget:
-    """The memory accounts of a node's clients."""
+    """The memory accounts of the clients of a node or a router."""
 
-    def __init__(self, bytes_max: int, call_soon: Callable[[Callable[[], None]], None], log: Log) -> None:
+    def __init__(self, bytes_max: int, host: ForwarderHost, log: Log) -> None:
         self.bytes_max = bytes_max
         self.held_bytes = 0  # the sum of the accounts
         self.peak_bytes = 0  # of `held_bytes`, since the runtime last reset it
         self.evicted = 0  # clients since the node started
-        self._call_soon = call_soon
+        self.flow = FlowControl()
+        self.on_measured = Subscribers[[]]()
+        self.native_pending_bytes: Callable[[], int] = lambda: 0  # set by the native path
+        self._host = host
         self._log = log
         self._accounts: dict[Session, _Account] = {}
-        self._checked_bytes = 0  # `held_bytes` after all clients were last measured
-        self._is_check_due = False
+        self._claimed_bytes = 0  # the sum of the accounts
+        self._exempt_bytes = 0  # of the largest account, beyond its share
+        self._checked_bytes = 0  # `_claimed_bytes` after all clients were last measured
+        self._waiting: dict[Session, int] = {}  # the sizes of the reservations that wait, oldest first
+        self._pause_left_us = PAUSE_US_MAX
+        self._is_check_due = self._is_poll_due = False
+        self._update_flow()
+
+    @property
+    def native_limits(self) -> MemoryLimits:
+        flow, readable_bytes = self.flow, self.bytes_max - self.held_bytes
+        return MemoryLimits(self._unclaimed_bytes, readable_bytes, flow.window_bytes, flow.extra_reads_max)
+
+    @property
+    def _unclaimed_bytes(self) -> int:
+        return int(self.bytes_max * ADMITTED_FRACTION) + self._exempt_bytes - self._claimed_bytes
+
+    @property
+    def _room_bytes(self) -> int:
+        """How much more memory large transfers may reserve."""
+        return self._unclaimed_bytes - self.native_pending_bytes()
+
+    # -- events ------------------------------------------------------------------------------------------
 
     def on_growth(self, session: Session) -> None:
         """Measure a client that may hold more memory than before."""
         if not session.memory.is_closed:
-            self._record(session, memory_usage(session).held_bytes)
-            self._schedule_check_if_full()
+            self._record_usage(session, memory_usage(session), is_in_transfer=True)
+            self._schedule_check_if_short()
 
-    def on_native_growth(self, session: Session, held_bytes: int) -> None:
+    def on_native_growth(self, session: object, held_bytes: int) -> None:
         """Record that C has held `held_bytes` for a client. The client is not measured, because C would then
         report each of its large replies."""
+        if not isinstance(session, Session) or session.memory.is_closed:  # a refused connection has none
+            return
         account = self._accounts.get(session)
-        if not session.memory.is_closed and (account is None or held_bytes > account.held_bytes):
+        if account is None or held_bytes > account.held_bytes:
             self._record(session, held_bytes)
-            self._schedule_check_if_full()
+            self._schedule_check_if_short()
 
     def on_closed(self, session: Session) -> None:
         session.memory.is_closed = True
-        self._record(session, 0)
+        self._waiting.pop(session, None)
+        self._record(session, 0, reserved_bytes=0)
 
     def sweep(self) -> None:
-        """Measure the tracked clients, and enforce both limits. The caller must call this once a second."""
+        """Measure the tracked clients, and enforce the limits. The caller must call this once a second."""
+        self._pause_left_us = min(PAUSE_US_MAX, self._pause_left_us + PAUSE_US_PER_S)
         self._enforce(seconds=1)
 
-    def _record(self, session: Session, held_bytes: int) -> None:
+    def _record_usage(self, session: Session, usage: MemoryUsage, *, is_in_transfer: bool) -> None:
+        """Record a measurement. A reservation ends with its transfer, and covers at least the copies."""
+        account = self._accounts.get(session)
+        reserved_bytes = account.reserved_bytes if account is not None and is_in_transfer else 0
+        if usage.copied_bytes:
+            reserved_bytes = max(reserved_bytes, usage.held_bytes + usage.copied_bytes)
+        self._record(session, usage.held_bytes, reserved_bytes=reserved_bytes)
+
+    def _record(self, session: Session, held_bytes: int, *, reserved_bytes: int | None = None) -> None:
+        """Update the client's account. Its reservation stays unless `reserved_bytes` is given."""
         account = self._accounts.get(session) or _Account()
         self.held_bytes -= account.held_bytes
-        if held_bytes < GROWTH_BYTES_MIN:
-            self._accounts.pop(session, None)
-            return
-        account.held_bytes = held_bytes
-        self.held_bytes += held_bytes
+        self._claimed_bytes -= account.claimed_bytes
+        account.held_bytes = held_bytes if held_bytes >= GROWTH_BYTES_MIN else 0
+        if reserved_bytes is not None:
+            account.reserved_bytes = reserved_bytes
+        self.held_bytes += account.held_bytes
+        self._claimed_bytes += account.claimed_bytes
         self.peak_bytes = max(self.peak_bytes, self.held_bytes)
-        self._accounts[session] = account
+        if account.claimed_bytes:
+            self._accounts[session] = account
+        else:
+            self._accounts.pop(session, None)
+        self._update_flow()
 
-    def _schedule_check_if_full(self) -> None:
+    # -- reservations ------------------------------------------------------------------------------------
+
+    def maybe_reserve(self, session: Session, size: int) -> bool:
+        """Reserve `size` bytes for a large transfer, in addition to what the client holds. Returns False if
+        the client must wait; its pipeline is then resumed with `on_memory_reserved`."""
+        if session.memory.is_closed:
+            return True
+        size = min(size, self.bytes_max // RESERVATION_SHARE)
+        if session not in self._waiting and self._fits(session, size):
+            self._reserve(session, size)
+            return True
+        if not self._waiting:
+            self._schedule_check()
+        self._waiting[session] = size
+        return False
+
+    def _fits(self, session: Session, size: int) -> bool:
+        account = self._accounts.get(session) or _Account()
+        return account.held_bytes + size - account.claimed_bytes <= self._room_bytes
+
+    def _reserve(self, session: Session, size: int) -> None:
+        held_bytes = self._accounts[session].held_bytes if session in self._accounts else 0
+        self._record(session, held_bytes, reserved_bytes=held_bytes + size)
+
+    def _admit_waiting(self, *, must_admit_one: bool) -> None:
+        """Resume the clients whose reservations fit. With `must_admit_one`, the oldest need not fit."""
+        for session in list(self._waiting):
+            size = self._waiting.get(session)  # resuming one client may disconnect another
+            if size is not None and (must_admit_one or self._fits(session, size)):
+                must_admit_one = False
+                del self._waiting[session]
+                self._reserve(session, size)
+                call_for(session, session.pipeline.on_memory_reserved)
+
+    # -- enforcement -------------------------------------------------------------------------------------
+
+    def _schedule_check_if_short(self) -> None:
+        has_grown = self._claimed_bytes > self._checked_bytes + self.bytes_max // RECHECK_SHARE
+        if (has_grown and self._room_bytes < 0) or (self.flow.is_full and not self._is_poll_due):
+            self._schedule_check()
+
+    def _schedule_check(self) -> None:
         """Enforce the limits in the next iteration of the event loop, because the caller may be in the middle
         of handling a client."""
-        threshold = max(self.bytes_max, self._checked_bytes + self.bytes_max // RECHECK_SHARE)
-        if self.held_bytes > threshold and not self._is_check_due:
+        if not self._is_check_due:
             self._is_check_due = True
-            self._call_soon(self._check)
+            self._host.call_soon(self._check)
 
     def _check(self) -> None:
         self._is_check_due = False
         self._enforce(seconds=0)
 
+    def _poll(self, delay_us: int) -> None:
+        self._is_poll_due = False
+        if self.flow.is_full:
+            self._pause_left_us = max(0, self._pause_left_us - delay_us)
+        self._enforce(seconds=0)
+
     def _enforce(self, *, seconds: int) -> None:
-        """Measure the tracked clients after `seconds` more seconds, and disconnect those beyond a limit."""
+        """Measure the tracked clients after `seconds` more seconds, disconnect those beyond a limit, and
+        resume the clients and lanes for which there is memory."""
+        unsent_bytes, is_any_active = self._measure(seconds)
+        stalled = [session for session, account in self._accounts.items() if account.stalled_s >= STALL_S]
+        self._evict_largest(stalled, self.bytes_max // STALLED_SHARE, "stalled clients hold too much memory")
+        can_drain = self.held_bytes <= min(self.bytes_max + unsent_bytes, self.bytes_max * OVERRUN_FRACTION)
+        if not (can_drain and self._pause_left_us):
+            self._evict_largest(list(self._accounts), self.bytes_max, "clients hold too much memory")
+        largest_bytes = max((account.held_bytes for account in self._accounts.values()), default=0)
+        self._exempt_bytes = max(0, largest_bytes - self.bytes_max // LARGEST_SHARE)
+        self._update_flow()
+        if not self.flow.is_full:
+            while self.flow.paused_lanes:
+                self.flow.paused_lanes.pop()()
+            self._admit_waiting(must_admit_one=seconds > 0 or not is_any_active)
+        self._checked_bytes = self._claimed_bytes
+        self.on_measured.notify()
+        if (self._waiting or self.flow.is_full) and not self._is_poll_due:
+            self._is_poll_due = True
+            delay_us = POLL_US + POLL_US_PER_ACCOUNT * len(self._accounts)
+            self._host.call_later(delay_us, lambda: self._poll(delay_us))
+
+    def _measure(self, seconds: int) -> tuple[int, bool]:
+        """Update all accounts, and end the reservations that are not in use. Returns the size of the unsent
+        output, and whether any client is in a transfer whose end will free memory."""
+        unsent_bytes, is_any_active = 0, self.native_pending_bytes() > self.bytes_max // RECHECK_SHARE
         for session, account in list(self._accounts.items()):
             usage = memory_usage(session)
             progress = usage.transferred_bytes - account.transferred_bytes
@@ -103,11 +248,18 @@ class MemoryBudget:
                 account.transferred_bytes, account.stalled_s = usage.transferred_bytes, 0
             else:
                 account.stalled_s += seconds
-            self._record(session, usage.held_bytes)
-        stalled = [session for session, account in self._accounts.items() if account.stalled_s >= STALL_S]
-        self._evict_largest(stalled, self.bytes_max // STALLED_SHARE, "stalled clients hold too much memory")
-        self._evict_largest(list(self._accounts), self.bytes_max, "clients hold too much memory")
-        self._checked_bytes = self.held_bytes
+            is_sending = session.pipeline.has_input_reserved and account.stalled_s <= 1
+            is_in_transfer = usage.is_executing or is_sending or session.pipeline.stall is Stall.TURN
+            self._record_usage(session, usage, is_in_transfer=is_in_transfer)
+            unsent_bytes += usage.unsent_bytes
+            is_any_active |= is_in_transfer or usage.unsent_bytes > 0
+        return unsent_bytes, is_any_active
+
+    def _update_flow(self) -> None:
+        self.flow.is_short, self.flow.is_full = self._room_bytes < 0, self.held_bytes > self.bytes_max
+        window_bytes = self.bytes_max // WINDOWS_SHARE // max(WINDOWS_MIN, len(self._accounts))
+        self.flow.window_bytes = max(GROWTH_BYTES_MIN, min(WINDOW_BYTES_MAX, window_bytes))
+        self.flow.extra_reads_max = min(EXTRA_READS_MAX, self.bytes_max // BYTES_PER_EXTRA_READ)
 
     def _evict_largest(self, sessions: list[Session], bytes_max: int, reason: str) -> None:
         """Disconnect the largest of `sessions` until the others hold at most `bytes_max` together."""

@@ -29,7 +29,7 @@ class NativeHost:
         self._context = context
         self._lanes = lanes
         self._cross_shard = cross_shard
-        self._memory_budget = memory_budget
+        self.memory_budget = memory_budget
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._context.host.call_soon(callback)
@@ -48,10 +48,6 @@ class NativeHost:
 
     def on_stray_keys(self, keys: Sequence[bytes]) -> None:
         self._cross_shard.on_stray_keys(keys)
-
-    def on_native_growth(self, session: object, held_bytes: int) -> None:
-        if isinstance(session, Session):  # a refused connection has none
-            self._memory_budget.on_native_growth(session, held_bytes)
 
     def check_engine_links(self, is_shared: bool = False) -> None:
         self._lanes.check_engine_links(is_shared)

@@ -33,7 +33,7 @@ class OpenSessions:
         memory_bytes_max: int,
     ) -> None:
         """Start without sessions. `forwarder` is None at a node in Redis cluster mode."""
-        self.memory_budget = MemoryBudget(memory_bytes_max, host.call_soon, log)
+        self.memory_budget = MemoryBudget(memory_bytes_max, host, log)
         self.pending_logins = PendingLogins(host.now_us, log)
         self.connection_limit = ConnectionLimit(sessions_max, sessions, self.pending_logins)
         self._host = host

@@ -1,19 +1,84 @@
-"""Returns the memory that clients have released to the kernel. The allocator would otherwise keep it, and the
-node would stay at its peak size after a burst of unread replies."""
+"""Chooses the default budget for the memory of clients, and returns what they have released to the kernel.
+
+A process may grow by twice its budget. For a node that is a quarter of its memory, which is half of what
+node.py reserves for the process on a small machine, and less than an engine leaves free on a large one.
+"""
 
 import asyncio
+import os
+from collections.abc import Iterable
 from typing import Final
 
+from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX, COMMANDS_IN_BUDGET
 from azimuth.cluster.node.clients.memory_budget import STALLED_SHARE, MemoryBudget
+from azimuth.cluster.runtime.memory.limits import MemoryPool, process_memory
 from azimuth.cluster.runtime.system.process_setup import release_free_memory
 
-INTERVAL_S: Final = 1.0
+DELAY_S: Final = 1.0  # until the buffers of evicted clients have been freed
+GROWTH_SHARE: Final = 8  # the process must grow by 1/8 of the budget between two releases
+NODE_SHARE: Final = 8  # a node's clients get 1/8 of its memory
+ROUTER_SHARE: Final = 3  # those of a router get 1/3 of what its idle process leaves
+ROUTER_PROCESS_BYTES: Final = 64 << 20
+ROUTER_BUDGET_BYTES_MIN: Final = 16 << 20
+
+
+def default_node_budget(memory_bytes: int, command_bytes_max: int) -> int:
+    """Return the default budget for the clients of a node that shares `memory_bytes` with its engine."""
+    return max(
+        min(memory_bytes // NODE_SHARE, CLIENT_MEMORY_BYTES_MAX), COMMANDS_IN_BUDGET * command_bytes_max
+    )
+
+
+def kept_bytes(budget_bytes: int) -> int:
+    """Return how much free memory a node's allocator may keep for reuse. A small budget leaves less room for
+    that, because the log's caches have a fixed size."""
+    return budget_bytes // (2 if budget_bytes >= CLIENT_MEMORY_BYTES_MAX else 4)
+
+
+def largest_router_budget(pools: Iterable[MemoryPool]) -> int:
+    """Return the largest budget for clients that a router with these memory limits takes by itself."""
+    free_bytes = min(pool.total_bytes for pool in pools) - ROUTER_PROCESS_BYTES
+    return max(free_bytes // ROUTER_SHARE, ROUTER_BUDGET_BYTES_MIN)
+
+
+class MemoryRelease:
+    """The decision when to return free memory to the kernel. The allocator would otherwise keep it, and each
+    thread would stay at its own peak. A release costs page faults later, so it needs one of two reasons:
+    clients hold much less than before, or the process has grown by more than the budget."""
+
+    def __init__(self, budget: MemoryBudget, loop: asyncio.AbstractEventLoop) -> None:
+        self._budget = budget
+        self._loop = loop
+        self._initial_bytes = self._released_at_bytes = _resident_bytes()
+        self._is_release_due = False
+
+    def check(self) -> None:
+        """Release free memory if there is a reason. The caller must call this whenever the budget has
+        measured its clients."""
+        budget = self._budget
+        if (
+            budget.peak_bytes - budget.held_bytes > budget.bytes_max // STALLED_SHARE
+            and not self._is_release_due
+        ):
+            budget.peak_bytes, self._is_release_due = budget.held_bytes, True
+            self._loop.call_later(DELAY_S, self._release_after_delay)
+        grown_bytes = self._released_at_bytes + budget.bytes_max // GROWTH_SHARE
+        if _resident_bytes() > max(self._initial_bytes + budget.bytes_max, grown_bytes):
+            self._release()
+
+    def _release_after_delay(self) -> None:
+        self._is_release_due = False
+        self._release()
+
+    def _release(self) -> None:
+        release_free_memory()
+        self._released_at_bytes = _resident_bytes()
+
+
+def _resident_bytes() -> int:
+    return process_memory(os.getpid()).resident_bytes
 
 
 def release_client_memory(budget: MemoryBudget, loop: asyncio.AbstractEventLoop) -> None:
-    """Check every `INTERVAL_S` whether clients hold much less than at their peak, and if so release the free
-    memory. The release follows one interval later, when the buffers of evicted clients have been freed."""
-    if budget.peak_bytes - budget.held_bytes > budget.bytes_max // STALLED_SHARE:
-        budget.peak_bytes = budget.held_bytes
-        loop.call_later(INTERVAL_S, release_free_memory)
-    loop.call_later(INTERVAL_S, release_client_memory, budget, loop)
+    """Return the memory that clients have released to the kernel from now on."""
+    budget.on_measured.add(MemoryRelease(budget, loop).check)

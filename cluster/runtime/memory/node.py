@@ -71,9 +71,7 @@ def _pool_budget(
     node: NodeSpec, on_host: list[NodeSpec], engines: Counter[ShardId], pool: MemoryPool
 ) -> MemoryBudget:
     """Compute the budget of `node` in one pool. `engines` is the number of engines of each shard."""
-    # A cgroup that is named after the node, as its systemd unit is, holds no other node.
-    sharing = [node] if node.id in pool.cgroup else on_host
-    total = pool.total_bytes * (1 if pool.cgroup else HOST_FRACTION)
+    sharing, total = _nodes_in_pool(node, on_host, pool), _usable_bytes(pool)
     for_engines = max(total - NODE_PROCESS_BYTES * len(sharing), total / 2)
     copies = sum(2 if engines[other.shard] == 1 else 1 for other in sharing if not other.journal_only)
     engines_of_shard = sum(other.shard == node.shard and not other.journal_only for other in sharing)
@@ -83,6 +81,22 @@ def _pool_budget(
         pool.name,
         int(for_engines / copies * CEILING_FRACTION),
     )
+
+
+def _nodes_in_pool(node: NodeSpec, on_host: list[NodeSpec], pool: MemoryPool) -> list[NodeSpec]:
+    """Return the nodes that share `pool`. A cgroup that is named after the node, as its systemd unit is,
+    holds no other node."""
+    return [node] if node.id in pool.cgroup else on_host
+
+
+def _usable_bytes(pool: MemoryPool) -> float:
+    return pool.total_bytes * (1 if pool.cgroup else HOST_FRACTION)
+
+
+def share_bytes(node: NodeSpec, nodes: Iterable[NodeSpec], pools: Iterable[MemoryPool]) -> int:
+    """Return the memory of `node` and its engine if the nodes in each pool divide that pool equally."""
+    on_host = [node, *(other for other in nodes if other.id != node.id and is_same_host(node, other))]
+    return int(min(_usable_bytes(pool) / len(_nodes_in_pool(node, on_host, pool)) for pool in pools))
 
 
 def is_same_host(one: NodeSpec, other: NodeSpec) -> bool:

@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
+from typing import Final
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import Lane
@@ -14,9 +15,11 @@ from azimuth.cluster.runtime.net.listener import prepare
 from azimuth.cluster.runtime.net.native_sockets import SocketDialer
 from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.security.tls import Identity, Reloaded, identity
-from azimuth.cluster.runtime.security.tls_layer import Tls
+from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
 from azimuth.cluster.runtime.valkey.connections import LaneLink
 from azimuth.cluster.types import Log, NodeId
+
+DIAL_S_MAX: Final = 60.0
 
 
 class FrontLinks:
@@ -58,14 +61,12 @@ class FrontLinks:
         return link
 
     async def _dial(self, link: LaneLink, node: NodeSpec) -> None:
-        context = None if self._context is None else self._context()
-        name = None if context is None else identity(self._topology().cluster_id, node.id)
         try:
-            connection = await self._resolver.connect(node.host, node.port)
+            connection, tls = await asyncio.wait_for(self._open_socket(node.id), DIAL_S_MAX)
             await self._loop.create_connection(
-                lambda: link, sock=connection, ssl=context, server_hostname=name
+                lambda: link if tls is None else TlsLayer(tls, link), sock=connection
             )
-        except OSError:  # includes TLS errors
+        except OSError:  # includes TLS errors and the timeout
             link.end()
 
     async def _open_socket(self, to: NodeId) -> tuple[socket.socket, Tls | None]:

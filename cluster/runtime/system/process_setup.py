@@ -72,8 +72,8 @@ def raise_descriptors(sessions_max: int, beside: int) -> int:
     return max(1, min(sessions_max, (soft - beside) // DESCRIPTORS_A_SESSION))
 
 
-def keep_memory() -> None:
-    """Make glibc's allocator keep up to MEMORY_KEPT_BYTES of freed memory for reuse.
+def keep_memory(kept_bytes: int) -> None:
+    """Make glibc's allocator keep up to `kept_bytes` of freed memory for reuse.
 
     By default, glibc returns large freed blocks to the kernel, so each new large allocation causes page
     faults. When a large value is copied, those faults take six times as long as the copy itself. Does nothing
@@ -82,7 +82,7 @@ def keep_memory() -> None:
     with suppress(OSError, AttributeError):
         libc = ctypes.CDLL(None)
         libc.mallopt(M_MMAP_THRESHOLD, 1 << 30)
-        libc.mallopt(M_TRIM_THRESHOLD, MEMORY_KEPT_BYTES)
+        libc.mallopt(M_TRIM_THRESHOLD, min(kept_bytes, MEMORY_KEPT_BYTES))
 
 
 def release_free_memory() -> None:

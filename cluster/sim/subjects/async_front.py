@@ -16,6 +16,7 @@ from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.routes import NodeReport
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
+from azimuth.cluster.front.engine.memory_meter import FlowControl
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.users import DEFAULT
@@ -73,6 +74,7 @@ class AsyncFront:
         self.parameters = Parameters(None)
         self.users = self.lanes = self.cross_shard = self.replicas = self
         self.engine_host = self.info = self.psync = self.memory_budget = self
+        self.flow = FlowControl()
         self.slow_clients = SlowClients()
         self.server_state = SharedServerState(is_unavailable=lambda: False, routes_to_shards=lambda: False)
         self.errors = Counter[str]()
@@ -157,6 +159,9 @@ class AsyncFront:
 
     def on_growth(self, session: Session) -> None:
         """Do nothing, because this front has no memory budget."""
+
+    def maybe_reserve(self, session: Session, size: int) -> bool:
+        return True
 
     def answer(self, session: Session, spec: CommandSpec, args: list[bytes]) -> bytes:
         return ANSWERS[spec.name](session, args, self)

@@ -11,7 +11,7 @@ import resource, sys
 from azimuth.cluster.runtime.system.process_setup import keep_memory
 
 if sys.argv[1] == "keep":
-    keep_memory()
+    keep_memory(256 << 20)
 
 def faults(size):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt

@@ -1,0 +1,173 @@
+"""Loads with which many clients make a server hold memory, and the measurement of the server's growth."""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import hiredis
+import psutil
+
+from tests.support.waiting import DEADLINE_S
+
+KB, MB = 1 << 10, 1 << 20
+KEY, VALUE = "page", bytes(MB)
+REPLY = b"$%d\r\n%b\r\n" % (len(VALUE), VALUE)
+LOST = (OSError, asyncio.IncompleteReadError)
+
+
+class Client(NamedTuple):
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+
+    def send(self, *words, times=1) -> None:
+        self.writer.write(hiredis.pack_command(words) * times)
+
+    async def expect(self, reply: bytes) -> None:
+        assert await self.reader.readexactly(len(reply)) == reply
+
+
+@dataclass
+class Server:
+    """The port to which a load connects. `KEY` must have `VALUE` there."""
+
+    address: tuple[str, int]
+    context: ssl.SSLContext | None
+    clients: list[Client] = field(default_factory=list)
+
+    async def connect(self, count: int) -> list[Client]:
+        """Open connections whose sockets hold little, so that the server must keep what they do not read."""
+        for _ in range(count):
+            connection = socket.socket()
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * KB)
+            connection.connect(self.address)
+            name = self.address[0] if self.context else None
+            client = Client(
+                *await asyncio.open_connection(sock=connection, ssl=self.context, server_hostname=name)
+            )
+            self.clients.append(client)
+            client.send("EXISTS", KEY)
+            await client.expect(b":1\r\n")
+        return self.clients[-count:]
+
+
+async def count_disconnected(clients: list[Client], act: Callable[[Client], Awaitable[None]]) -> int:
+    """Let all clients `act` at once, and return how many of them the server has disconnected."""
+
+    async def is_disconnected(client: Client) -> bool:
+        with suppress(*LOST):
+            await act(client)
+            return False
+        return True
+
+    return sum(await asyncio.gather(*map(is_disconnected, clients)))
+
+
+# -- the loads; each returns how many of its clients were disconnected ---------------------------------------
+
+
+async def idle_after_large_replies(server: Server) -> int:
+    for client in await server.connect(200):
+        client.send("GET", KEY)
+        await client.expect(REPLY)
+    return 0
+
+
+async def idle_after_large_requests(server: Server) -> int:
+    for client in await server.connect(200):
+        client.send("EXISTS", VALUE)
+        await client.expect(b":0\r\n")
+    return 0
+
+
+async def slow_readers(server: Server) -> int:
+    """Read pipelined replies of five times the budget, more slowly than the engine writes them."""
+
+    async def read(client: Client) -> None:
+        client.send("GET", KEY, times=8)
+        for _ in range(8):
+            await asyncio.sleep(0.2)
+            await client.expect(REPLY)
+
+    return await count_disconnected(await server.connect(40), read)
+
+
+async def stalled_readers(server: Server) -> int:
+    """Request large replies, and read none until the server has had to hold them for a while."""
+
+    async def read(client: Client) -> None:
+        client.send("GET", KEY, times=50)
+        await asyncio.sleep(3)
+        await client.expect(REPLY)
+
+    return await count_disconnected(await server.connect(100), read)
+
+
+async def large_writers(server: Server) -> int:
+    async def write(client: Client) -> None:
+        client.send("SET", "written", VALUE)
+        await client.expect(b"+OK\r\n")
+
+    return await count_disconnected(await server.connect(150), write)
+
+
+async def pipelining_writers(server: Server) -> int:
+    """Write values that are small enough for the native path."""
+
+    async def write(client: Client) -> None:
+        client.send("SET", "written", VALUE[: 10 * KB], times=200)
+        await client.expect(b"+OK\r\n" * 200)
+
+    return await count_disconnected(await server.connect(40), write)
+
+
+async def open_transactions(server: Server) -> int:
+    async def queue(client: Client) -> None:
+        client.send("MULTI")
+        client.send("EXISTS", VALUE[: 50 * KB], times=30)
+        await client.expect(b"+OK\r\n" + b"+QUEUED\r\n" * 30)
+
+    return await count_disconnected(await server.connect(100), queue)
+
+
+async def slow_subscribers(server: Server) -> int:
+    *subscribers, publisher = await server.connect(31)
+    for subscriber in subscribers:
+        subscriber.send("SUBSCRIBE", "news")
+        await subscriber.expect(b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n")
+    for _ in range(100):
+        publisher.send("PUBLISH", "news", VALUE[: 100 * KB])
+        assert (await publisher.reader.readline()).startswith(b":")
+
+    async def read(subscriber: Client) -> None:
+        await subscriber.reader.readexactly(100 * 100 * KB)
+
+    return await count_disconnected(subscribers, read)
+
+
+Load = Callable[[Server], Awaitable[int]]
+
+
+class Outcome(NamedTuple):
+    peak_bytes: list[int]  # the highest resident memory of each process
+    disconnected: int
+
+
+def measure(load: Load, server: Server, processes: list[psutil.Process]) -> Outcome:
+    """Run `load`, and watch the resident memory of `processes` meanwhile."""
+
+    async def run() -> Outcome:
+        highest = [process.memory_info().rss for process in processes]
+        task = asyncio.create_task(asyncio.wait_for(load(server), 4 * DEADLINE_S))
+        while not task.done():
+            await asyncio.wait([task], timeout=0.01)
+            highest = [max(size, one.memory_info().rss) for size, one in zip(highest, processes, strict=True)]
+        while server.clients:
+            server.clients.pop().writer.transport.abort()
+        await asyncio.sleep(0)
+        return Outcome(highest, task.result())
+
+    return asyncio.run(run())

@@ -1,0 +1,90 @@
+"""Whatever many clients do at once, the resident memory of a process grows by at most twice their budget."""
+
+import ssl
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
+
+import psutil
+import pytest
+import redis
+
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
+from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.runtime.config import Limits
+from tests.e2e import client_loads
+from tests.e2e.client_loads import KEY, MB, VALUE, Load, Server, measure
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
+BUDGET = 64 * MB  # the default in a pod of 512 Mi
+SERVED = (  # backpressure alone must handle these
+    client_loads.idle_after_large_replies,
+    client_loads.idle_after_large_requests,
+    client_loads.slow_readers,
+    client_loads.large_writers,
+    client_loads.pipelining_writers,
+)
+EXCESSIVE = (client_loads.stalled_readers, client_loads.open_transactions, client_loads.slow_subscribers)
+
+
+@contextmanager
+def serving(place: str, *, tls: bool) -> Iterator[tuple[Server, list[psutil.Process]]]:
+    """Start a plain cluster with a small budget. Yields the port at `place`, and the processes through which
+    its commands pass."""
+    with TemporaryClusters() as temporary, ExitStack() as stack:
+        cluster = stack.enter_context(closing(RunningCluster(launcher := temporary.launcher())))
+        options = UpOptions(shards=1, plain=True, tls=tls, election_timeout_ms=(3000, 6000))
+        limits = Limits(client_memory_bytes_max=BUDGET)
+        make_anywhere(launcher, options, adjust=lambda config: replace(config, limits=limits))
+        primary = cluster.primary()
+        pids = {node["id"]: node["pid"] for node in cluster.overview()["shards"][0]["nodes"]}
+        node = primary if place != "follower" else next(node for node in pids if node != primary)
+        address, processes = (
+            cluster.address(node),
+            [psutil.Process(pids[one]) for one in {primary: 0, node: 0}],
+        )
+        if place == "router":
+            address = stack.enter_context(TemporaryRouter(launcher)).address
+            processes.append(listener_at(address))
+        authority = str(launcher.config.tls_in(launcher.directory) / "ca.crt") if tls else None
+        with redis.Redis(*address, socket_timeout=DEADLINE_S, ssl=tls, ssl_ca_certs=authority) as client:
+            client.set(KEY, VALUE)
+        yield Server(address, ssl.create_default_context(cafile=authority) if tls else None), processes
+
+
+def listener_at(address: tuple[str, int]) -> psutil.Process:
+    """Return the descendant of this process that listens at `address`."""
+    for child in psutil.Process().children(recursive=True):
+        if "router" in child.cmdline() and any(one.laddr == address for one in child.net_connections()):
+            return child
+    raise AssertionError(f"no router listens at {address}")
+
+
+def check(loads: tuple[Load, ...], place: str, *, tls: bool) -> None:
+    """Run the loads one after another. Growth counts from the start, so memory that stays is noticed."""
+    problems = []
+    with serving(place, tls=tls) as (server, processes):
+        at_start = [process.memory_info().rss for process in processes]
+        for load in loads:
+            peaks, disconnected = measure(load, server, processes)
+            growth_mb = [(peak - size) // MB for peak, size in zip(peaks, at_start, strict=True)]
+            print(line := f"{load.__name__}: grew by {growth_mb} MB, {disconnected} clients disconnected")
+            if max(growth_mb) > 2 * BUDGET // MB or (disconnected and load in SERVED):
+                problems.append(line)
+    assert not problems
+
+
+@pytest.mark.feature("operate/memory")
+def test_slow_tls_readers_are_slowed_down_within_the_budget() -> None:
+    check((client_loads.slow_readers,), "router", tls=True)
+
+
+@pytest.mark.parametrize("place", ["primary", "follower", "router"])
+@pytest.mark.parametrize("tls", [False, True], ids=["tcp", "tls"])
+@pytest.mark.parametrize("native", ["1", "0"], ids=["native", "python"])
+def test_process_grows_by_at_most_twice_the_budget(monkeypatch, native, tls, place) -> None:
+    monkeypatch.setenv("AZIMUTH_NATIVE", native)
+    check(SERVED + EXCESSIVE, place, tls=tls)
