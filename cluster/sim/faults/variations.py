@@ -26,8 +26,8 @@ class Variation:
 VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("sessions", 0.5, inputs.add_sessions),
     Variation("subscribers", 0.4, inputs.add_subscribers),
-    Variation("reference clients", 0.5, inputs.add_reference_clients),
-    Variation("limits", 0.7, inputs.lower_limits),
+    Variation("reference clients", 0.6, inputs.add_reference_clients),
+    Variation("limits", 0.85, inputs.lower_limits),
 )
 
 
