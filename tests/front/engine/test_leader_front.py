@@ -1,0 +1,21 @@
+"""The handshake with which a forwarder opens a client's connection to a leader."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from azimuth.cluster.front.engine.forwarding import LeaderFront
+from azimuth.cluster.front.engine.identity import Check, NodeIdentity
+
+
+@pytest.mark.parametrize("check", Check)
+def test_client_stays_connected_if_its_former_leader_was_removed(check):
+    connect, guest, on_unreached, on_closed = Mock(), Mock(), Mock(), Mock()
+    identity, greeting = NodeIdentity("cluster", check=check), lambda: [b"AUTH app secret\r\n"]
+    front = LeaderFront(
+        "0001-001", connect, guest, greeting, on_unreached, b"-bye\r\n", list, lambda _: identity
+    )
+    front.open_lane(Mock(), on_closed)
+    _, on_data, _ = connect.call_args.args
+    on_data(b"-CLUSTERDOWN This node was removed from the cluster\r\n")
+    assert (guest.kill.call_count, on_unreached.call_count, on_closed.call_count) == (0, 1, 1)
