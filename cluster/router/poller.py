@@ -8,6 +8,9 @@
 4. A router has no login of its own. If the cluster has users, it polls with a login that a client has used,
    and so learns the layout only when its first client logs in. One node's refusal does not make that login
    invalid, because the node may be behind.
+5. A connection stays silent if its node's machine has restarted, and TCP retransmits only rarely after a
+   partition. So while a request is unanswered, the router probes the address on new connections. If a probe
+   is answered and the request still is not, the old connection is replaced.
 """
 
 from collections.abc import Callable
@@ -39,6 +42,9 @@ URGENT_POLL_US: Final = 10_000  # while commands wait for a primary
 RECONNECT_US: Final = 100_000
 SEED_RECONNECT_US: Final = 1_000_000  # after a seed has led to a node that is polled already
 SILENCE_US: Final = 3_000_000  # a node that has not answered for this long is unreachable
+PROBE_US: Final = 500_000  # between two probes; longer than a round trip between regions
+REPORT_GRACE_US: Final = 250_000  # how much later than a probe a request for a report may be answered
+REQUEST_GRACE_US: Final = 1_000_000  # the same for a login and for the command table, which take longer
 LOGIN_RETRY_US: Final = 1_000_000  # after a node has refused a login
 LOGINS_TRIED_MAX: Final = 4  # the newest ones; older ones follow when these prove invalid
 OTHER_CLUSTER_US: Final = 5_000_000  # how long only another cluster must answer before the router fails
@@ -61,6 +67,10 @@ class _Poll:
     lane: ClientLane | None = None
     asked_us: int = -POLL_US  # when the last request was sent
     is_asking: bool = False
+    deadline_us: int = 0  # for the answer to the last request
+    grace_us: int = 0  # the time that this request has left once a probe is answered
+    probe: ClientLane | None = None  # a second connection, while the request is unanswered
+    probed_us: int = 0  # when the request or the last probe was sent
     is_confirmed: bool = False  # the node on `lane` has confirmed that it belongs to the router's cluster
     is_redundant: bool = False  # the last connection led to a node that is polled already
     needs_login: bool = False
@@ -148,8 +158,10 @@ class Poller:
             poll = self._polls.get(target) or self._polls.setdefault(target, _Poll(target))
             waited_us = now_us - poll.asked_us
             if poll.is_asking:
-                if waited_us >= SILENCE_US:
+                if now_us >= poll.deadline_us:
                     self._fail(poll, "it does not answer")
+                elif now_us >= poll.probed_us + PROBE_US:
+                    self._probe(poll)
             elif poll.lane is None:
                 may_wait = poll.is_redundant and not self._routes.lacks_primary
                 if waited_us >= (SEED_RECONNECT_US if may_wait else RECONNECT_US):
@@ -180,6 +192,22 @@ class Poller:
         poll.lane.submit(ReplyTo(partial(self._on_identity, poll)), self._expected(poll.target).command)
         self._ask_for_report(poll)
 
+    def _probe(self, poll: _Poll) -> None:
+        """Send a request on a new connection, and shorten the poll's deadline if any reply arrives."""
+        address = poll.target.address
+
+        def on_lost() -> None:
+            self._connect_errors.pop(address, None)
+
+        def on_answer(reply: bytes) -> None:
+            if poll.probe is probe:
+                poll.deadline_us = min(poll.deadline_us, self._host.now_us() + poll.grace_us)
+
+        _close_probe(poll)
+        poll.probe = probe = open_control_lane(self._host, address, on_lost)
+        poll.probed_us = self._host.now_us()
+        probe.submit(ReplyTo(on_answer), self._expected(poll.target).command)
+
     def _login_to_try(self, poll: _Poll, now_us: int) -> Login | None:
         """Return the newest login that the node has not just refused, or None."""
         poll.refused_us = {one: at for one, at in poll.refused_us.items() if now_us < at + LOGIN_RETRY_US}
@@ -187,21 +215,30 @@ class Poller:
             (one for one in self._logins.newest(LOGINS_TRIED_MAX) if one not in poll.refused_us), None
         )
 
-    def _ask(self, poll: _Poll, words: list[bytes], on_reply: Callable[[bytes], None]) -> None:
+    def _ask(
+        self,
+        poll: _Poll,
+        words: list[bytes],
+        on_reply: Callable[[bytes], None],
+        grace_us: int = REQUEST_GRACE_US,
+    ) -> None:
         lane = poll.lane
         assert lane is not None
 
         def on_answer(reply: bytes) -> None:
             if poll.lane is lane:  # or an earlier reply of the same read has closed it
                 poll.is_asking = False
+                _close_probe(poll)
                 on_reply(reply)
 
-        poll.asked_us, poll.is_asking = self._host.now_us(), True
+        poll.asked_us = poll.probed_us = self._host.now_us()
+        poll.is_asking, poll.deadline_us, poll.grace_us = True, poll.asked_us + SILENCE_US, grace_us
         lane.submit(ReplyTo(on_answer), encode_command(words))
 
     def _ask_for_report(self, poll: _Poll) -> None:
         layout = self._routes.reports[poll.target.node].layout if self._is_reporting(poll) else None
-        self._ask(poll, [ROUTES, layout.id.encode() if layout else b"-"], partial(self._on_reply, poll))
+        words = [ROUTES, layout.id.encode() if layout else b"-"]
+        self._ask(poll, words, partial(self._on_reply, poll), REPORT_GRACE_US)
 
     def _is_reporting(self, poll: _Poll) -> bool:
         return self._reporting.get(poll.target.node) is poll
@@ -349,6 +386,7 @@ class Poller:
         if poll.lane is not None:
             poll.lane.close()
         poll.lane = None
+        _close_probe(poll)
         poll.is_asking = poll.is_confirmed = poll.needs_login = False
         self._remove_report(poll)
 
@@ -356,6 +394,12 @@ class Poller:
         if self._is_reporting(poll):
             del self._reporting[poll.target.node]
             self._routes.remove_report(poll.target.node)
+
+
+def _close_probe(poll: _Poll) -> None:
+    if poll.probe is not None:
+        poll.probe.close()
+    poll.probe = None
 
 
 def _error_text(reply: bytes) -> str:
