@@ -123,6 +123,11 @@ class EffectBatcher:
         return not self.is_handed_off and not self.inflight and self.tapped == self.proposed
 
     @property
+    def executed(self) -> Offset:
+        """The offset that the engine is known to have reached. The tap may not have delivered all of it."""
+        return max(self.tapped, self._boundaries[-1]) if self._boundaries else self.tapped
+
+    @property
     def unproposed(self) -> list[bytes]:
         """The chunks of the replication stream from `proposed` to `tapped`."""
         return list(self._chunks)

@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from azimuth.cluster.shard import expiry_cleanup
+from azimuth.cluster.front.engine.users import EngineUsers
+from azimuth.cluster.shard import expiry_cleanup, expiry_pacing
 from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.support.node_world import Client, World, text, text_code
 from tests.support.seeds import seeds
@@ -140,3 +141,40 @@ def test_an_undone_transaction_deletes_no_key_even_if_a_node_crashes(seed: int) 
         world.start(primary.id)
     world.converge()
     assert world.client(world.primary()).call("EXISTS", *keys) == len(keys)
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_active_expiry_waits_until_a_large_backlog_is_committed_or_lost(monkeypatch, is_committed) -> None:
+    switches: list[bool] = []
+
+    def set_active_expiry(self, is_on, on_reply):
+        switches.append(is_on)
+        on_reply(b"+OK\r\n")
+
+    monkeypatch.setattr(EngineUsers, "set_active_expiry", set_active_expiry)
+    monkeypatch.setattr(expiry_pacing, "BACKLOG_BYTES_MAX", 1000)
+    world = world_with_small_entries(0)
+    primary = world.primary()
+    client = world.client(primary)
+    followers = [node for node in world.members if node != primary.id]
+    for node in followers:
+        world.pause(node)
+    for number in range(10):
+        client.send("SET", f"{{t}}{number}", "x" * 200)
+    world.run_until(lambda: bool(switches))
+    world.run(20_000 if is_committed else 3_000_000)
+    assert not any(switches) or not is_committed
+    for node in followers:
+        world.resume(node)
+    world.converge()
+    world.run(2_000_000)
+    assert (switches[0], switches[-1]) == (False, True)
+
+
+def test_active_expiry_gets_a_turn_although_the_backlog_never_shrinks() -> None:
+    pacing, backlog = expiry_pacing.ExpiryPacing(), 2 * expiry_pacing.BACKLOG_BYTES_MAX
+    turn_us, states = expiry_pacing.RUN_US_LEAST, []
+    for now_us, committed in [(0, 0), (1, backlog - 1), (2, backlog), (3, backlog), (2 + turn_us, backlog)]:
+        pacing.update(now_us, committed, backlog)
+        states.append(pacing.is_waiting)
+    assert states == [True, True, False, False, True]

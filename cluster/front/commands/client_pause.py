@@ -1,4 +1,4 @@
-"""Turns off the engine's active expiry during CLIENT PAUSE.
+"""Turns off the engine's active expiry during CLIENT PAUSE, and while shard/expiry_pacing.py makes it wait.
 
 The engine is not paused itself, or one write would hold up all clients on its lane. It still deletes an
 expired key that a command accesses. Its `import-mode` would prevent that too, but must not be used on a
@@ -25,8 +25,8 @@ class ClientPause:
         self._pauses = 0  # counts pauses, so that a stale confirmation is ignored
 
     def tell(self, *, paused: bool) -> None:
-        """Turn the engine's active key expiry off while CLIENT PAUSE is in effect, and on again afterwards.
-        The caller must call this when a pause begins or ends, and once a second as a retry."""
+        """Turn the engine's active key expiry off while it is `paused`, and on again afterwards. The caller
+        must call this when a pause begins or ends, and once a second as a retry."""
         if self._engine is not None and paused:
             self._is_stopped, self._pauses = True, self._pauses + 1
             self._engine.set_active_expiry(False, lambda reply: None)

@@ -66,6 +66,7 @@ from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.server import PsyncServer
 from azimuth.cluster.node.settlement.service import SettlementService
 from azimuth.cluster.shard.acl import Access
+from azimuth.cluster.shard.expiry_pacing import ExpiryPacing
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.types import Slot
@@ -143,6 +144,7 @@ class Clients(Part):
         self._ids = ClientIds(number_of(context.node_id) if is_plain else None, context.wall_ms, sessions)
         self._pause = Pause()
         self._client_pause = ClientPause(users.engine)
+        self._expiry_pacing = ExpiryPacing()
         self.open_sessions = OpenSessions(
             host,
             context.log,
@@ -238,8 +240,7 @@ class Clients(Part):
         self.open_sessions.sweep(partial(self._check_timeouts, int(self.parameters.values.get(TIMEOUT, 0))))
         self._disconnect_legacy_introductions()
         self._follow_scripts()
-        if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
-            self._client_pause.tell(paused=self.is_paused)
+        self._set_active_expiry()
         if self.native_path is not None:
             self.native_path.sweep()
 
@@ -558,14 +559,25 @@ class Clients(Part):
         """Apply CLIENT PAUSE. If pauses overlap, the later end and the stricter mode apply."""
         self._pause.holds_reads = self.holds_all or not writes_only
         self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
-        if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
-            self._client_pause.tell(paused=self.is_paused)
+        self._set_active_expiry()
         self.publish_state()
 
     def _end_pause(self) -> None:
         self._pause.until_us = 0
         if self.is_primary:
-            self._client_pause.tell(paused=False)
+            self._set_active_expiry()
+
+    def pace_expiry(self) -> None:
+        """Stop or resume the engine's active expiry, depending on the backlog of the log. Call this on every
+        tick."""
+        replica = self._context.replica
+        backlog_bytes = replica.batcher.executed - replica.commit_offset if self.is_primary else 0
+        if self._expiry_pacing.update(self.now_us(), replica.commit_offset, backlog_bytes):
+            self._set_active_expiry()
+
+    def _set_active_expiry(self) -> None:
+        if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
+            self._client_pause.tell(paused=self.is_paused or self._expiry_pacing.is_waiting)
 
     def unpause_clients(self) -> None:
         self._end_pause()
