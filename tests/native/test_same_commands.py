@@ -38,6 +38,8 @@ COMMON = [
     "HEXPIRE {a}1 10 NX FIELDS 2 f g",
     "XREADGROUP GROUP g c COUNT 10 STREAMS {a}1 {a}2 > >",
     "XREADGROUP GROUP g c STREAMS {a}1 >",
+    "XREADGROUP NOACK GROUP g streams STREAMS {a}1 >",
+    "XREADGROUP COUNT 1 GROUP streams c STREAMS {a}1 >",
     "XREAD COUNT 1 STREAMS {a}1 0",
     "XAUTOCLAIM {a}1 g c 0 0 COUNT 25",
     "XCLAIM {a}1 g c 0 1-1 2-1",

@@ -9,8 +9,8 @@ from typing import Final
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.options import (
-    ALL_REMAINING,
     EXPIRY_OPTIONS,
+    STREAM_OPTIONS,
     Option,
     last_options,
     option_name,
@@ -23,7 +23,6 @@ from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 EFFECT_BYTES_MAX: Final = 48 << 20
 CLAIM_BYTES: Final = 240  # of the longest XCLAIM effect, without the names of key, group and consumer
 _AUTOCLAIM_DEFAULT_COUNT: Final = 100
-_XREADGROUP_OPTIONS: Final = {b"group": 2, b"count": 1, b"block": 1, b"claim": 1, b"streams": ALL_REMAINING}
 # With only these options, NOACK logs no entries. CLAIM logs them anyway, and so might an unknown option.
 _NOACK_OPTIONS: Final = frozenset({b"group", b"count", b"block", b"noack", b"streams"})
 # XREADGROUP may also log a new consumer and the group's position for each stream. Each of them may take this
@@ -33,7 +32,7 @@ _STREAM_BYTES_DIVISOR: Final = 4
 
 def limit_xreadgroup(args: list[bytes]) -> list[bytes] | None:
     """Return XREADGROUP with a lower COUNT, or None if its effects fit. Raises Err if no COUNT fits."""
-    options = last_options(args, 1, _XREADGROUP_OPTIONS)
+    options = last_options(args, 1, STREAM_OPTIONS)
     if b"streams" not in options:
         return None
     names = options[b"group"].values if b"group" in options else ()

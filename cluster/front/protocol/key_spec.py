@@ -1,9 +1,9 @@
 """Key specifications: the description, in the reply to COMMAND, of where a command's keys are."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from azimuth.cluster.front.protocol.options import option_name
+from azimuth.cluster.front.protocol.options import each_option, option_name
 from azimuth.cluster.front.protocol.resp import strict_integer
 
 
@@ -59,7 +59,11 @@ class KeySpec(NamedTuple):
     def _after_keyword(self, args: Sequence[bytes]) -> int:
         """Return the index of the argument that follows this key specification's keyword, or 0 if the keyword
         is missing. A keyword in the last position does not count."""
-        if self.begin > 0:
+        places: Iterable[int]
+        if self.keyword == b"STREAMS":  # XREADGROUP's group or consumer may have that name too
+            options = each_option(args, 1, {b"group": 2})
+            places = (option.at for option in options if self.begin <= option.at < len(args) - 1)
+        elif self.begin > 0:
             places = range(self.begin, len(args) - 1)
         else:
             places = range(len(args) + self.begin, 1, -1)

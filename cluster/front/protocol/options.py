@@ -16,6 +16,8 @@ ALL_REMAINING: Final = 1 << 62  # the number of values of an option such as STRE
 # The numbers of values of the options that several modules read.
 EXPIRY_OPTIONS: Final = {b"ex": 1, b"px": 1, b"exat": 1, b"pxat": 1}
 SORT_OPTIONS: Final = {b"by": 1, b"get": 1, b"store": 1, b"limit": 2}
+# Those of XREAD and XREADGROUP. An unknown option's numeric value is read as an option without values.
+STREAM_OPTIONS: Final = {b"group": 2, b"count": 1, b"block": 1, b"claim": 1, b"streams": ALL_REMAINING}
 _NAME_BYTES_MAX: Final = 32  # longer than any option, so that a large value is not copied
 
 

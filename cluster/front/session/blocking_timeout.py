@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from azimuth.cluster.front.protocol.options import STREAM_OPTIONS, last_options
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 
 # A command whose time is over is still sent, to find data. Some engines round a shorter timeout down to 0,
@@ -18,11 +19,6 @@ _SECONDS_AT: Final = {
     **dict.fromkeys((b"blmpop", b"bzmpop"), 1),
 }
 _MILLISECONDS_AT: Final = {b"wait": -1, b"waitaof": -1}
-_STREAM_OPTION_WORDS: Final = {
-    **dict.fromkeys((b"block", b"claim", b"count", b"maxcount", b"maxsize"), 2),
-    b"group": 3,
-    b"noack": 1,
-}
 _SECONDS: Final = re.compile(rb"\+?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?")
 _MILLISECONDS: Final = re.compile(rb"[1-9]\d*")
 _TIMEOUT_MS_MAX: Final = 1 << 53  # a greater timeout is left alone, so that the engine can refuse it
@@ -74,11 +70,7 @@ def shorten_timeout(args: Sequence[bytes], waited_ms: int) -> list[bytes]:
 def find_stream_option(args: Sequence[bytes], option: bytes) -> int:
     """Return the position of the value of an option of XREAD or XREADGROUP, which may be STREAMS. Returns 0
     if the command lacks it. As in the engine, the last occurrence counts."""
-    at, found = 1, 0
-    while args[0].lower().startswith(b"xread") and at + 1 < len(args):
-        word = args[at].lower()
-        found = at + 1 if word == option else found
-        if word not in _STREAM_OPTION_WORDS:
-            break
-        at += _STREAM_OPTION_WORDS[word]
-    return found
+    found = (
+        last_options(args, 1, STREAM_OPTIONS).get(option) if args[0].lower().startswith(b"xread") else None
+    )
+    return found.at + 1 if found and found.values else 0

@@ -59,11 +59,22 @@ int find_word(const Slice *args, int count, int start, const char *word) {
     return 0;
 }
 
+/* Return the position of the keyword of `spec`, or 0. The last argument does not count, and neither does a group or
+   consumer of XREADGROUP that is named like STREAMS. */
+static int find_keyword(const KeySpec *spec, const Slice *args, int count) {
+    if (strcmp(spec->keyword, "streams") != 0)
+        return find_word(args, count - 1, spec->begin, spec->keyword);
+    for (int place = 1; place < count - 1; place += option_is(args[place], "group") ? 3 : 1)
+        if (place >= spec->begin && option_is(args[place], "streams"))
+            return place;
+    return 0;
+}
+
 /* Store the positions of the keys that `spec` describes. Returns 1, 0 if there are no such keys, or -1 if the
    arguments are invalid. */
 static int key_range(const KeySpec *spec, const Slice *args, int count, KeyRange *range) {
     int64_t first = spec->begin, last;
-    if (spec->keyword[0] != 0 && (first = find_word(args, count - 1, spec->begin, spec->keyword) + 1) == 1)
+    if (spec->keyword[0] != 0 && (first = find_keyword(spec, args, count) + 1) == 1)
         return -1;
     if (spec->counted) {
         int64_t keys = first + spec->count_at < count ? slice_number(args[first + spec->count_at]) : -1;

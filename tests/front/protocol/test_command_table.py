@@ -109,6 +109,15 @@ def test_upper_and_mixed_case_options_find_the_same_keys(table: CommandTable) ->
         assert table.lookup(args).keys(args) == [b"a", b"b"]
 
 
+@pytest.mark.parametrize(
+    "options",
+    ["NOACK GROUP g streams", "COUNT 1 GROUP STREAMS c", "GROUP g c GROUP streams streams BLOCK 5"],
+)
+def test_group_or_consumer_named_streams_is_not_the_keyword(table: CommandTable, options: str) -> None:
+    args = words(f"XREADGROUP {options} STREAMS group streams > >")
+    assert table.lookup(args).keys(args) == [b"group", b"streams"]
+
+
 POOL = words("a b c {t}x 0 1 2 3 -1 99 STORE STOREDIST STREAMS BY GET LIMIT km k m GROUP COUNT BLOCK KEYS")
 POOL += [b"", b"x" * 50]
 

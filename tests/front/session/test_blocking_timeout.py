@@ -26,6 +26,8 @@ from azimuth.cluster.front.session.stream_positions import StreamPositions
             "XREADGROUP GROUP g c CLAIM 9000 MAXCOUNT 5 MAXSIZE 9 BLOCK 2000 STREAMS s >",
             "XREADGROUP GROUP g c CLAIM 9000 MAXCOUNT 5 MAXSIZE 9 BLOCK 500 STREAMS s >",
         ),
+        ("XREAD count\0 9 block\0x 5000 STREAMS s 0", "XREAD count\0 9 block\0x 3500 STREAMS s 0"),
+        ("XREAD NEWOPTION 9 BLOCK 5000 STREAMS s 0", "XREAD NEWOPTION 9 BLOCK 3500 STREAMS s 0"),
         ("WAIT 2 2000", "WAIT 2 500"),
         ("WAITAOF 0 2 2000", "WAITAOF 0 2 500"),
     ],
