@@ -219,10 +219,11 @@ def generated_files(directory: Path, cluster_id: str) -> list[Path]:
 def _is_generated(certificate: x509.Certificate, name: str, cluster_id: str) -> bool:
     """Return whether this module has made `certificate` as the certificate `name` of a cluster.
 
-    Another authority's certificates have the same names, but not the exact lifetime of `_builder`.
+    A certificate that the user has issued, even with the cluster's authority, may have the same names, but
+    not the exact lifetime of `_builder`.
     """
-    if certificate.issuer == _authority_name(cluster_id):
-        return name == AUTHORITY or certificate.subject.rfc4514_string() == f"CN={name}"
+    if name == AUTHORITY:
+        return certificate.subject == _authority_name(cluster_id)
     lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
     return lifetime == timedelta(days=LEAF_DAYS) + CLOCKS_APART and any(
         isinstance(each.value, x509.SubjectAlternativeName)

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
 from azimuth.cluster.control import certificates, key_uses
 from azimuth.cluster.control.archive.keys import StoredKey
@@ -62,6 +63,12 @@ def test_files_of_the_user_are_kept_and_named(tmp_path, monkeypatch):
     (notes := launcher.directory / "notes.txt").touch()
     own = {key, notes, *(tls / f"{name}.{kind}" for name in ("ca", "admin") for kind in ("crt", "key"))}
     assert wipe(launcher.directory).keys() == own == files(tmp_path)
+
+
+def test_certificate_that_the_user_has_issued_with_the_authority_of_the_cluster_is_kept(tmp_path):
+    tls = create(tmp_path / "a").directory / "tls"
+    certificates._make_leaf(tls, "app", [x509.DNSName("app.example")], *certificates._authority(tls, "a"))
+    assert wipe(tmp_path / "a").keys() == {tls / "app.crt", tls / "app.key"} == files(tmp_path)
 
 
 @pytest.mark.parametrize("use", ["snapshots", "a log archive", "the cluster in", "unrecorded snapshots"])
