@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.live.app.commands import Risk
 from azimuth.cluster.live.app.program import ProgramExit
-from azimuth.cluster.live.app.traffic import BUCKET_US, Event, Traffic
+from azimuth.cluster.live.app.traffic import BUCKET_US, Event, Traffic, Wait
 from azimuth.cluster.live.faults.silence import RECENT_S
 from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.result.observations import AppFigures, Observations
@@ -196,11 +196,19 @@ def _why_waited_for_repair(traffic: Traffic, run: Observations, fault: StepDone,
     reconnect_us = round(RECONNECT_US * run.timeouts_scaled_by)
     is_served = traffic.shards("answered", failover_us, repair_us)[shard] > 0
     is_long = repair_us - failover_us > reconnect_us
+
+    def is_frozen(wait: Wait) -> bool:
+        if wait.from_us <= failover_us:
+            return not is_served or (is_long and not wait.is_blocking)
+        # A program that sends few commands, or has just reconnected, may begin to wait after the failover.
+        is_first = not traffic.shards("sent", period_of(fault).from_us, wait.from_us - BUCKET_US)[shard]
+        return not is_served and (is_first or repair_us - wait.from_us > reconnect_us)
+
     if any(
         wait.place.node in fault.nodes
         and wait.place.shard == shard
-        and wait.from_us <= failover_us < repair_us <= wait.until_us
-        and (not is_served or (is_long and not wait.is_blocking))
+        and wait.from_us < repair_us <= wait.until_us
+        and is_frozen(wait)
         for wait in traffic.waits
     ):
         return (

@@ -197,14 +197,14 @@ def paused_run(until_s, ended_s):
     return observed(fault, ended_s=ended_s)
 
 
-def program_that_waits(until_s, *answered_s, command="INCR b", is_closed=False):
+def program_that_waits(until_s, *answered_s, command="INCR b", is_closed=False, from_s=3.5):
     """Return a program whose command waits at the old primary, and which uses the new one at `answered_s`."""
     meter, silence = Meter(), Silence()
     old, new = meter.observe(PRIMARY, silence), meter.observe(NEW_PRIMARY, silence)
     events = [
         (1, old.on_request_bytes, commands("GET b")),
         (1, old.on_reply_bytes, b":1\r\n"),
-        (3.5, old.on_request_bytes, commands(command)),
+        (from_s, old.on_request_bytes, commands(command)),
         (until_s, old.on_closed) if is_closed else (until_s, old.on_reply_bytes, b"-MOVED 1 a:1\r\n"),
     ]
     for at_s in answered_s:
@@ -223,6 +223,15 @@ def test_a_program_that_only_the_repair_releases_is_not_verified(until_s, ended_
     assert check.verdict is Verdict.NOT_VERIFIED and "waited until the fault was over" in check.found
     with_timeout = program_that_waits(4.5, 4.6, is_closed=is_closed)
     assert exposure_check(with_timeout, paused_run(until_s, ended_s)).verdict is Verdict.HELD
+
+
+@pytest.mark.parametrize("repair_s", [6, 9])
+def test_a_program_that_freezes_only_after_the_failover_is_not_verified(repair_s):
+    frozen = program_that_waits(repair_s + 0.1, repair_s + 0.2, from_s=4.5)
+    check = exposure_check(frozen, paused_run(repair_s, 12))
+    assert check.verdict is Verdict.NOT_VERIFIED and "waited until the fault was over" in check.found
+    with_timeout = program_that_waits(5, 5.1, from_s=4.5, is_closed=True)
+    assert exposure_check(with_timeout, paused_run(repair_s, 12)).verdict is Verdict.HELD
 
 
 @pytest.mark.parametrize(
