@@ -5,6 +5,7 @@ this check, a run would hold although a node had crashed.
 """
 
 import json
+import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -14,6 +15,8 @@ BUG_EVENTS: Final = {"bug": "crashed", client_errors.EVENT: "closed a connection
 EXIT_EVENTS: Final = frozenset({"bug", "disk_failed", "log_lost", "newer_format", "node_stopped"})
 MESSAGE_PREFIX: Final = "azimuth: "  # of the last line of a node that cannot start, or that C has ended
 FATAL_PREFIX: Final = f"{MESSAGE_PREFIX}fatal: "
+# No fault sends these signals. An engine's failed assertion ends with one of them too.
+_ENGINE_CRASH: Final = re.compile(r"was killed by SIG(SEGV|ABRT|ILL|FPE|TRAP)\b")
 TRACEBACK: Final = "Traceback (most recent call last):"
 
 
@@ -33,6 +36,8 @@ def logged_bugs(log: str) -> Iterator[str]:
         if (outcome := BUG_EVENTS.get(fields.get("event", ""))) is not None:
             cause = str(fields.get("exception") or fields.get("message")).strip()
             yield f"{outcome}: {cause.splitlines()[-1]}"
+        elif fields.get("event") == "engine_died" and (crash := _ENGINE_CRASH.search(line)):
+            yield f"lost its engine, which {crash[0]}"
         elif line.startswith(FATAL_PREFIX):
             yield f"crashed: {line.removeprefix(FATAL_PREFIX)}"
 

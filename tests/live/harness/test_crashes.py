@@ -3,12 +3,14 @@
 import json
 import os
 import signal
+from pathlib import Path
 
 import pytest
 
 from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.live.harness.crashes import logged_bugs, unreported_crash
 from azimuth.cluster.live.scenario_run import LiveRun
+from azimuth.cluster.runtime.valkey.binary import describe_exit
 from azimuth.cluster.sim.result.verdict import Verdict
 from tests.sim.result.runs import scenario, step
 
@@ -31,6 +33,12 @@ def test_every_logged_bug_is_found_also_before_a_restart():
         "closed a connection because of a bug: ValueError",
         "crashed: lost",
     ]
+
+
+def test_an_engine_that_crashes_is_a_bug_but_one_that_a_fault_kills_is_not():
+    reasons = (describe_exit(-number, Path()) for number in (signal.SIGKILL, signal.SIGSEGV))
+    log = "\n".join(event("engine_died", reason=reason) for reason in reasons)
+    assert list(logged_bugs(log)) == ["lost its engine, which was killed by SIGSEGV"]
 
 
 @pytest.mark.parametrize(
