@@ -63,3 +63,7 @@ def test_exec_stays_on_the_native_path_if_the_engine_reports_keys_for_its_condit
 def test_tracking_prefix_is_not_taken_for_an_option():
     assert redirect_at(b"CLIENT TRACKING ON PREFIX redirect BCAST".split()) == 0
     assert redirect_at(b"CLIENT TRACKING ON BCAST PREFIX redirect REDIRECT 7".split()) == 6
+
+
+def test_redirect_is_found_although_a_zero_byte_follows_it():
+    assert redirect_at(b"CLIENT TRACKING ON redirect\0x 7".split()) == 3

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.protocol.options import each_option
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command
 
 CHANNEL: Final = b"__redis__:invalidate"
@@ -83,13 +84,8 @@ class Relay:
 
 def redirect_at(args: list[bytes]) -> int:
     """Return the position of REDIRECT in CLIENT TRACKING, or 0 if the option or its value is missing."""
-    at = 3
-    while at < len(args) - 1:
-        option = args[at].lower()
-        if option == b"redirect":
-            return at
-        at += 2 if option == b"prefix" else 1  # a prefix may be named "redirect"
-    return 0
+    options = each_option(args, 3, {b"prefix": 1, b"redirect": 1})
+    return next((option.at for option in options if option.name == b"redirect" and option.values), 0)
 
 
 def as_message(frame: bytes) -> bytes:
