@@ -82,3 +82,18 @@ def test_idle_client_does_not_keep_its_answered_commands(member: Member, name: s
     world.run(SECOND // 20)
     member.node.clients.sweep()
     assert allocated_bytes() < SIZE // 2
+
+
+def test_closed_subscriber_leaves_no_channel_names_behind(member: Member) -> None:
+    def name_bytes() -> int:  # the model engine has further copies
+        snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/engine/pubsub.py")])
+        return sum(trace.size for trace in snapshot.traces)
+
+    world = member.host.world
+    client = ForgetfulClient(world, member)
+    client.connection.receive(encode(("SUBSCRIBE", LARGE)))
+    world.run(SECOND // 20)
+    assert name_bytes() >= SIZE
+    client.hang_up()
+    world.run(SECOND // 20)
+    assert name_bytes() < SIZE // 2

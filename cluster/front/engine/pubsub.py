@@ -173,6 +173,12 @@ class Subscriptions:
         self._splitter.discard_scanned()
         self.is_paused = False
 
+    def end(self) -> None:
+        """Close the connection, and discard the subscriptions. A closed connection refers to this object
+        until the garbage collector runs."""
+        self.close()
+        self._names, self._name_bytes, self._held = [{}, {}, {}], 0, None
+
     def refuse(self) -> None:
         """Close the connection for good, and have the client disconnected."""
         self.close()

@@ -370,7 +370,7 @@ class Subscriber:
         """End all subscriptions without confirmations."""
         self._in_flight, self._answered, self._is_forwarder = deque(), [], False
         if self.subscriptions is not None:
-            self.subscriptions.close()
+            self.subscriptions.end()
             self.subscriptions = None
 
 

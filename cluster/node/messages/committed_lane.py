@@ -119,6 +119,8 @@ class CommittedLane:
         if not self.is_closed:
             self.is_closed = True
             self._items, self._messages, self.held_bytes = [], [], 0
+            self._resumption = self._unpausing = None  # only the garbage collector frees a closed lane
+            self._splitter.discard_scanned()
             self._lane.close()
             self._host.forget(self)
 
