@@ -61,7 +61,11 @@ class ElectionClock:
         intervals plus `quiesced_us`, the idle time during which the caller deliberately skipped ticks.
         """
         self.advance_to(now_us)
-        ticked_us = min(self.now_us - self._last_tick_us, 2 * self.tick_us + quiesced_us * self._may_quiesce)
+        passed_us, idle_us = self.now_us - self._last_tick_us, quiesced_us * self._may_quiesce
+        ticked_us = min(passed_us, 2 * self.tick_us + idle_us)
+        if idle_us and passed_us > ticked_us and self.ticked_us < self.stickiness_ticked_us:
+            # The clock may have jumped, and a message may have ended the idle time at its very beginning.
+            self.stickiness_ticked_us += ticked_us
         self._last_tick_us, self._may_quiesce = self.now_us, True
         self.ticked_before_us = self.ticked_us
         self.ticked_us += ticked_us

@@ -403,6 +403,18 @@ def test_clock_jump_does_not_shorten_leader_stickiness() -> None:
     assert (C, VoteResponse(Term(2), True, pre_vote=True)) in peer.settle()
 
 
+def test_clock_jump_of_an_idle_node_does_not_shorten_leader_stickiness() -> None:
+    """A message ends the idle time right after the jump, so none of that time has really passed."""
+    peer = Peer()
+    peer.node.step(B, AppendEntries(Term(1), Index(0), Term(0), (), Index(0), 1), 0)
+    peer.settle()
+    jumped = 3_600_000 * MS
+    peer.node.tick(jumped, peer.node.quiesce_us())
+    for tick in range(1, 16):
+        peer.node.tick(jumped + tick * 10 * MS)
+        assert peer.node.is_leader_sticky() == (tick < 15)
+
+
 def test_node_with_a_stalled_disk_starts_only_one_new_term() -> None:
     """It cannot win an election, and each new term would depose the other candidates."""
     peer = Peer()
