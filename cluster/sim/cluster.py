@@ -41,6 +41,7 @@ class SimCluster(Environment):
             self.machines[spec.id] = self._make_machine(spec)
         self.machines_in_order = [self.machines[node.id] for node in self.topology.nodes]
         self.spares = [self.machines[node.id] for node in self.spare_specs]
+        self.router: Machine | None = None  # not among `machines`
         self.faults = Faults(self, self.machines_in_order)
         self.replacing: dict[Machine, Machine] = {}  # in progress: new member -> the member it replaces
         self.scaling_to: dict[ShardId, int] = {}  # in progress: the target number of replicas
@@ -73,20 +74,30 @@ class SimCluster(Environment):
             wall_rng = random.Random(f"wall {self.config.seed} {spec.id}")
             # Within the skew that the session checker assumes
             clock.jump_wall(wall_rng.randrange(CLOCKS_APART_US // 2) - start_us)
+        sync_min_us, sync_max_us = self._draw_sync_times_us(spec)
         disk = SimDisk(
             self.world,
             rng,
-            sync_min_us=self.config.sync_min_us,
-            sync_max_us=self.config.sync_max_us,
+            sync_min_us=sync_min_us,
+            sync_max_us=sync_max_us,
             sector_bytes=self.config.sector_bytes,
             names_in_any_order=self.config.names_in_any_order,
         )
         return Machine(self, spec, clock, disk, self.subject, self.safety or Watcher(), self.machines)
 
+    def _draw_sync_times_us(self, spec: NodeSpec) -> tuple[int, int]:
+        """Return the shortest and the longest time of a sync on a machine's disk."""
+        least_us, most_us = self.config.sync_min_us, self.config.sync_max_us
+        if not self.config.uneven_disks:
+            return least_us, most_us
+        if random.Random(f"disk speed {self.config.seed} {spec.id}").random() < 0.5:
+            return least_us, min(2 * least_us, most_us)
+        return max(least_us, most_us // 2), most_us
+
     def start_router(self) -> RouterProcess:
         """Start a router on a further machine, which is not among `machines`."""
         machine = self._make_machine(self.all_specs[0])
-        machine.id = ROUTER
+        machine.id, machine.make_process = ROUTER, RouterProcess
         process = machine.process = RouterProcess(machine)
         return process
 

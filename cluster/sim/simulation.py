@@ -86,7 +86,6 @@ class Simulation(SimCluster):
         super().__init__(config, subject or AzimuthSubject(), sink)
         self._work_began = self._work_ended = 0
         self._replicas_compared = False
-        self.router: Machine | None = None
         self.drivers: list[Driver] = []
         self.followers: list[SimPsyncClient] = []
         self._reference_clients: list[ReferenceClient] = []

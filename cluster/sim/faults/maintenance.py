@@ -112,13 +112,14 @@ def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
     """Make sure that in each shard, at least one of `machines` runs the newest engine version.
 
     Where none does, all of that shard's `machines` are upgraded. The other shards keep their mixed versions,
-    to test that a node with the newer engine can become primary.
+    to test that a node with the newer engine can become primary. During a replacement, the rule holds both
+    for the voters after it and for those before it.
     """
-    leave = {goes.id for goes in sim.replacing.values()}
     for nodes in sim.serving_nodes.values():
-        mine = [machine for machine in machines if machine.id in nodes and machine.id not in leave]
-        if not any(machine.engine_version == sim.newest_engine for machine in mine):
-            sim.faults.change_engine(mine, sim.newest_engine)
+        for absent in (sim.replacing.values(), sim.replacing.keys()):
+            voters = [machine for machine in machines if machine.id in nodes and machine not in absent]
+            if not any(machine.engine_version == sim.newest_engine for machine in voters):
+                sim.faults.change_engine(voters, sim.newest_engine)
 
 
 def upgrade_outdated(sim: SimCluster) -> None:

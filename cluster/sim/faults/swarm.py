@@ -12,10 +12,18 @@ from dataclasses import replace
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.sim.archive.run import draw_archive
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.faults import profiles, resharding, restore, triggered
+from azimuth.cluster.sim.faults import (
+    disk_calls,
+    late_answers,
+    profiles,
+    resharding,
+    restore,
+    router_process,
+    triggered,
+)
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.faults.first_start import draw_first_start
-from azimuth.cluster.sim.faults.replace_node import replace_one
+from azimuth.cluster.sim.faults.replace_node import replace_members, replace_several
 from azimuth.cluster.sim.faults.routers import draw_router
 from azimuth.cluster.sim.faults.timeouts import draw_timeouts
 from azimuth.cluster.sim.faults.value_sizes import draw_value_sizes
@@ -324,6 +332,10 @@ def _followers(sim: SimCluster, pick: float) -> Sequence[Machine]:
     ]
 
 
+def _router(sim: SimCluster, pick: float) -> Sequence[Machine]:
+    return () if sim.router is None else (sim.router,)
+
+
 def _cut_pair(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """Inject a network partition between two machines, and return a function that repairs it.
 
@@ -354,9 +366,7 @@ def _replace(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) 
     """Start replacing one node in each shard that has a spare. A replacement cannot be undone."""
     rng = random.Random(f"replace {sim.config.seed} {fault.amount}")
     for shard in sim.shards:
-        azs = [machine.az for machine in sim.spares if machine.shard == shard]
-        if azs:
-            replace_one(sim, shard, azs[0], rng)
+        replace_members(sim, shard, 1, rng)
     return nothing
 
 
@@ -446,6 +456,13 @@ DRAWN = tuple(sorted(FAULTS))
 FAULTS |= {
     "upgrade": (_az_or_one, _upgrade),
     "replace": (_all, _replace),
+    "replace_several": (_one, replace_several),
+    "kill_between_calls": (_az_or_one, disk_calls.kill_between_calls),
+    "late_responses": (_az_or_one, late_answers.delay_responses),
+    "late_replies": (_az_or_one, late_answers.delay_replies),
+    "pause_router": (_router, router_process.pause),
+    "starve_router": (_router, router_process.starve),
+    "restart_router": (_router, router_process.restart),
     "engine_slow": (
         _one,
         lambda sim, machines, fault: sim.faults.slow_engine(machines[0], int(fault.amount * 200_000)),

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from azimuth.cluster.sim.faults import inputs
+from azimuth.cluster.sim.faults import further_faults, inputs
 from azimuth.cluster.sim.kernel.config import SimConfig
 
 
@@ -28,6 +28,11 @@ VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("subscribers", 0.4, inputs.add_subscribers),
     Variation("reference clients", 0.6, inputs.add_reference_clients),
     Variation("limits", 0.85, inputs.lower_limits),
+    Variation("kills between disk calls", 0.2, further_faults.add_kills_between_disk_calls),
+    Variation("learners", 0.15, further_faults.add_learners),
+    Variation("uneven disks", 0.3, further_faults.add_uneven_disks),
+    Variation("late answers", 0.2, further_faults.add_late_answers),
+    Variation("router faults", 0.6, further_faults.add_router_faults),
 )
 
 

@@ -1,6 +1,8 @@
 """The safety invariants. `Safety` checks them from outside the nodes, and remembers more than any node does.
 
-They are checked after every event of a node. The first four are from figure 3.2 of the Raft thesis.
+They are checked after every event of a node. Quorums, leases and positions are recomputed from the disks, the
+log entries (quorums.py) and the messages (acknowledgements.py). The first four are from figure 3.2 of the
+Raft thesis.
 
 1. **Election safety**: a term has one leader, and a quorum voted for it. A vote is durable before it is sent,
    and never changes.
@@ -8,24 +10,27 @@ They are checked after every event of a node. The first four are from figure 3.2
 3. **Leader completeness**: a new leader has every entry committed in earlier terms. So a committed entry must
    be on enough disks that no member without it could win an election now (figure 8 of the paper).
 4. **State machine safety**: the entry committed at an index never changes, on any node.
-5. **Durability**: a committed entry stays on the disks of a quorum. A member has on disk what its leader
-   believes it has. Data reported as durable survives any crash (`on_recovered`). Data truncated by recovery
-   is erased, so that no later recovery mistakes it for the log.
+5. **Durability**: a committed entry stays on the disks of a quorum, whose acknowledgements had reached the
+   leader. A member has on disk what it acknowledges, and what its leader believes it has. Data reported as
+   durable is synced, with its file's name, and survives any crash (`on_recovered`). Data truncated by
+   recovery is erased, so that no later recovery mistakes it for the log.
 6. **Monotonic commit**: within one incarnation, commit_index never decreases or passes the end of the log.
-7. **Disjoint leases**: a lease is not valid once a newer leader exists, before its holder knows the commit
-   index, or after its holder has sent TimeoutNow. A member that has recently heard from a leader supports no
-   other candidate (leader stickiness).
+7. **Disjoint leases**: a lease ends at most `lease_ms` after the sending of a round that a quorum has
+   answered. It is not valid once a newer leader exists, before its holder knows the commit index, or after
+   its holder has sent TimeoutNow. A member that has recently answered a leader supports no other candidate
+   (leader stickiness).
 8. **No reply before commit**: every value that a reply returns or acknowledges is in a committed entry when
    the reply is sent. Values are unique, so they can be looked up.
 9. **A demoted engine serves nothing**: a node that is neither primary nor replica has no lane to its engine.
 10. **One answering primary**: two nodes of a shard never both serve with a valid lease. No node answers a
-    command that arrived after a newer leader was elected.
+    command that arrived after a newer leader was elected, or without a recent response from a quorum.
 11. **A rebuilt replica is not stale**: before it serves, it has learned the commit index from a leader at
     least as new as the term in which its rebuild began.
 12. **A spare snapshot**: the retained log continues two snapshots, because one may be corrupted. One is
     enough if the disk has no space for another.
 13. **Atomic entries**: a committed entry holds whole commands and whole transactions.
-14. **Applied once**: a replica's engine never applies more than was committed.
+14. **Applied once**: a replica's engine never applies more than was committed. A node's committed offset is
+    the size of the effects in the committed entries.
 15. Invariants 15 to 17 concern slot moves and are in slot_owners.py.
 18. **Definite errors**: no committed entry holds a value of an operation that failed. This is checked at the
     end, and also finds a write that was overwritten before any client read it.
@@ -35,6 +40,7 @@ They are checked after every event of a node. The first four are from figure 3.2
     has recovered. It replaces a log only after a fault has damaged its disk, and returns to an earlier log
     only if it has not used the later one.
 23. Invariant 23 concerns the commands of clients that have gone, and is in abandoned_commands.py.
+24. Invariant 24 concerns changes of the voters, and is in quorums.py.
 
 The Raft core's own invariants are checked whenever an index, the term or the role changes, and periodically
 otherwise. Its window of entries is only checked periodically.
@@ -47,15 +53,27 @@ from dataclasses import dataclass, field
 
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.node.data_directory.files import WAL_NAME
-from azimuth.cluster.raft import Quorum, RaftNode, Role, invariants
-from azimuth.cluster.raft.messages import Entry, EntryKind, HardState, Membership, TimeoutNow, VoteResponse
+from azimuth.cluster.raft import RaftNode, Role, invariants
+from azimuth.cluster.raft.messages import (
+    AppendEntries,
+    AppendResponse,
+    Entry,
+    EntryKind,
+    HardState,
+    Membership,
+    RequestVote,
+    TimeoutNow,
+    VoteResponse,
+)
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manifest import decode_load
 from azimuth.cluster.shard.snapshot.store import KEPT
 from azimuth.cluster.shard.snapshot.transfer import GIVE_UP_US
 from azimuth.cluster.shard.stream import HEADER_BYTES
+from azimuth.cluster.sim.invariants.acknowledgements import Acknowledgements
 from azimuth.cluster.sim.invariants.forked_snapshots import ForkedSnapshots
+from azimuth.cluster.sim.invariants.quorums import Memberships, is_majority, is_quorum
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
 from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
 from azimuth.cluster.sim.kernel.disk import SimFile
@@ -64,6 +82,7 @@ from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProces
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Term
+from azimuth.cluster.wal.format import segment_name
 from azimuth.cluster.wal.writer import Written
 
 NO_TERM, NO_INDEX = Term(0), Index(0)
@@ -106,7 +125,7 @@ class _Disk:
 
 @dataclass(slots=True)
 class _Shard:
-    quorum: Quorum  # the quorum that committed the newest entry
+    memberships: Memberships
     nodes: list[NodeId]  # past, present and future voters
     leaders: dict[int, NodeId] = field(default_factory=dict)
     loads: set[int] = field(default_factory=set)  # indexes of committed LOAD entries
@@ -123,6 +142,7 @@ class _Shard:
     votes: dict[tuple[NodeId, int], NodeId] = field(default_factory=dict)  # (voter, term) -> candidate
     log: list[Entry] = field(default_factory=list)  # the committed entries
     effects_bytes: int = 0  # of all committed entries
+    offsets: list[int] = field(default_factory=lambda: [0])  # `effects_bytes` up to each committed index
     stream: bytearray = field(default_factory=bytearray)  # by offset; a restored file counts as zeros
     values: set[bytes] = field(default_factory=set)  # all unique values in committed entries
     arguments: set[bytes] = field(default_factory=set)  # of committed commands, each up to its first colon
@@ -146,9 +166,11 @@ class Safety(Watcher):
         self._replaced_logs: dict[SimFile, _Disk] = {}
         self.shards: dict[ShardId, _Shard] = {}
         for shard in sim.topology.shards:
-            voters = frozenset(node.id for node in shard.nodes)
             members = [node.id for node in nodes if node.shard == shard.id]
-            self.shards[shard.id] = _Shard(Quorum(Membership(voters=voters)), members)
+            self.shards[shard.id] = _Shard(Memberships(node.id for node in shard.nodes), members)
+        self._acknowledgements = Acknowledgements(sim.world, machines)
+        sim.network.on_sent = self._on_sent
+        sim.network.on_delivered = self._on_delivered
 
     # -- disks -----------------------------------------------------------------------------------------
 
@@ -332,6 +354,8 @@ class Safety(Watcher):
         for entry in entries:
             if entry.index > len(shard.committed):
                 shard.uncommitted[entry.index, entry.term] = entry
+            if entry.kind is EntryKind.MEMBERSHIP:
+                shard.memberships.on_written(entry)
             known = (before, zlib.crc32(entry.payload) ^ entry.kind)
             assert shard.entries.setdefault((entry.index, entry.term), known) == known, (
                 f"two entries {entry.index} of term {entry.term}"
@@ -347,6 +371,7 @@ class Safety(Watcher):
         still durable (invariant 5).
         """
         disk = self._disks[process.id]
+        self._check_synced(process, written)
         if written.hard_state is not None:
             old, new = disk.hard_state, written.hard_state
             if old.term == new.term:
@@ -371,7 +396,7 @@ class Safety(Watcher):
                 disk.terms.append(entry.term)
                 if replaced != entry.term:
                     for index in range(entry.index, len(shard.committed) + 1):
-                        self._check_durable(shard, index)
+                        self._check_durable(shard, index, Membership(shard.memberships.voters))
             else:
                 assert entry.index == len(disk.terms) + 1, "a gap in the durable log"
                 disk.terms.append(entry.term)
@@ -381,6 +406,16 @@ class Safety(Watcher):
             pending = wal.pending_from()
             if pending is not None:
                 disk.writing_from = pending
+
+    def _check_synced(self, process: SimProcess, written: Written) -> None:
+        """Check that a power cut now would keep a batch that the WAL reports as durable (invariant 5)."""
+        medium, path = process.machine.disk, f"{WAL_NAME}/{segment_name(written.segment)}"
+        if not written.bytes_written or medium.damaged or path not in medium.names:  # or compacted since
+            return
+        assert medium.is_name_synced(path), f"{process.id} relies on {path}, whose name is not synced (5)"
+        assert not written.spans or medium.names[path].is_synced(written.spans[0][0], written.spans[-1][1]), (
+            f"{process.id} counts entry {written.entries[-1].index} as durable, and it is not synced (5)"
+        )
 
     def _check_vote(self, process: SimProcess, state: HardState) -> None:
         """Check that a node never changes its vote within a term, even after losing its disk (invariant
@@ -394,54 +429,91 @@ class Safety(Watcher):
             f"{process.id} voted for {vote} and {state.vote} in term {state.term}"
         )
 
-    def on_vote_sent(self, process: SimProcess, to: NodeId, message: VoteResponse) -> None:
-        """Check a vote response that a node is about to send.
+    # -- messages --------------------------------------------------------------------------------------
 
-        A granted vote must already be on disk. A pre-vote must not be granted if the node has recently heard
-        from a leader.
-        """
-        if message.granted and message.pre_vote:
-            self._check_leader_stickiness(process, to)
-        elif message.granted:
-            known = self._disks[process.id].hard_state
-            assert (known.term, known.vote) == (message.term, to) or known.term > message.term, (
-                f"{process.id} gives {to} a vote in term {message.term}, and its disk says {known}"
+    def _on_sent(self, sender: NodeId, to: NodeId, message: object) -> None:
+        """Record and check a message that enters the network."""
+        if type(message) is AppendEntries:
+            self._acknowledgements.on_append_sent(sender, to, message)
+        elif type(message) is AppendResponse:
+            self._acknowledgements.on_response_sent(sender, to, message)
+            self._check_acknowledgement(sender, message)
+        elif type(message) is VoteResponse and message.granted:
+            self._check_leader_stickiness(sender, to, message.term)
+            if not message.pre_vote:
+                self._check_vote_is_durable(sender, to, message.term)
+        elif type(message) is RequestVote and not message.pre_vote:
+            self._check_leader_stickiness(sender, sender, message.term)
+        elif type(message) is TimeoutNow:
+            # The followers vote at once in the election that follows, so no lease is safe in this term.
+            self.shards[self._machines[sender].shard].handed_over.add(message.term)
+
+    def _on_delivered(self, sender: NodeId, to: NodeId, message: object) -> None:
+        if type(message) is AppendResponse:
+            self._acknowledgements.on_response_delivered(sender, to, message)
+
+    def _check_acknowledgement(self, follower: NodeId, message: AppendResponse) -> None:
+        """Check that a follower has on disk the entry that it acknowledges (invariant 5)."""
+        disk, index = self._disks[follower], message.match_index
+        # A newer leader may have replaced the entry while the response waited.
+        if message.success and index and disk.hard_state.term <= message.term:
+            assert disk.terms[index - 1 : index] == [message.match_term], (
+                f"{follower} acknowledges entry {index}, which is not on its disk (5)"
             )
-            self.shards[process.spec.shard].votes.setdefault((process.id, message.term), to)
 
-    def _check_leader_stickiness(self, process: SimProcess, to: NodeId) -> None:
-        """Check that a node granting a pre-vote has not recently heard from a leader (invariant 7).
+    def _check_vote_is_durable(self, voter: NodeId, candidate: NodeId, term: int) -> None:
+        """Check that a vote is on the voter's disk before it is sent (invariant 1)."""
+        known = self._disks[voter].hard_state
+        assert (known.term, known.vote) == (term, candidate) or known.term > term, (
+            f"{voter} gives {candidate} a vote in term {term}, and its disk says {known}"
+        )
+        self.shards[self._machines[voter].shard].votes.setdefault((voter, term), candidate)
 
-        The check runs when the reply is sent, slightly after the node decided to grant the pre-vote. A
-        leader's message may have arrived in between, so messages from the last two Raft ticks are ignored.
+    def _check_leader_stickiness(self, voter: NodeId, candidate: NodeId, term: int) -> None:
+        """Check that a node which supports a candidate for `term` has not recently answered a leader whose
+        lease may rely on that answer (invariant 7).
+
+        The minimum election timeout must have passed on the voter's clock. Without that clock's jumps, at
+        least the time of a lease must have passed.
         """
-        raft = self._raft(process)
-        clock = raft.clock
-        kept_us = clock.stickiness_us - (clock.stickiness_ticked_us - clock.ticked_us)
-        assert not 2 * clock.tick_us < kept_us < clock.stickiness_us, (
-            f"{process.id} helps {to} to campaign {kept_us // 1000} ms after it heard from a leader"
+        machine, config = self._machines[voter], self._sim.config.raft
+        shard = self.shards[machine.shard]
+        answered_term, sending = self._acknowledgements.last_answer.get(voter, (term, None))
+        may_have_lease = answered_term == shard.term_max and answered_term not in shard.handed_over
+        if sending is None or answered_term >= term or not may_have_lease:
+            return
+        passed_us = machine.clock.now_us() - sending.follower_us
+        steady_us = passed_us - machine.clock.jumped_since(sending.true_us + 1)
+        assert passed_us >= config.election_timeout_min_ms * 1000 and steady_us >= config.lease_ms * 1000, (
+            f"{voter} helps {candidate} to campaign {steady_us // 1000} ms after a leader's message (7)"
         )
 
-    def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None:
-        """Record that a leader has started a leadership transfer, so that later checks can verify that it
-        gave up its lease.
+    # -- commits ---------------------------------------------------------------------------------------
 
-        The lease relies on followers refusing to vote shortly after hearing from the leader. In an election
-        started by TimeoutNow they vote anyway, so the lease is unsafe for the rest of the term (invariant 7).
-        """
-        self.shards[process.spec.shard].handed_over.add(message.term)
+    def _check_durable(self, shard: _Shard, index: int, membership: Membership) -> None:
+        """Check that the committed entry `index` is on the disks of a quorum of `membership` (invariant
+        5)."""
+        held = [shard.committed[index - 1]]
 
-    def _check_durable(self, shard: _Shard, index: int) -> None:
-        term = shard.committed[index - 1]
-        has = {}
-        for voter in shard.nodes:
-            terms = self._disks[voter].terms
+        def has_entry(voter: NodeId) -> bool:
+            disk = self._disks[voter]
             # A lost disk still counts, because its member does not vote until it has recovered the entries.
-            lost = self._disks[voter].is_recovering
-            has[voter] = int(
-                lost or self._machines[voter].gone or (len(terms) >= index and terms[index - 1] == term)
-            )
-        assert shard.quorum.value(has) == 1, f"entry {index} is committed but not durable on a quorum"
+            return disk.terms[index - 1 : index] == held or disk.is_recovering or self._machines[voter].gone
+
+        assert is_quorum(membership, has_entry), f"entry {index} is committed but not durable on a quorum"
+
+    def _check_acknowledged(self, leader: NodeId, term: int, index: int, membership: Membership) -> None:
+        """Check that a leader which commits entry `index` has acknowledgements of it from a quorum of
+        `membership`. Its own disk counts as one (invariant 5)."""
+
+        def has_acknowledged(voter: NodeId) -> bool:
+            if voter == leader:
+                return len(self._disks[leader].terms) >= index
+            return self._acknowledgements.match_index(leader, term, voter) >= index
+
+        assert is_quorum(membership, has_acknowledged), (
+            f"{leader} commits entry {index} without the acknowledgements of a quorum (5)"
+        )
 
     def _check_outlives(self, shard: _Shard, index: int) -> None:
         """Check that no member lacking the committed entry `index` could win an election (invariant 3)."""
@@ -450,12 +522,13 @@ class Safety(Watcher):
         for voter in shard.nodes:
             terms = self._disks[voter].terms
             newest[voter] = (terms[-1], len(terms)) if terms else (0, 0)
-        for voter in sorted(shard.quorum.voters):
+        voters = shard.memberships.voters
+        for voter in sorted(voters):
             terms, own = self._disks[voter].terms, newest[voter]
             if own < (term, index) or (len(terms) >= index and terms[index - 1] == term):
                 continue
-            votes = {other: int(newest[other] <= own) for other in shard.nodes}
-            assert shard.quorum.value(votes) == 0, (
+            supporters = {other for other in voters if newest[other] <= own}
+            assert not is_majority(voters, supporters.__contains__), (
                 f"entry {index} is committed, and {voter} could win without it"
             )
 
@@ -504,6 +577,10 @@ class Safety(Watcher):
                     self._on_commit(process, raft, view)
                 if raft.role is Role.LEADER:
                     self._check_leader(process, raft, shard)
+                stream = replica.stream
+                assert stream.offset == shard.offsets[stream.index], (
+                    f"{process.id}: entry {stream.index} does not end at the offset {stream.offset} (14)"
+                )
             if raft.term < shard.term_max and raft.role is Role.LEADER:
                 assert not raft.lease_valid(process.now_us()), (
                     f"{process.id}: a lease beside a newer leader (7)"
@@ -523,8 +600,8 @@ class Safety(Watcher):
         shard = self.shards[process.spec.shard]
         known = shard.leaders.setdefault(raft.term, process.id)
         assert known == process.id, f"term {raft.term} has two leaders, {known} and {process.id} (1)"
-        votes = {voter: int(shard.votes.get((voter, raft.term)) == process.id) for voter in shard.nodes}
-        assert raft.quorum.value(votes) == 1, (
+        membership = shard.memberships.in_log(self._disks[process.id].terms)
+        assert is_quorum(membership, lambda voter: shard.votes.get((voter, raft.term)) == process.id), (
             f"{process.id} leads term {raft.term} without a quorum's votes (1)"
         )
         shard.elected_us.setdefault(raft.term, self._sim.world.now)
@@ -550,20 +627,35 @@ class Safety(Watcher):
     def _check_leader(self, process: SimProcess, raft: RaftNode, shard: _Shard) -> None:
         """Check a leader's match indexes and its lease.
 
-        Each follower must have the entry at its match index on disk (invariant 5). The leader must hold no
-        lease before it commits an entry of its term, or after it sends TimeoutNow (invariant 7).
+        Each follower must have acknowledged the entry at its match index, and have it on disk (invariant 5).
         """
         leadership = raft._leadership
         assert leadership is not None, "it leads"
         for peer, progress in leadership.progress.items():
             index, disk = progress.match_index, self._disks[peer]
+            assert index <= self._acknowledgements.match_index(process.id, raft.term, peer), (
+                f"{process.id} believes that {peer} has acknowledged entry {index} (5)"
+            )
             # A peer that follows a newer leader may have truncated its log since.
             if index >= raft.first_index and disk.hard_state.term <= raft.term:
                 assert disk.is_recovering or (
                     index <= len(disk.terms) and disk.terms[index - 1] == raft.term_at(index)
                 ), f"{process.id} believes that {peer} has its entry {index} (5)"
-        if raft.commit_index < leadership.noop_index or raft.term in shard.handed_over:
-            assert not raft.lease_valid(process.now_us()), f"{process.id}: a lease that proves nothing (7)"
+        self._check_lease(process, raft.lease_until_us())
+
+    def _check_lease(self, process: SimProcess, until_us: int) -> None:
+        """Check that a node may hold a lease that ends at the time `until_us` on its clock (invariant 7)."""
+        if until_us <= process.now_us():
+            return
+        shard, term = self.shards[process.spec.shard], self._raft(process).term
+        has_committed = shard.committed and shard.committed[-1] >= term
+        assert has_committed and term not in shard.handed_over, (
+            f"{process.id}: a lease that proves nothing (7)"
+        )
+        since_us, voters = until_us - self._sim.config.raft.lease_ms * 1000, shard.memberships.voters_in(term)
+        assert self._acknowledgements.is_confirmed(process.id, term, voters, leader_us=since_us), (
+            f"{process.id}: a lease that is longer than the responses of a quorum allow (7)"
+        )
 
     def _on_commit(self, process: SimProcess, raft: RaftNode, view: _View) -> None:
         commit_index = raft.commit_index
@@ -583,6 +675,9 @@ class Safety(Watcher):
             else:
                 assert committed[index - 1] == term, f"two entries committed at {index} (4)"
         if newest:
+            assert not raft.is_leader or committed[-1] == raft.term, (
+                f"{process.id} commits entry {newest} of an earlier term by counting its copies (3)"
+            )
             self._check_outlives(shard, newest)
         view.commit_index = commit_index
 
@@ -598,6 +693,7 @@ class Safety(Watcher):
             assert entry is not None, f"entry {each} is committed, and no node has written it (5)"
             self._record_commit(process, raft, entry)
         self._check_outlives(shard, index)
+        self._check_lease(process, raft.lease_until_us())
 
     def _record_commit(self, process: SimProcess, raft: RaftNode, entry: Entry) -> None:
         """Check and record the next entry that is committed in the shard of `process`."""
@@ -606,9 +702,13 @@ class Safety(Watcher):
         shard.uncommitted.pop((index, entry.term), None)
         shard.log.append(entry)
         shard.committed_in.append(raft.term)
+        if entry.kind is EntryKind.MEMBERSHIP:
+            membership = shard.memberships.on_committed(entry, raft.term)
+        else:
+            membership = Membership(shard.memberships.voters)
+        self._check_durable(shard, index, membership)
         if raft.is_leader:
-            shard.quorum = raft.quorum
-        self._check_durable(shard, index)
+            self._check_acknowledged(process.id, raft.term, index, membership)
         if entry.kind is EntryKind.EFFECTS:
             assert _is_whole(entry.payload[HEADER_BYTES:]), f"entry {index} ends inside a command (13)"
             shard.effects_bytes += len(entry.payload) - HEADER_BYTES
@@ -622,6 +722,7 @@ class Safety(Watcher):
             shard.stream += bytes(shard.effects_bytes - len(shard.stream))
         elif entry.kind is EntryKind.SLOTS:
             self._owners.on_committed(process.spec.shard, entry.payload)
+        shard.offsets.append(shard.effects_bytes)
         if self.settlement is not None:
             self.settlement.records.on_committed(process.spec.shard, entry)
 
@@ -672,7 +773,10 @@ class Safety(Watcher):
 
         * The `values` that the reply returns or acknowledges are committed.
         * No newer leader was elected before `came_us`.
-        * The shard owned the slot of `key` at some time since `came_us`. An empty `key` skips this rule.
+        * A quorum has answered a round that was sent after `came_us`, or at most a lease before it.
+        * The shard owned the slot of `key` at some time since `came_us`.
+
+        An empty `key` skips the last two rules, because any node may answer a command without keys.
         """
         node, shard = process.id, self.shards[process.spec.shard]
         if key and not self._owners.may_answer(process.spec.shard, key, came_us):
@@ -688,7 +792,21 @@ class Safety(Watcher):
                     "leader was elected"
                 )
                 return Violation(UNPROVEN_REPLY, "", text, (number,))
+        if key and not self._has_confirmation(process, came_us):
+            text = f"{node} answers a command without a lease or a quorum's confirmation"
+            return Violation(UNPROVEN_REPLY, "", text, (number,))
         return self.on_shown(process.spec.shard, node, values, (number,))
+
+    def _has_confirmation(self, process: SimProcess, came_us: int) -> bool:
+        """Return whether a quorum has confirmed the leadership of `process` recently enough for a command
+        that arrived at `came_us`. The node may have stepped down since it released the reply."""
+        shard, config = self.shards[process.spec.shard], self._sim.config
+        term = next((term for term in reversed(shard.leaders) if shard.leaders[term] == process.id), 0)
+        # The timeout bounds a lease in true time, also if the clock's drift has changed since.
+        lease_us = config.raft.election_timeout_min_ms * 1000 if config.read_mode == "lease" else 0
+        lease_us = max(lease_us, process.clock.true_delay(lease_us))
+        voters = shard.memberships.voters_in(term)
+        return self._acknowledgements.is_confirmed(process.id, term, voters, true_us=came_us - lease_us)
 
     def on_shown(
         self, shard: ShardId | None, node: NodeId, values: Sequence[str], ops: tuple[int, ...]

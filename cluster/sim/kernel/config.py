@@ -123,6 +123,7 @@ class SimConfig:
     followers: int = 0  # clients that send PSYNC (sim/psync_client.py); they need snapshots
     sync_min_us: int = 60
     sync_max_us: int = 400
+    uneven_disks: bool = False  # each disk's syncs are all near one end of that range
     drift_percent: float = 0.0  # clocks run up to this much fast or slow
     silence_us: int = 0  # idle time at the end, in which expirations must still reach the replicas
     # Limits
@@ -196,6 +197,7 @@ class SimConfig:
             "network": f"{self.delay_min_us}-{self.delay_max_us} us, drops {self.drop_percent:g} %, "
             f"doubles {self.duplicate_percent:g} %, reorders {self.reorder_percent:g} %",
             "sync_us": f"{self.sync_min_us}-{self.sync_max_us}",
+            **({"uneven_disks": True} if self.uneven_disks else {}),
             "encrypted": self.encrypted,
             "segment_bytes": self.segment_bytes,
             "snapshot_bytes": self.snapshot_bytes,

@@ -9,19 +9,20 @@ instant in the middle of a batch, and a power cut or SIGKILL finds exactly that 
   and later records can exist without earlier ones. A sector has 512 bytes, or 64 like a cache line of
   persistent memory, in which case even the smallest batch can tear. A prefix of the unsynced directory
   changes survives, as on journaling file systems, or any subset with `names_in_any_order`. In that mode the
-  sync of a subdirectory (data_files.py) covers no change outside it.
+  sync of a directory (data_files.py) covers only its own entries, and none in its parent or subdirectories.
 * **A sync that fails once** (`fail_syncs`) raises EIO. As on Linux, the pages then count as clean although
   they never reached the disk, so the next sync falsely succeeds.
 * `full`: no file can be created (the WAL reserves a segment's blocks when it creates it). `capacity_bytes`:
   only files that fit can be created. `stall_until`: syncs block until that time. `rot`: a bit flips in synced
   data. `misdirect_next`: the next write lands at a wrong position.
 
-The disk outlives a node's processes.
+`before_call` lets a fault stop a process between any two calls (sim/faults/disk_calls.py). The disk outlives
+a node's processes.
 """
 
 import errno
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -57,12 +58,13 @@ class SimFile:
     """A simulated file. `current` is the content that a process reads, and `durable` is the content that is
     certain to survive a power cut."""
 
-    __slots__ = ("_disk", "current", "durable", "lost", "named_us", "pending")
+    __slots__ = ("_disk", "current", "durable", "lost", "name", "named_us", "pending")
 
     def __init__(self, disk: "SimDisk", content: bytes) -> None:
         self._disk = disk
         self.durable = bytearray(content)
         self.current = bytearray(content)
+        self.name = ""  # the name that it was last given
         self.named_us = 0  # when the file was created or last renamed
         self.pending: list[_Write] = []
         self.lost: list[_Write] = []  # in the page cache, counted as clean, not on the disk
@@ -81,6 +83,7 @@ class SimFile:
         return bytes(self.current[position : position + size])
 
     def write(self, position: int, data: bytes) -> None:
+        self._disk.begin_call("write", self.name)
         self._put(position, data)
 
     def _put(self, position: int, data: bytes) -> _Write:
@@ -102,6 +105,7 @@ class SimFile:
         return write
 
     def write_durable(self, position: int, data: bytes) -> None:
+        self._disk.begin_call("write_durable", self.name)
         self._settle()
         write = self._put(position, data)
         if self._disk.failed():
@@ -112,6 +116,7 @@ class SimFile:
         write.durable_at = self._disk.cursor
 
     def sync(self) -> None:
+        self._disk.begin_call("sync", self.name)
         self._settle()
         if self._disk.failed():
             self.lost += [write for write in self.pending if write.durable_at == _NEVER]
@@ -122,6 +127,15 @@ class SimFile:
             write.durable_at = min(write.durable_at, self._disk.cursor)
 
     def close(self) -> None: ...
+
+    def is_synced(self, start: int, end: int) -> bool:
+        """Return whether a power cut now would keep the bytes from `start` to `end`."""
+        kept, now = self.durable[start:end], self._disk.now()
+        for write in self.pending:
+            low, high = max(start, write.position), min(end, write.position + len(write.data))
+            if low < high and write.durable_at <= now:
+                kept[low - start : high - start] = write.data[low - write.position : high - write.position]
+        return kept == self.current[start:end]
 
     def write_back(self, before: int, now: int) -> None:
         """Make the writes up to the time `before` durable, as the kernel's background writeback does."""
@@ -218,13 +232,14 @@ class SimDisk:
         self.sync_min_us = sync_min_us
         self.sync_max_us = sync_max_us
         self.cursor = 0
-        self._is_instant = False
+        self.is_instant = False
         self.names: dict[str, SimFile] = {}
         self._durable_names: dict[str, SimFile] = {}
         self._changes: list[_NameChange] = []
         self._deleted_us = self._deleted_bytes = 0  # the time of the last deletions, and their size
         self.full = False
         self.capacity_bytes = PLENTY_BYTES
+        self.before_call: Callable[[str, str], None] | None = None  # receives the call and its directory
         self.files_refused = 0  # because they did not fit
         self.fail_syncs = 0
         self.stall_until = 0
@@ -262,14 +277,21 @@ class SimDisk:
         Use it for calls that block a real event loop. The simulated process cannot wait in the middle of a
         callback, and must not act on a change that a crash could still undo.
         """
-        cursor, self.cursor, self._is_instant = self.cursor, self.now(), True
+        cursor, self.cursor, self.is_instant = self.cursor, self.now(), True
         try:
             yield
         finally:
-            self.cursor, self._is_instant = cursor, False
+            self.cursor, self.is_instant = cursor, False
+
+    def begin_call(self, call: str, path: str) -> None:
+        """Announce a call that changes or syncs `path` to `before_call`. The call then begins a microsecond
+        later, so that a kill at `cursor` finds the previous call complete and this one not begun."""
+        if self.before_call is not None:
+            self.before_call(call, _directory_of(path))
+            self.spend(1)
 
     def spend(self, duration_us: int) -> None:
-        if not self._is_instant:
+        if not self.is_instant:
             self.cursor += duration_us
 
     def failed(self) -> bool:
@@ -279,7 +301,7 @@ class SimDisk:
         return False
 
     def spend_sync(self) -> None:
-        if self._is_instant:
+        if self.is_instant:
             return
         spread = self.sync_max_us - self.sync_min_us
         self.cursor += self.slow_us + self.sync_min_us + int(spread * self.rng.random() ** 3)
@@ -334,22 +356,24 @@ class SimDisk:
         self._change("unlink", name, "", None)
 
     def sync_dir(self, prefix: str = "") -> None:
-        """Make the changes durable to the names that start with `prefix`, or to all on a journaling disk."""
+        """Make the changes in the directory `prefix` durable, or all changes on a journaling disk."""
+        self.begin_call("sync_dir", f"{prefix}.")
         self._settle()
         if self.failed():
             raise OSError(errno.EIO, "Input/output error")
         self.spend_sync()
         for change in self._changes:
-            is_covered = not self._names_in_any_order or change.name.startswith(prefix)
+            is_covered = not self._names_in_any_order or _directory_of(change.name) == prefix
             if is_covered and change.when <= self.cursor:
                 change.durable_at = min(change.durable_at, self.cursor)
 
     def _change(self, kind: str, name: str, to: str, file: SimFile | None) -> None:
+        self.begin_call(kind, name)
         self._settle()
         change = _NameChange(self.cursor, kind, name, to, file)
         _apply(self.names, change)
         if (named := self.names.get(to or name)) is not None:
-            named.named_us = self.cursor
+            named.name, named.named_us = to or name, self.cursor
         self._changes.append(change)
         self.spend(20)
 
@@ -410,6 +434,14 @@ class SimDisk:
         """Return the number of directory changes that a power cut could undo now."""
         return sum(change.when <= self.now() < change.durable_at for change in self._changes)
 
+    def is_name_synced(self, path: str) -> bool:
+        """Return whether a power cut now would keep the name `path` and the name of its directory."""
+        names, now = (path, _directory_of(path)), self.now()
+        return not any(
+            one.when <= now < one.durable_at and (one.to or one.name) in names and one.kind != "unlink"
+            for one in self._changes
+        )
+
     def is_writing(self, suffix: str, below: int) -> bool:
         """Return whether a sync is in progress on a file whose name ends in `suffix`.
 
@@ -463,6 +495,11 @@ class SimDisk:
     def just_deleted_bytes(self) -> int:
         """The size of the files that were deleted at the present instant."""
         return self._deleted_bytes if self._deleted_us == self.now() else 0
+
+
+def _directory_of(name: str) -> str:
+    """Return the directory that holds a file or subdirectory, with its final slash, or "" for the top."""
+    return name[: name.rstrip("/").rfind("/") + 1]
 
 
 def _apply(names: dict[str, SimFile], change: _NameChange) -> None:

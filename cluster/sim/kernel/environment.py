@@ -21,7 +21,14 @@ from azimuth.cluster.types import Az, NodeId, ShardId
 
 BUG = "bug"
 INVARIANT = "invariant"
-_INVARIANT_FILES = ("safety.py", "slot_owners.py", "completion_records.py", "invariants.py")
+_INVARIANT_FILES = (
+    "safety.py",
+    "quorums.py",
+    "acknowledgements.py",
+    "slot_owners.py",
+    "completion_records.py",
+    "invariants.py",
+)
 
 
 class Environment:

@@ -5,6 +5,8 @@ including messages in flight. A clogged link holds messages and releases them in
 so an old message can arrive very late. Links preserve order, like the product's streams, unless
 `reorder_percent` is set. The Raft core must tolerate all of this (`Ready`, step 2).
 
+Raft's responses can also be late (`late_us`) while all other messages of their link overtake them.
+
 A link can be cut in one direction only. Messages to a process that has restarted meanwhile reach the new
 process. The real transport's session id would drop them, so this is harder on the core than production.
 """
@@ -13,11 +15,13 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from azimuth.cluster.raft.messages import AppendResponse, RecoveryResponse, VoteResponse
 from azimuth.cluster.shard.messages import SnapshotChunk
 from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.types import NodeId
 
 Deliver = Callable[[NodeId, NodeId, object], None]
+_RESPONSES = (AppendResponse, VoteResponse, RecoveryResponse)
 
 
 @dataclass(slots=True)
@@ -44,10 +48,14 @@ class Link:
     clogs: int = 0
     distance_us: int = 0  # the delay between regions; not a fault, so healing keeps it
     slow_us: int = 0
+    late_us: int = 0  # the further delay of Raft's responses
     drop_percent: float = 0.0
     duplicate_percent: float = 0.0
     busy_until: int = 0  # arrival time of the last message; keeps order
     clogged: list[object] = field(default_factory=list)
+
+
+def _ignore(sender: NodeId, to: NodeId, message: object) -> None: ...
 
 
 class Network:
@@ -64,12 +72,15 @@ class Network:
         self._deliver = deliver
         self.faults = faults
         self.links = {(a, b): Link() for a in nodes for b in nodes if a != b}
+        self.on_sent: Deliver = _ignore  # the checker's observers
+        self.on_delivered: Deliver = _ignore
         self.sent = 0
         self.lost = 0
 
     def send(self, sender: NodeId, to: NodeId, message: object) -> None:
         link = self.links[sender, to]
         self.sent += 1
+        self.on_sent(sender, to, message)
         if link.cuts:
             self.lost += 1
             return
@@ -94,7 +105,9 @@ class Network:
         # Squaring makes short delays common and long ones rare, as in real networks.
         delay_us = faults.delay_min_us + int(spread * self._random() ** 2) + link.distance_us + link.slow_us
         when = world.now + delay_us
-        if faults.reorder_percent and self._random() * 100 < faults.reorder_percent:
+        if link.late_us and isinstance(message, _RESPONSES):
+            when += link.late_us
+        elif faults.reorder_percent and self._random() * 100 < faults.reorder_percent:
             when += int(self._random() * 20 * faults.delay_max_us)
         else:
             if when <= link.busy_until:
@@ -107,6 +120,7 @@ class Network:
             elif link.clogs:
                 link.clogged.append(message)
             else:
+                self.on_delivered(sender, to, message)
                 self._deliver(sender, to, message)
 
         world.at(when, arrive)
@@ -150,7 +164,7 @@ class Network:
     def _restore(self, sender: NodeId, to: NodeId) -> None:
         link = self.links[sender, to]
         link.cuts = 0
-        link.slow_us = 0
+        link.slow_us = link.late_us = 0
         link.drop_percent = link.duplicate_percent = 0.0
         if link.clogs:
             link.clogs = 1

@@ -57,7 +57,7 @@ class FrontLink:
     def __init__(
         self, process: SimProcess, to: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
     ) -> None:
-        self._process = process
+        self.process = process
         self._on_data, self._on_closed = on_data, on_closed
         self._is_open = True
         self.observer = process.watcher.observe_link(process, to)
@@ -68,7 +68,7 @@ class FrontLink:
     def write(self, data: bytes) -> None:
         if self._is_open:
             self.observer.on_request(data)
-            for piece in split_at_random(data, self._process.sim.config.split_percent, self._process.rng):
+            for piece in split_at_random(data, self.process.sim.config.split_percent, self.process.rng):
                 self._outgoing.send(partial(self._far_end.receive, piece))
 
     def close(self) -> None:
@@ -83,7 +83,11 @@ class FrontLink:
 
     def delay_requests(self, delay_us: int) -> None:
         """Deliver nothing to the leader on this connection for `delay_us`."""
-        self._outgoing.held_until_us = self._process.sim.world.now + delay_us
+        self._outgoing.held_until_us = self.process.sim.world.now + delay_us
+
+    def delay_replies(self, delay_us: int) -> None:
+        """Deliver nothing from the leader on this connection for `delay_us`."""
+        self._far_end.delay_replies(delay_us)
 
     def reset(self, delay_us: int) -> None:
         """Break the connection as a firewall or proxy might: the follower notices at once, and the leader
@@ -92,12 +96,12 @@ class FrontLink:
         self.disconnect()
 
     def receive(self, data: bytes) -> None:
-        if not self._process.alive:
+        if not self.process.alive:
             self.close()  # the kernel answers with a reset
-        self._process.guarded(lambda: self._on_data(data) if self._is_open else None)
+        self.process.guarded(lambda: self._on_data(data) if self._is_open else None)
 
     def disconnect(self) -> None:
-        self._process.guarded(self._report_closed)
+        self.process.guarded(self._report_closed)
 
     def _report_closed(self) -> None:
         if self._is_open:
@@ -128,6 +132,9 @@ class _LeaderEnd:
 
     def disconnect(self) -> None:
         self._run(self._close_session)
+
+    def delay_replies(self, delay_us: int) -> None:
+        self._outgoing.held_until_us = self._machine.sim.world.now + delay_us
 
     def _run(self, action: Callable[[SimProcess], object]) -> None:
         """Run an action in the leader's process, or reset the connection if that process has ended."""

@@ -27,7 +27,7 @@ from azimuth.cluster.node.data_directory.startup import (
     has_log,
 )
 from azimuth.cluster.node.host import HistoryStore
-from azimuth.cluster.raft.messages import Entry, HardState, TimeoutNow, VoteResponse
+from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.recovery import VOTERS_MIN
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
@@ -105,6 +105,7 @@ class Machine:
             chance = random.Random(f"keys {sim.config.seed} {spec.id}").randbytes
             self.keys = FileKeys(chance(KEY_BYTES), chance)
         self.process: SimProcess | None = None
+        self.make_process: Callable[[Machine], SimProcess] = SimProcess
         self.incarnations = 0
         self.silent_end_us: int | None = None  # when a process last ended without closing its connections
         self.wanted = True  # whether the supervisor restarts a process that exits
@@ -157,7 +158,7 @@ class Machine:
     def boot(self) -> None:
         if self.process is None and not self.corrupt and not self.gone:
             self.incarnations += 1
-            self.process = SimProcess(self)
+            self.process = self.make_process(self)
             self.process.boot()
 
     def free_disk(self) -> None:
@@ -435,10 +436,6 @@ class SimProcess:
 
     def send(self, to: NodeId, message: object) -> None:
         self.point("send")
-        if type(message) is VoteResponse:
-            self.watcher.on_vote_sent(self, to, message)
-        elif type(message) is TimeoutNow:
-            self.watcher.on_handed_over(self, message)
         self.transmit(to, message)
 
     def _send_directly(self, to: NodeId, message: object) -> None:
@@ -528,9 +525,9 @@ class SimProcess:
         self._observe = self.watcher.observer(self)
 
     def on_recovery_finished(self) -> None:
+        self.watcher.on_recovery_finished(self)  # first, because a kill may follow the marker's removal
         with self.machine.disk.instantly():
             finish_recovery(self.machine.data)
-        self.watcher.on_recovery_finished(self)
 
     # -- the engine ------------------------------------------------------------------------------------
 
@@ -643,8 +640,6 @@ class Watcher:
     def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None: ...
     def on_forked(self, process: SimProcess) -> None: ...
     def on_fork_written(self, process: SimProcess, data: bytes) -> None: ...
-    def on_vote_sent(self, process: SimProcess, to: NodeId, message: VoteResponse) -> None: ...
-    def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None: ...
     def on_compact(self, process: SimProcess, up_to: Index) -> None: ...
     def on_lost(self, node: NodeId) -> None: ...
     def on_applied(self, process: SimProcess, offset: Offset) -> None: ...

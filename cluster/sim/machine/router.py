@@ -1,4 +1,4 @@
-"""A router (cluster/router/) on the machine of the simulated clients. No fault hits this machine."""
+"""A router (cluster/router/) on the machine of the simulated clients."""
 
 import random
 from collections.abc import Callable
@@ -87,9 +87,18 @@ class RouterProcess(SimProcess):
         """Call `dial` for the node that answers at the router's address of `node`."""
         dial(self._host.choose_node(self.router.routes.address_of(node)), request, on_done)
 
-    def connect(self, transport: ClientTransport, address: str) -> ClientSession:
+    def boot(self) -> None:
+        """Do nothing, because a router has no data directory to open."""
+
+    def connect(self, transport: ClientTransport, address: str) -> ClientSession | None:
+        """Open a client session. Returns None until a node has answered, because a real router listens only
+        then."""
+        if not self.router.has_contact:
+            return None
         session: ClientSession = self._clients.open_session(transport, address)
+        self.sessions.append((transport, session))
         return session
 
     def disconnect(self, session: ClientSession) -> None:
+        self.sessions = [pair for pair in self.sessions if pair[1] is not session]
         self._clients.close_session(session)

@@ -60,7 +60,7 @@ class SimDiskThread:
             self._place, self._written_to, self._synced_to = place, position, position
             self._unsynced.clear()
             self._durable.clear()
-        written = Written(0, None, [], [], len(batch))
+        written = Written(self._wal.writer.segment, None, [], [], len(batch))
         for record in place.decode(batch, position):
             index, kind = Index(record.entry_index), ENTRY_KINDS[record.kind]
             written.entries.append(Entry(index, Term(record.term), kind, record.payload))

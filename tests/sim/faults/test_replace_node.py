@@ -28,8 +28,8 @@ def test_only_engine_of_a_shard_is_replaced_after_its_loss_during_a_slot_move() 
         lost = move.primary(TARGET)
         move.until_phase(move.start(), Phase.COPY)
         comes = next(spare for spare in sim.spares if (spare.shard, spare.az) == (TARGET, lost.az))
-        replacement = Replacement(sim, comes, lost, random.Random(1))
-        replacement.begin(lost=True)
+        replacement = Replacement(sim, {comes: lost}, random.Random(1))
+        replacement.begin(lost=lost)
         stage.until(lambda: replacement.over and sim.primary_of(TARGET) is comes, "it serves", 10 * SECOND)
 
     assert stage.play(script) == []

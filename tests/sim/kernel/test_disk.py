@@ -206,3 +206,33 @@ def test_deleted_files_are_counted_only_at_the_instant_of_their_deletion() -> No
     assert bench.disk.just_deleted_bytes == 120
     bench.wait()
     assert bench.disk.just_deleted_bytes == 0
+
+
+def test_sync_of_a_directory_covers_neither_its_parent_nor_its_subdirectories() -> None:
+    disk = SimDisk(World(1), random.Random(1), names_in_any_order=True)
+    with disk.instantly():
+        disk.create("wal/", 0)
+        disk.create("wal/1", 0)
+        disk.sync_dir("wal/")
+        assert not disk.is_name_synced("wal/1")
+        disk.create("wal/2", 0)
+        disk.sync_dir("")
+    assert disk.is_name_synced("wal/1")
+    assert not disk.is_name_synced("wal/2")
+
+
+def test_kill_at_a_call_finds_all_earlier_calls_complete_and_that_call_not_begun() -> None:
+    states = []
+    for number in range(4):
+        world = World(1)
+        disk, times_us = SimDisk(world, random.Random(1)), []
+        disk.before_call = lambda call, directory, disk=disk, times_us=times_us: times_us.append(disk.cursor)
+        disk.begin()
+        file = disk.create("old", 1)
+        file.write(0, b"x")
+        file.sync()
+        disk.rename("old", "new")
+        world.run_until(times_us[number])
+        disk.on_kill()
+        states.append([(name, one.read(0, 1), one.is_synced(0, 1)) for name, one in disk.names.items()])
+    assert states == [[], [("old", b"\0", True)], [("old", b"x", False)], [("old", b"x", True)]]

@@ -26,8 +26,8 @@ def _ask(stage: Stage, leader: Machine, *voters: NodeId) -> str:
 def _replacement(stage: Stage, goes: Machine) -> Replacement:
     """Start replacing `goes` with the next spare machine."""
     comes = stage.sim.spares.pop(0)
-    replacement = Replacement(stage.sim, comes, goes, random.Random(1))
-    replacement.begin(lost=False)
+    replacement = Replacement(stage.sim, {comes: goes}, random.Random(1))
+    replacement.begin()
     return replacement
 
 

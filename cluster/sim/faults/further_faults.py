@@ -1,0 +1,85 @@
+"""The variations (variations.py) that add faults to a random run."""
+
+import random
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import Final
+
+from azimuth.cluster.sim.faults.timeouts import DEFAULT
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig
+
+# These profiles lead to one exact sequence of events, which further faults would prevent.
+EXACT_PROFILES: Final = frozenset(
+    {
+        "deaf leaders", "deposed leaders", "forgetting", "frozen leaders", "hung followers", "late acks",
+        "leaders in a row", "maintenance", "overtaken",
+    }
+)  # fmt: skip
+LATE_REPLY_US_MAX: Final = 600_000  # less than a forwarder waits for a primary
+ROUTER_FAULT_US_MAX: Final = 900_000
+
+
+def add_kills_between_disk_calls(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with a node or a zone that is killed between disk calls throughout the run.
+
+    The segments are small, so that the WAL often creates and deletes files. A sync of one directory does not
+    cover another, as POSIX allows.
+    """
+    if config.plot in EXACT_PROFILES:
+        return config
+    fault = PlannedFault(0, "kill_between_calls", rng.random(), config.duration_us, rng.random())
+    return _with(replace(config, segment_bytes=4 << 10, names_in_any_order=True), [fault])
+
+
+def add_learners(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with a change that replaces several members of a shard at once, instead of the
+    replacements of single members."""
+    if config.plot in EXACT_PROFILES:
+        return config
+    begins_us, learning_us = (rng.randrange(config.duration_us // 3) for _ in range(2))
+    fault = PlannedFault(begins_us, "replace_several", rng.random(), 300_000 + learning_us, rng.random())
+    kept = tuple(fault for fault in config.faults if fault.kind != "replace")
+    spare_azs = tuple(rng.sample(config.azs, len(config.azs)))
+    return _with(replace(config, spare_azs=spare_azs, faults=kept), [fault])
+
+
+def add_uneven_disks(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with fast disks in some machines, and slow disks in the others."""
+    if config.plot in EXACT_PROFILES or config.plot == "slow disks":
+        return config
+    has_short_timeouts = config.raft.election_timeout_min_ms < DEFAULT.election_timeout_min_ms
+    slow_us = 2_000 if has_short_timeouts else rng.choice((2_000, 5_000, 20_000))
+    return replace(config, uneven_disks=True, sync_max_us=max(config.sync_max_us, slow_us))
+
+
+def add_late_answers(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with late responses of Raft, and with late replies to forwarders if it has any."""
+    if config.plot in EXACT_PROFILES:
+        return config
+    timeout_us = config.raft.election_timeout_max_ms * 1000
+    faults = list(_in_sequence(rng, config, ("late_responses",), 3 * timeout_us))
+    if config.plain or config.router:
+        faults += _in_sequence(rng, config, ("late_replies",), LATE_REPLY_US_MAX)
+    return _with(config, faults)
+
+
+def add_router_faults(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with pauses, starvation and restarts of its router, if it has one."""
+    if not config.router:
+        return config
+    kinds = ("pause_router", "starve_router", "restart_router")
+    return _with(config, _in_sequence(rng, config, kinds, ROUTER_FAULT_US_MAX))
+
+
+def _in_sequence(
+    rng: random.Random, config: SimConfig, kinds: tuple[str, ...], duration_us_max: int
+) -> Iterator[PlannedFault]:
+    """Yield faults of `kinds` that do not overlap, and that end before the liveness phase."""
+    at_us = rng.randrange(duration_us_max // 2)
+    while at_us + (duration_us := rng.randint(duration_us_max // 10, duration_us_max)) < config.duration_us:
+        yield PlannedFault(at_us, rng.choice(kinds), rng.random(), duration_us, rng.random())
+        at_us += duration_us + rng.randint(1, duration_us_max)
+
+
+def _with(config: SimConfig, faults: Iterable[PlannedFault]) -> SimConfig:
+    return replace(config, faults=tuple(sorted((*config.faults, *faults), key=lambda fault: fault.at_us)))
