@@ -166,6 +166,18 @@ def test_lost_watch_fails_the_next_transaction():
     assert await_replies(world, client, 5)[-1] is None
 
 
+def test_lost_watch_fails_a_transaction_that_arrives_when_its_follower_has_just_taken_over():
+    world, primary, others = started()
+    clients = {member.id: connected(world, member) for member in others}
+    world.pause(primary.id)
+    for client in clients.values():
+        send_all(client, ("WATCH", "n"), ("INCR", "n"))
+    world.run_until(lambda: any(member.node.is_primary for member in others))
+    client = next(clients[member.id] for member in others if member.node.is_primary)
+    send_all(client, ("MULTI",), ("SET", "n", "unguarded"), ("EXEC",))
+    assert await_replies(world, client, 5)[-1] is None
+
+
 def test_write_is_settled_when_only_its_connection_breaks():
     world, primary, others = started()
     client = connected(world, others[0])

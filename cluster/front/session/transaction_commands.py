@@ -271,8 +271,7 @@ class TransactionCommands:
             return
         self._watch.forget_unrelated_refusals(transaction.queued)
         if self._watch.fails_exec:
-            self.discard()
-            self._replies.add_reply(b"_\r\n" if self._client.protocol == 3 else b"*-1\r\n")
+            self._fail_for_watch()
             return
         try:
             route = host.route(transaction.slot, write=transaction.writes, readonly=self._client.readonly)
@@ -284,6 +283,9 @@ class TransactionCommands:
             self._pipeline.wait_for_primary(command)
             return
         is_local, digests = route is not Route.LEADER, transaction.script_digests
+        if is_local and self._watch.is_active and self._lanes.is_at_leader:
+            self._fail_for_watch()  # this node has taken over, and the former primary had watched the keys
+            return
         if is_local and transaction.uses_changed_functions and not self._has_one_shard:
             raise Err(
                 "with several shards, functions change only after the transaction's other commands; send the "
@@ -310,6 +312,11 @@ class TransactionCommands:
             self._replies.add(command)
             self._retryable = command, transaction
         self._submit(transaction, lane, self._client, [], is_local=is_local)
+
+    def _fail_for_watch(self) -> None:
+        """End the transaction, and answer its EXEC with null, as if a watched key had changed."""
+        self.discard()
+        self._replies.add_reply(b"_\r\n" if self._client.protocol == 3 else b"*-1\r\n")
 
     def _maybe_hold_for_authorization(self, command: Command, transaction: Transaction) -> bool:
         """Hold an EXEC until a primary has confirmed the users, if the transaction changes the cluster.
