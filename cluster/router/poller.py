@@ -334,7 +334,8 @@ class Poller:
         if self.latest is None:
             self._log.info("cluster_found", cluster_id=report.cluster_id)
         self.cluster_id, self.latest, self._other_cluster_since_us = report.cluster_id, report, None
-        if report.is_primary or self.needs_login is None:
+        # A node in term 0 has started empty and has not heard from its shard, so it knows no users yet.
+        if report.is_primary or (self.needs_login is None and report.term > 0):
             self.needs_login = report.needs_login
         self._routes.add_report(poll.target.address, report)
         if self._needs_commands(report):

@@ -40,6 +40,17 @@ def test_each_client_has_the_permissions_of_its_own_login(world):
     assert codes(app.pipeline(("AUTH", "reader", "other"), ("SET", "a", 2))) == [b"OK", "NOPERM"]
 
 
+def test_router_does_not_learn_from_an_empty_node_that_no_login_is_needed():
+    world = PlainWorld(seed=2)
+    for node in world.members:
+        world.isolate(node)
+    router = WorldRouter(world, waits=False).router
+    world.run_until(lambda: router.poller.latest is not None)
+    assert not router.has_contact
+    world.cut.clear()
+    world.run_until(lambda: router.has_contact)
+
+
 def test_password_that_was_accepted_before_is_checked_again(world):
     router = WorldRouter(world)
     assert router.client().call("AUTH", "app", "secret") == b"OK"
