@@ -16,6 +16,11 @@ IN_C: Final = "native"  # the fields of cluster/native/include/buffer_limits.h
 
 # The values from which a run draws. Any other name is a module of `azimuth.cluster` and one of its constants.
 LIMITS: Final[dict[str, tuple[int, ...]]] = {
+    "native.inflight_max": (2, 20),
+    "native.backpressure_bytes": (50, 500),
+    "native.backlog_bytes_max": (300, 2_000),
+    "native.batch_commands_max": (2, 5),
+    "native.uncopied_reply_bytes": (1, 40),
     "native.stream_window_bytes": (600, 4_000),
     "native.frame_payload_bytes_max": (7, 100),
     "native.unsent_bytes_max": (1, 1, 100),

@@ -48,7 +48,7 @@ void lane_submit(Front *front, Lane *lane, Reply reply, Slice commands, Slice di
     front->scripts_pending += reply.runs_script;
     lane->idle_sweeps = 0;
     lane->bytes_since_role += commands.size;
-    if (++lane->commands_since_role >= BATCH_COMMANDS_MAX || lane->bytes_since_role > BATCH_BYTES_MAX)
+    if (++lane->commands_since_role >= buffer_limits.batch_commands_max || lane->bytes_since_role > BATCH_BYTES_MAX)
         add_role(front, lane); /* adds a boundary, because a log entry can end only at one */
     lane_count_bytes(front, lane);
 }

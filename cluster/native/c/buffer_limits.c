@@ -3,6 +3,11 @@
 #include "multiplex.h"
 
 BufferLimits buffer_limits = {
+    .inflight_max = 1024,
+    .backpressure_bytes = 1 << 20,
+    .backlog_bytes_max = 64 << 20,
+    .batch_commands_max = 64,
+    .uncopied_reply_bytes = 1 << 20,
     .stream_window_bytes = STREAM_WINDOW_BYTES,
     .frame_payload_bytes_max = FRAME_PAYLOAD_BYTES_MAX,
     .unsent_bytes_max = 1 << 20,

@@ -152,7 +152,7 @@ bool client_may_send_command(const Front *front, const Client *client) {
 
 void client_adapt_window(const Front *front, Client *client, size_t reply_size) {
     size_t bytes_max = front->memory_limits.window_bytes, reads = client->read_window + 1;
-    reads += reads < INFLIGHT_MAX;
+    reads += reads < buffer_limits.inflight_max;
     if (reply_size * reads > bytes_max)
         reads = reply_size < bytes_max ? bytes_max / reply_size : 1;
     client->read_window = (uint32_t)reads - 1;

@@ -3,8 +3,6 @@
 
 #include "forward.h"
 
-enum { HUGE_BYTES = 1 << 20 }; /* a reply of this size is passed on without copying */
-
 static const char ABORTED[] = "-EXECABORT Transaction discarded because of: ";
 
 static bool is_error(Slice reply, const char *code) {
@@ -143,7 +141,7 @@ static bool move_buffer(Lane *lane, const Reply *reply, Slice text) {
 
 bool reply_deliver(Front *front, Lane *lane, Reply *reply) {
     Slice text = begin_delivery(front, lane, reply);
-    bool is_moved = text.size >= HUGE_BYTES && move_buffer(lane, reply, text);
+    bool is_moved = text.size >= buffer_limits.uncopied_reply_bytes && move_buffer(lane, reply, text);
     finish(front, reply, is_moved ? (Slice){"", 0} : text);
     return is_moved;
 }

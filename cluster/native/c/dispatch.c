@@ -163,8 +163,8 @@ static bool take_command(Front *front, Client *client) {
 }
 
 static bool may_take_command(const Client *client) {
-    return client->holder == HERE && client->inflight < INFLIGHT_MAX && client->blocking.size == 0 &&
-           !client->backpressured && !client->must_close;
+    return client->holder == HERE && client->inflight < buffer_limits.inflight_max &&
+           client->blocking.size == 0 && !client->backpressured && !client->must_close;
 }
 
 void front_take_commands(Front *front, Client *client) {

@@ -39,7 +39,8 @@ HandoffReason route_request(const Front *front, const Client *client, const Requ
     if (front->policy.holds_publishers &&
         (request->spec->flags & COMMAND_RUNS_SCRIPT || slice_is(request->args[0], "publish")))
         return REASON_BACKLOG;
-    if (front->gathered_bytes > BACKLOG_BYTES_MAX || front->received_bytes > BACKLOG_BYTES_MAX)
+    if (front->gathered_bytes > buffer_limits.backlog_bytes_max ||
+        front->received_bytes > buffer_limits.backlog_bytes_max)
         return REASON_BACKLOG;
     return request->slot == NO_SLOT || has_slot(front->served, request->slot) ? REASON_NONE : REASON_SLOT;
 }

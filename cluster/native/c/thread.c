@@ -12,7 +12,6 @@ enum {
     BLOCKED_BYTES_MAX = 16 << 20, /* the same in a blocking command, because a disconnect arrives behind the input */
     FORWARDED_BYTES_MAX = 1 << 20, /* the same behind forwarded commands, for the same reason */
     CAPACITY_BYTES_MAX = 32 << 10, /* of a client's buffer; a larger one shrinks without waiting for a sweep */
-    BACKPRESSURE_BYTES = 1 << 20,        /* of a client's unsent replies; then no more commands are accepted */
 };
 
 void thread_init(DataThread *thread) {
@@ -119,8 +118,8 @@ static void send_replies(DataThread *thread, Client *client) {
     if (client->out.capacity > CAPACITY_BYTES_MAX || client->input.capacity > CAPACITY_BYTES_MAX ||
         client->reported_bytes > CAPACITY_BYTES_MAX)
         client_shrink_buffers(client);
-    if (client->backpressured != (left > BACKPRESSURE_BYTES)) {
-        client->backpressured = left > BACKPRESSURE_BYTES;
+    if (client->backpressured != (left > buffer_limits.backpressure_bytes)) {
+        client->backpressured = left > buffer_limits.backpressure_bytes;
         note(thread, client);
         client_has_events(&thread->front, client); /* its commands may resume */
     }

@@ -1,13 +1,16 @@
 /* The limits of buffers and batches that change how work is divided, and never its result. They are variables
-   only so that the simulator can lower them for a run (cluster/sim/limits.py). No node or router changes
-   them.
- */
+   so that the simulator can lower them for a run (cluster/sim/limits.py). Nothing else changes them. */
 
 #pragma once
 
 #include <stddef.h>
 
 typedef struct {
+    size_t inflight_max;       /* commands per client; a transaction counts as one */
+    size_t backpressure_bytes; /* of a client's unsent replies; then no more commands are accepted */
+    size_t backlog_bytes_max;  /* of all unsent commands or unreleased replies; then commands go to Python */
+    size_t batch_commands_max; /* on a lane, between two ROLE commands */
+    size_t uncopied_reply_bytes; /* a reply of this size is passed on without copying */
     /* See multiplex.h. Both ends of a connection must have the same window. */
     size_t stream_window_bytes;
     size_t frame_payload_bytes_max; /* of the frames that this side sends */

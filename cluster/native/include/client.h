@@ -7,13 +7,13 @@
 
 #pragma once
 
+#include "buffer_limits.h"
 #include "commands.h"
 #include "ledger.h"
 #include "sharding.h"
 #include "tls.h"
 
 enum {
-    INFLIGHT_MAX = 1024,               /* commands per client; a transaction counts as one */
     TRANSACTION_BYTES_MAX = 512 << 10, /* of queued commands, and likewise of WATCH commands; more go to Python */
 };
 

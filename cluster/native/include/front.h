@@ -32,7 +32,6 @@ enum {
     SEVERAL_SLOTS = -2, /* of a command that a router splits */
     CURSOR_MARK_DIGITS = 13,
     SLOW_BYTES_MAX = 64 << 10,
-    BACKLOG_BYTES_MAX = 64 << 20 /* of unsent commands or unreleased replies; beyond it, commands go to Python */
 };
 
 /* The node's state that C must follow. Python sets it; see `Policy` in native_core.py. */

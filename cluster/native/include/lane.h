@@ -12,7 +12,6 @@
 #include "client.h"
 
 enum {
-    BATCH_COMMANDS_MAX = 64, /* between two ROLE commands */
     BATCH_BYTES_MAX = 1 << 20,
     LARGE_REPLY_BYTES = 16 << 10, /* counts as its client's memory while it is still in the lane */
     CONNECTING_MAX = 32,  /* lanes whose greeting is unanswered; more could overflow the engine's listen backlog */
