@@ -246,7 +246,7 @@ class RoutingLane(ClientLane):
         if link is None or not _is_usable(link):
             return self._maybe_time_out(request, shard)
         attempt = _Attempt(request, link, self._services.host.now_us(), self._on_reply)
-        receiver = Forwarded(attempt, request.kind, blocks=request.blocks)
+        receiver = Forwarded(attempt, request.kind, blocks=request.blocks, is_watched=request.is_watched)
         link.lane.submit_block(receiver, request.raw, request.skipped, attempt.queued)
         self._in_flight.add(request, shard)
         self._runs_alone = request.name == "watch" or request.is_watched

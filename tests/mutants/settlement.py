@@ -108,8 +108,8 @@ MUTANTS = (
     Mutant(
         why="a watched EXEC is sent again",
         file="cluster/front/session/transaction_commands.py",
-        old="RequestKind.WATCHED_EXEC if is_guarded else transaction.kind",
-        new="transaction.kind",
+        old="Forwarded(receiver, kind, is_watched=self._watch.is_active)",
+        new="Forwarded(receiver, transaction.kind)",
         test=WATCH_TEST,
     ),
     Mutant(

@@ -178,6 +178,16 @@ def test_lost_watch_fails_a_transaction_that_arrives_when_its_follower_has_just_
     assert await_replies(world, client, 5)[-1] is None
 
 
+def test_unsent_transaction_with_a_server_command_fails_after_its_watch_is_lost():
+    world, primary, others = started()
+    clients = [connected(world, member) for member in others]
+    world.pause(primary.id)
+    for number, client in enumerate(clients):
+        send_all(client, ("WATCH", number), ("INCR", number), ("MULTI",), ("FLUSHDB",), ("EXEC",))
+    for client in clients:
+        assert await_replies(world, client, 5) == [b"OK", 1, b"OK", b"QUEUED", None]
+
+
 def test_write_is_settled_when_only_its_connection_breaks():
     world, primary, others = started()
     client = connected(world, others[0])

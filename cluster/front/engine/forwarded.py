@@ -38,6 +38,7 @@ class Request:
     blocks: bool = False  # it may wait for other clients
     number: int = 0  # 0 if it was sent without one
     since: int | None = None  # a log index that was committed before it was sent; None until it is sent
+    is_watched: bool = False  # a transaction under WATCH, of any kind; it is never sent on another connection
 
 
 def is_data_command(spec: CommandSpec) -> bool:

@@ -396,7 +396,8 @@ class TransactionCommands:
             lane.completions.add(receiver, completion)
         elif not is_local:
             is_guarded = self._watch.is_active and transaction.kind is not RequestKind.UNSETTLED
-            receiver = Forwarded(receiver, RequestKind.WATCHED_EXEC if is_guarded else transaction.kind)
+            kind = RequestKind.WATCHED_EXEC if is_guarded else transaction.kind
+            receiver = Forwarded(receiver, kind, is_watched=self._watch.is_active)
         block = b"".join([caching, _MULTI, *commands, _EXEC])
         lane.submit_block(receiver, block, len(commands) + 1 + bool(caching), queued)
         self.forget()  # the engine's EXEC unwatches the keys

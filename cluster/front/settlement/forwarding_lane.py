@@ -35,12 +35,15 @@ class Forwarded:
     """A wrapper around the receiver of a forwarded request, which tells the lane how to settle the request. A
     request without this wrapper stays in doubt."""
 
-    __slots__ = ("blocks", "kind", "receiver")
+    __slots__ = ("blocks", "is_watched", "kind", "receiver")
 
-    def __init__(self, receiver: Receiver, kind: RequestKind, *, blocks: bool = False) -> None:
+    def __init__(
+        self, receiver: Receiver, kind: RequestKind, *, blocks: bool = False, is_watched: bool = False
+    ) -> None:
         self.receiver = receiver
         self.kind = kind
         self.blocks = blocks
+        self.is_watched = is_watched
 
     def deliver(self, data: bytes, count: int) -> None:
         self.receiver.deliver(data, count)
@@ -171,7 +174,9 @@ class ForwardingLane(PushingLane):
 
     def _submit(self, receiver: Receiver, raw: bytes, replies: int = 1) -> None:
         if isinstance(receiver, Forwarded):
-            self._unsent.append(Request(raw, replies, receiver.kind, receiver.blocks))
+            self._unsent.append(
+                Request(raw, replies, receiver.kind, receiver.blocks, is_watched=receiver.is_watched)
+            )
         else:
             self._unsent.append(Request(raw, replies, RequestKind.UNSETTLED))
         super()._submit(receiver, raw, replies)

@@ -191,7 +191,7 @@ class Resumption:
 
     def _reply_without_running(self, request: Request) -> bytes | None:
         """Return the reply to a request that needed the lost WATCH. Returns None for any other request."""
-        if request.kind is RequestKind.WATCHED_EXEC:
+        if request.kind is RequestKind.WATCHED_EXEC or request.is_watched:
             return b"_\r\n" if self.loss.lane.protocol == 3 else b"*-1\r\n"
         return OK if request.kind is RequestKind.WATCH else None
 
