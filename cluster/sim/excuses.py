@@ -16,6 +16,7 @@ _NOT_EXECUTED: Final = "reference/exactly-once.md#when-the-command-was-not-execu
 _CLUSTER_SUBSCRIBERS: Final = "reference/messages.md#subscribers-of-a-node-in-cluster-mode"
 _RELAYED: Final = "reference/messages.md#several-shards"
 _PHASES: Final = "internals/simulator.md#phases-of-a-run"
+_STARTUP: Final = "internals/architecture.md#node-startup"
 _IN_DOUBT: Final = "use/errors.md#a-write-in-doubt"
 _UPGRADE_FROM_0_3: Final = "reference/upgrade.md#from-030-or-earlier"
 
@@ -76,6 +77,15 @@ class Excuse(Enum):
         "internals/architecture.md#node-snapshots",
         "A follower downloads its leader's snapshot, so a new leader or a timeout starts the transfer again.",
     )
+
+    # Durability and elections (invariants/safety.py).
+    DAMAGED_LAST_BATCH = (
+        "internals/architecture.md#the-write-ahead-log",
+        "Damage that no intact batch follows looks like a torn write, so the simulator makes it detectable.",
+    )
+    LOST_DISK = _STARTUP, "A member that has lost its entries does not vote until it has them again."
+    SECOND_VOTE = _STARTUP, "A recovering member has forgotten its votes, and records one for the leader."
+    ONE_SNAPSHOT = "reference/log-compaction.md#full-disks", "A node deletes its older snapshot to get space."
 
     # Histories (checkers/, archive/checker.py and the clients).
     EFFECTS_REPLY = (

@@ -9,7 +9,9 @@ from azimuth.cli.sim.coverage.lines import CLUSTER_DIRECTORY
 from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.workloads.history import LOST_WRITE, Op, Result
+from azimuth.cluster.wal.recovery import Recovery
 from tests.sim.checkers.support import story
+from tests.sim.regressions.stage import MS, Stage
 
 THREE_MESSAGES = "2-3 PUBLISH a = 1\n4-5 PUBLISH b = 1\n6-7 PUBLISH c = 1"
 
@@ -55,3 +57,28 @@ def test_lost_relayed_message_is_excused_only_if_it_has_met_an_old_release():
     assert judge(history) == ([LOST_WRITE], {})
     lost.met_old_release = True
     assert judge(history) == ([], {"old_release_loses_message": 1})
+
+
+@pytest.mark.parametrize("is_last_batch_intact", [False, True])
+def test_recovery_may_cut_off_a_damaged_batch_only_if_nothing_later_is_intact(
+    is_last_batch_intact, monkeypatch
+):
+    monkeypatch.setattr(Recovery, "_check_torn_write", lambda *args, **options: None)
+    stage = Stage("list", snapshot_bytes=1 << 20)
+
+    def script():
+        for _ in range(5):
+            stage.acked(stage.rpush())
+            stage.settle()
+        damaged = stage.others(stage.primary())[0]
+        *_, third_last, second_last, last = stage.sim.safety._disks[damaged.id].records._records.values()
+        stage.kill(damaged)
+        for record in [third_last, second_last, last][: 2 if is_last_batch_intact else 3]:
+            record.file.rot(record.end - 1, 0)
+            damaged.disk.damages += 1
+        stage.start(damaged)
+        stage.go(100 * MS)
+
+    violations = stage.play(script)
+    assert ["intact in a later batch" in text for text in violations] == [True] * is_last_batch_intact
+    assert stage.sim.trace.marks["damaged_last_batch"] == (not is_last_batch_intact)

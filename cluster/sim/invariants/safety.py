@@ -71,7 +71,9 @@ from azimuth.cluster.shard.snapshot.manifest import decode_load
 from azimuth.cluster.shard.snapshot.store import KEPT
 from azimuth.cluster.shard.snapshot.transfer import GIVE_UP_US
 from azimuth.cluster.shard.stream import HEADER_BYTES
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.acknowledgements import Acknowledgements
+from azimuth.cluster.sim.invariants.entry_records import EntryRecords
 from azimuth.cluster.sim.invariants.forked_snapshots import ForkedSnapshots
 from azimuth.cluster.sim.invariants.quorums import Memberships, is_majority, is_quorum
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
@@ -115,6 +117,7 @@ class _Disk:
     terms: list[int] = field(default_factory=list)  # entry i is at index i - 1
     hard_state: HardState = NO_STATE
     before_last: int = 0  # number of entries certainly present without the last batch
+    records: EntryRecords = field(default_factory=EntryRecords)
     writing_from: int = 1 << 62  # a batch in progress may replace entries from this index on
     directory: SimFile | None = None  # identifies the log; None until the node has opened it
     is_opened: bool = False  # a start with this log has become durable
@@ -189,7 +192,7 @@ class Safety(Watcher):
         if process.machine.disk.damaged and (wal.last_index < kept or forgotten):
             # Corruption in the last batch is indistinguishable from a torn tail. That is within the fault
             # budget, so the fault is made detectable. But the WAL itself must detect a single flipped bit
-            # anywhere before the last batch.
+            # anywhere before the last batch, and any damage before an intact record of a later batch.
             one_bit = process.machine.disk.has_one_flip_in_log
             # A snapshot that contradicts the log replaces it, perhaps before the checker has seen that write.
             mark = wal.snapshot
@@ -199,6 +202,11 @@ class Safety(Watcher):
             assert not one_bit or is_reset or wal.last_index >= disk.before_last, (
                 f"{process.id}: a bit had flipped in its log, and all behind that was cut off"
             )
+            proof = disk.records.find_proof_of_loss(range(wal.last_index + 1, kept + 1))
+            assert is_reset or proof is None, (
+                f"{process.id}: its log is cut before entry {proof}, which is intact in a later batch (5)"
+            )
+            Excuse.DAMAGED_LAST_BATCH.count(self._sim.trace.marks)
             raise UndetectableDamage
         covered = 0 if wal.snapshot is None else wal.snapshot.index
         assert not forgotten, f"durable term and vote were {expected}, after recovery they are {now}"
@@ -274,7 +282,7 @@ class Safety(Watcher):
         process.machine.disk.damages -= damages  # they can no longer affect the log
         process.machine.disk.flips -= flips
         process.machine.disk.snapshot_flips -= snapshot_flips
-        disk.before_last = 0  # not known
+        disk.before_last, disk.records = 0, EntryRecords()  # not known
         disk.writing_from = 1 << 62
 
     def _covered(self, process: SimProcess, mark: SnapshotMark) -> list[int]:
@@ -321,8 +329,11 @@ class Safety(Watcher):
         continued = [one.index for one in snapshots.kept if one.index >= up_to]
         needs = 2 * snapshots.kept[-1].size + 3 * self._sim.config.segment_bytes
         # The node has measured the disk before it deleted its older snapshot.
-        least = KEPT if process.free_bytes() - process.machine.disk.just_deleted_bytes >= needs else 1
-        assert len(continued) >= least, f"{process.id}: a log cut at {up_to} continues snapshots {continued}"
+        is_full = process.free_bytes() - process.machine.disk.just_deleted_bytes < needs
+        marks = self._sim.trace.marks
+        assert len(continued) >= KEPT or Excuse.ONE_SNAPSHOT.use_if(is_full and bool(continued), marks), (
+            f"{process.id}: a log cut at {up_to} continues snapshots {continued}"
+        )
 
     def on_lost(self, node: NodeId) -> None:
         """Clear the checker's record of a node's disk, because the node has lost its log.
@@ -376,9 +387,9 @@ class Safety(Watcher):
             old, new = disk.hard_state, written.hard_state
             if old.term == new.term:
                 # A node that recovers from disk loss records a vote for the current leader.
-                assert old.vote in (None, new.vote) or disk.is_recovering, (
-                    f"{process.id}: two votes in term {new.term}"
-                )
+                assert old.vote in (None, new.vote) or Excuse.SECOND_VOTE.use_if(
+                    disk.is_recovering, self._sim.trace.marks
+                ), f"{process.id}: two votes in term {new.term}"
             disk.hard_state = new
             self._check_vote(process, new)
         shard = self.shards[process.spec.shard]
@@ -387,6 +398,8 @@ class Safety(Watcher):
             disk.terms = self._covered(process, written.snapshot)
         if written.entries:
             disk.before_last = written.entries[0].index - 1
+            if (file := process.machine.disk.names.get(_segment_path(written))) is not None:
+                disk.records.on_written(file, written)
         elif written.bytes_written:  # otherwise the last batch is still the last
             disk.before_last = 0 if written.is_reset else len(disk.terms)
         for entry in written.entries:
@@ -409,7 +422,7 @@ class Safety(Watcher):
 
     def _check_synced(self, process: SimProcess, written: Written) -> None:
         """Check that a power cut now would keep a batch that the WAL reports as durable (invariant 5)."""
-        medium, path = process.machine.disk, f"{WAL_NAME}/{segment_name(written.segment)}"
+        medium, path = process.machine.disk, _segment_path(written)
         if not written.bytes_written or medium.damaged or path not in medium.names:  # or compacted since
             return
         assert medium.is_name_synced(path), f"{process.id} relies on {path}, whose name is not synced (5)"
@@ -425,7 +438,7 @@ class Safety(Watcher):
         shard = self.shards[process.spec.shard]
         vote = shard.votes.setdefault((process.id, state.term), state.vote)
         as_leader = self._disks[process.id].is_recovering and shard.leaders.get(state.term) == state.vote
-        assert vote == state.vote or as_leader, (
+        assert vote == state.vote or Excuse.SECOND_VOTE.use_if(as_leader, self._sim.trace.marks), (
             f"{process.id} voted for {vote} and {state.vote} in term {state.term}"
         )
 
@@ -496,11 +509,14 @@ class Safety(Watcher):
         held = [shard.committed[index - 1]]
 
         def has_entry(voter: NodeId) -> bool:
-            disk = self._disks[voter]
-            # A lost disk still counts, because its member does not vote until it has recovered the entries.
-            return disk.terms[index - 1 : index] == held or disk.is_recovering or self._machines[voter].gone
+            return self._disks[voter].terms[index - 1 : index] == held
 
-        assert is_quorum(membership, has_entry), f"entry {index} is committed but not durable on a quorum"
+        def has_entry_or_lost_disk(voter: NodeId) -> bool:
+            return has_entry(voter) or self._disks[voter].is_recovering or self._machines[voter].gone
+
+        assert is_quorum(membership, has_entry) or Excuse.LOST_DISK.use_if(
+            is_quorum(membership, has_entry_or_lost_disk), self._sim.trace.marks
+        ), f"entry {index} is committed but not durable on a quorum"
 
     def _check_acknowledged(self, leader: NodeId, term: int, index: int, membership: Membership) -> None:
         """Check that a leader which commits entry `index` has acknowledgements of it from a quorum of
@@ -638,9 +654,10 @@ class Safety(Watcher):
             )
             # A peer that follows a newer leader may have truncated its log since.
             if index >= raft.first_index and disk.hard_state.term <= raft.term:
-                assert disk.is_recovering or (
-                    index <= len(disk.terms) and disk.terms[index - 1] == raft.term_at(index)
-                ), f"{process.id} believes that {peer} has its entry {index} (5)"
+                has_entry = index <= len(disk.terms) and disk.terms[index - 1] == raft.term_at(index)
+                assert has_entry or Excuse.LOST_DISK.use_if(disk.is_recovering, self._sim.trace.marks), (
+                    f"{process.id} believes that {peer} has its entry {index} (5)"
+                )
         self._check_lease(process, raft.lease_until_us())
 
     def _check_lease(self, process: SimProcess, until_us: int) -> None:
@@ -850,6 +867,10 @@ class Safety(Watcher):
         if left <= reasons:
             return None
         return f"{left} transfers of snapshots were given up for newer ones, {reasons} had a reason"
+
+
+def _segment_path(written: Written) -> str:
+    return f"{WAL_NAME}/{segment_name(written.segment)}"
 
 
 def _is_whole(effects: bytes) -> bool:

@@ -58,7 +58,7 @@ class SimFile:
     """A simulated file. `current` is the content that a process reads, and `durable` is the content that is
     certain to survive a power cut."""
 
-    __slots__ = ("_disk", "current", "durable", "lost", "name", "named_us", "pending")
+    __slots__ = ("_disk", "current", "damaged_ranges", "durable", "lost", "name", "named_us", "pending")
 
     def __init__(self, disk: "SimDisk", content: bytes) -> None:
         self._disk = disk
@@ -68,6 +68,7 @@ class SimFile:
         self.named_us = 0  # when the file was created or last renamed
         self.pending: list[_Write] = []
         self.lost: list[_Write] = []  # in the page cache, counted as clean, not on the disk
+        self.damaged_ranges: list[tuple[int, int]] = []  # the start and end of each fault's bytes
 
     def size(self) -> int:
         return len(self.current)
@@ -91,7 +92,8 @@ class SimFile:
         if disk.misdirect_next:
             disk.misdirect_next = False
             disk.damages += 1
-            position = disk.rng.randrange(0, max(1, len(self.current) - len(data)))
+            intended, position = position, disk.rng.randrange(0, max(1, len(self.current) - len(data)))
+            self.damaged_ranges += [(start, start + len(data)) for start in (intended, position)]
         if position + len(data) > len(self.current):  # a batch larger than a segment makes its file grow
             growth = bytes(position + len(data) - len(self.current))
             self.current += growth
@@ -198,6 +200,7 @@ class SimFile:
     def rot(self, position: int, bit: int) -> None:
         """Flip a bit both on the medium and in the page cache."""
         self._settle()
+        self.damaged_ranges.append((position, position + 1))
         for content in (self.durable, self.current):
             content[position] ^= 1 << bit
 
