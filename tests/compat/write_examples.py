@@ -124,10 +124,11 @@ FLUSHES: Final = [
     Template("FLUSHDB", "SET @one 1", is_settled=False),
     Template("FUNCTION FLUSH", _LOAD, _LIBRARY, is_settled=False),
 ]
-# Nothing may expire during a test.
-_LONG_TIMES: Final = {
+# No outcome may depend on the time: nothing expires during a test, and a claim needs no idle time.
+_FIXED_TIMES: Final = {
     "<expiry>": "EX 100000", "<ms>": "100000000", "<at>": "99999999999999", "<seconds>": "100000",
     " 1000 ": " 100000 ", " 900000": " 90000000", "<hash> 100000": "<hash> 100000000",
+    "g <consumer> <int>": "g c2 0",
 }  # fmt: skip
 # `_TEMPLATES` has other examples of most of these.
 _UNSUITABLE: Final = (
@@ -136,6 +137,8 @@ _UNSUITABLE: Final = (
     # These have no effect on the initial data.
     "GETEX <string> PERSIST", "HGETEX <hash> PERSIST", "HPERSIST ", "LMOVE <out>", "XGROUP CREATE ",
 )  # fmt: skip
+# With shards, a pattern needs a hash tag. And the hash seed orders the equal weights of a set or sorted set.
+_UNSUITABLE_SORT: Final = re.compile(r"GET NOSORT|^SORT @[ez].* BY .* ALPHA", re.IGNORECASE)
 _RANDOM_TEMPLATES: Final = [
     template
     for template in dict.fromkeys(itertools.chain(random_writes.KEYS, *random_writes.GROUPS.values()))
@@ -187,14 +190,17 @@ class Examples:
 
     def _draws(self, text: str) -> Iterator[tuple[Template, list[str]]]:
         """Yield instances of a template of random_writes.py, each with an instance of its setup."""
+        dump = "HSET hash a 9|DUMP hash" if "<dump>" in text else ""
+        # A claim creates its consumer even if it finds no entry, and the engine does not replicate that.
+        setup = "XGROUP CREATECONSUMER @x1 g c2" if "CLAIM " in text else ""
         for _ in range(DRAWS_MAX):
-            template = Template(self._expand(text), dump="HSET hash a 9|DUMP hash" * ("<dump>" in text))
-            if "GET NOSORT" not in template.command.upper():  # with shards, such a pattern needs a hash tag
+            template = Template(self._expand(text), setup, dump=dump)
+            if not _UNSUITABLE_SORT.search(template.command):
                 yield template, [self._expand(line) for line in random_writes.SETUP]
 
     def _expand(self, text: str) -> str:
-        for short, long in _LONG_TIMES.items():
-            text = text.replace(short, long)
+        for drawn, fixed in _FIXED_TIMES.items():
+            text = text.replace(drawn, fixed)
         return b" ".join(random_writes.expand(text, "@", self._rng)).decode()
 
     def _first_with_effect(self, draws: Iterable[tuple[Template, list[str]]]) -> Example:
