@@ -95,12 +95,18 @@ class AppSettings:
         try_engine(find_engine(None), modules=modules)
         return replace(self, modules=tuple(map(str, modules)))
 
+    def suits_program(self, scenario: Scenario) -> bool:
+        """Return whether the options name every feature that `scenario` would require of the program."""
+        return self.app is None or all(getattr(self, name) for name in scenario.client_features)
+
     def applied_to(self, scenario: Scenario) -> Scenario:
-        """Return `scenario` on the selected kind of cluster. Raises ConfigError if a step needs a shard that
-        a plain cluster does not have."""
+        """Return `scenario` with the selected features in addition to its own. Raises ConfigError if a step
+        needs a shard that a plain cluster does not have."""
+        own = scenario.setup
         setup = replace(
-            scenario.setup, plain=self.plain, tls=self.tls, users=self.users, modules=self.modules
-        )
+            own, plain=own.plain or self.plain, tls=own.tls or self.tls, users=own.users or self.users,
+            modules=self.modules,
+        )  # fmt: skip
         if not self.plain:
             return replace(scenario, setup=setup)
         cluster = replace(scenario.cluster, shards=1)

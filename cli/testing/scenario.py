@@ -283,6 +283,9 @@ def facts(scenario: Scenario) -> Table:
         f"{counted(cluster.shards, 'shard')} of {counted(nodes, 'node')} over {', '.join(cluster.azs)}; "
         f"reads by {cluster.read_mode}",
     )
+    if features := scenario.client_features:
+        options = [] if scenario.router is None else scenario.router.arguments()
+        table.add_row("clients use", " ".join([", ".join(features), *options]))
     if cluster.regions:
         names = ", ".join(f"{region.name} ({', '.join(region.azs)})" for region in cluster.regions.each)
         preferred = f"; {cluster.regions.preferred} is preferred" if cluster.regions.preferred else ""

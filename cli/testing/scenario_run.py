@@ -186,6 +186,8 @@ def run(
         make_report_directory(output.parent, "--junit" if output is junit else "--history")
         write_lines(output, [])
     paths = known_files() if everything else [find(name) for name in names]
+    if everything:
+        paths = [path for path in paths if suits_options(load(path), app, shards)]
     if not paths:
         raise ConfigError("--all found no scenario: there is no *.toml file in ./scenarios")
     if history is not None and (compare or len(paths) * times > 1):
@@ -217,6 +219,18 @@ def run(
     print_totals(rows, ok, as_json)
     if not ok:
         context.exit(EXIT_FAILED)
+
+
+def suits_options(scenario: Scenario, app: AppSettings, shards: int | None) -> bool:
+    """Return whether `--all` includes `scenario`, and print the reason if it does not."""
+    if scenario.setup.plain and shards not in (None, 1):
+        reason = "a plain cluster has one shard"
+    elif not app.suits_program(scenario):
+        reason = f"with --app it needs {' '.join(f'--{name}' for name in scenario.client_features)}"
+    else:
+        return True
+    click.echo(f"{scenario.name} is left out: {reason}", err=True)
+    return False
 
 
 def refuse_live_options(

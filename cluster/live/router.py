@@ -12,6 +12,7 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.app.program import APP_DIRECTORY, MARKER, Program
+from azimuth.cluster.live.harness.crashes import logged_bugs
 
 START_TIMEOUT_S: Final = 30.0
 THIS_RELEASE: Final = (sys.executable, "-P", "-m", "azimuth")
@@ -56,6 +57,12 @@ class TemporaryRouter:
             if not self.program.is_running:
                 break
         raise AzimuthError(f"the router has not started: {self.program.output.strip()[-500:]}")
+
+    def bugs(self) -> list[str]:
+        """Describe each bug that the router has logged, and its exit if it no longer runs."""
+        output = self.program.output
+        last_line = output.strip().rpartition("\n")[2]
+        return [*logged_bugs(output), *([] if self.program.is_running else [f"exited: {last_line}"])]
 
     def close(self) -> None:
         self.program.kill()

@@ -41,7 +41,7 @@ from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.clients.oplog import answered_by, now_us, read_log
-from azimuth.cluster.live.clients.workers import FINAL_TIMEOUT_S, OP_TIMEOUT_MS, Workers
+from azimuth.cluster.live.clients.workers import FINAL_TIMEOUT_S, Workers
 from azimuth.cluster.live.faults.lost_disk import corrupt_log, erase_data
 from azimuth.cluster.live.harness.cluster import LINK_ACTIONS, FaultTools, LiveCluster, Undo, fault_tools_for
 from azimuth.cluster.live.harness.result import Record
@@ -386,7 +386,7 @@ class LiveRun:
                 means=self.tools.words(),
                 started=datetime.now(UTC).isoformat(timespec="seconds"),
                 timeouts=timeouts,
-                client_timeout_us=round(OP_TIMEOUT_MS * slowness()) * 1000 + RETRY_US,
+                client_timeout_us=workers.op_timeout_ms * 1000 + RETRY_US,
                 timeouts_scaled_by=cluster.timeouts.scaled_by,
             )
             watch = StatusWatch(cluster)
@@ -398,7 +398,7 @@ class LiveRun:
                 undo.callback(temporary.close)
                 undo.callback(self._keep_logs, cluster, workers)
                 undo.callback(cluster.close)
-                undo.callback(workers.kill)
+                undo.callback(workers.close)
                 if self._application is not None:
                     undo.callback(self._application.close)
                 if watch is not None:
@@ -415,6 +415,8 @@ class LiveRun:
                 shutil.copy(path, self._keep / f"{path.name}.msgpack")
         for node, text in cluster.node_logs.items():
             (self._keep / f"{node}.log").write_bytes(text)
+        if workers.router is not None:
+            (self._keep / "router.log").write_text(workers.router.program.output, encoding="utf-8")
 
     # -- the phases ------------------------------------------------------------------------------------
 
@@ -470,6 +472,8 @@ class LiveRun:
         if not record.why_unverifiable:
             record.violations += check_history(record.history, record.clock_skew_us)
         record.violations += [Violation(BUG, node, f"{node} {text}") for node, text in cluster.bugs()]
+        if workers.router is not None:
+            record.violations += [Violation(BUG, "", f"the router {text}") for text in workers.router.bugs()]
         record.versions = versions(watch.answers)
 
     def _tick(self, scene: LiveScene, cluster: LiveCluster, workers: Workers, end_us: int) -> None:

@@ -350,7 +350,9 @@ class Listener(Connection):
         self._prefix = b"S" if op.workload == "message" else b""
         names = [op.key.encode()]
         if self.is_behind_forwarder and op.workload == "broadcast" and op.number % 3 == 0:
-            self._prefix, names = b"P", [b"*" + names[0]]
+            # A router with shards refuses a pattern that can match keyspace notifications.
+            pattern = f"*{op.key}" if self._sim.setup.plain else f"{op.key[:-1]}[{op.key[-1]}]"
+            self._prefix, names = b"P", [pattern.encode()]
         is_varied = self._sim.config.has_varied_subscribers and self._sim.is_azimuth
         if is_varied:  # a repeated name, and one without messages
             names += client.rng.choices((names[0], names[0] + b"-silent"), k=client.rng.randrange(4))
@@ -456,8 +458,9 @@ class SimClient:
     def _choose_shard_of_broadcast(self, pending: Pending) -> None:
         """Record whether a PUBLISH may run on another shard than that of its subscribers. In every second
         run with a router, some do so: in a transaction with a key, or at any node without the router."""
-        op = pending.op
-        op.is_relayed = self.router is None or (self.sim.config.seed % 2 == 0 and op.number % 4 == 0)
+        op, config = pending.op, self.sim.config
+        relays = config.relays_broadcasts and config.seed % 2 == 0
+        op.is_relayed = self.router is None or (relays and op.number % 4 == 0)
         op.met_old_release = bool(self.sim.config.old_release_percent)
         if op.is_relayed and self.router is not None and op.number % 8 == 0:
             nodes = [node for _, nodes in sorted(self.sim.serving_nodes.items()) for node in nodes]

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS
 from azimuth.cluster.shard.snapshot.transfer import CHUNK_BYTES
 from azimuth.cluster.sim.checkers.coverage import TRANSIENT_WORKLOADS, keeps_every_write
@@ -67,6 +68,15 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
         config = replace(config, primaries_return_after_us=return_after_s * 1_000_000)
     if any(work.value_bytes for work in scenario.workloads):
         config = replace(config, chunk_bytes=CHUNK_BYTES)  # small chunks suit only snapshots of a few kB
+    if (router := scenario.router) is not None:  # no workload has keys in several slots
+        config = replace(
+            config,
+            router=True,
+            pipeline_order=router.pipeline_order.value,
+            primary_wait_us=router.primary_wait_ms * 1000,
+            op_timeout_us=router.client_timeout_ms * 1000,
+            relays_broadcasts=False,
+        )
     longer_us = FAILOVER_ROUND_TRIPS * scenario.raft.round_trip_us
     return replace(
         config,
@@ -99,6 +109,9 @@ class ScenarioSimulation(Simulation):
         self, scenario: files.Scenario, seed: int, *, subject: Subject | None = None, sink: Sink | None = None
     ) -> None:
         super().__init__(config_of(scenario, seed), subject=subject, sink=sink)
+        if scenario.client_features and not self.is_azimuth:
+            feature = scenario.client_features[0]
+            raise ConfigError(f"{scenario.name}: only the subject azimuth can run a file with {feature}")
         self.scenario = scenario
         self._probes = Probes(self)
         self._steps = StepRunner(SimScene(self, self._probes), scenario.steps, scenario.cluster)

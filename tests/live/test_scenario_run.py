@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ import pytest
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.clients.oplog import read_log
 from azimuth.cluster.live.faults.netns import check_possible
 from azimuth.cluster.live.faults.netns import leftovers as namespaces
 from azimuth.cluster.live.faults.tmpfs import leftovers
@@ -106,6 +108,32 @@ action = "start"
 target = "same"
 """
 
+ROUTER = """
+title = "A zone is lost behind a router"
+story = "Short, for tests."
+duration_ms = 4000
+cluster = {shards = 2, tls = true, users = true}
+router = {cross_slot = "split-transactions"}
+workloads = [
+    {kind = "counter", clients = 4, ops_per_second = 40, keys = 2},
+    {kind = "broadcast", clients = 4, ops_per_second = 40, keys = 1},
+]
+steps = [{at_ms = 1000, action = "kill", target = "primary_az:0001"}]
+expect = {in_doubt_max = 0}
+"""
+# Its transaction has keys in two shards, so it fails unless the router has the file's options.
+ROUTER_PROGRAM = """
+import os, time, redis
+client = redis.Redis.from_url(
+    os.environ["AZIMUTH_URL"], ssl_ca_certs=os.environ["AZIMUTH_CA_FILE"], socket_timeout=None
+)
+turn = 0
+while not os.path.exists(os.environ["AZIMUTH_DONE_FILE"]):
+    turn += 1
+    assert client.pipeline().incr("a").incr("b").execute() == [turn, turn]
+    time.sleep(0.02)
+"""
+
 REFUSED = f"""
 title = "Clients are cut off"
 story = "Cannot be done on one loopback."
@@ -184,6 +212,30 @@ def test_zone_that_loses_power_loses_no_checked_write(short_path: Path) -> None:
     assert (result["result"], result["lost"], result["linearizable"]) == ("held", 0, True)
     assert result["checked_writes"] > 0 and result["failovers"] >= 1
     assert [step["status"] for step in result["step_outcomes"]] == ["done", "done"]
+    assert_nothing_left(short_path)
+
+
+@pytest.mark.e2e
+@pytest.mark.feature("use/scenarios")
+def test_router_of_the_file_hides_a_zone_loss_from_workloads_and_program(short_path: Path) -> None:
+    (program := short_path / "program.py").write_text(ROUTER_PROGRAM)
+    options = ("--app", f"{sys.executable} {program}", "--report", str(short_path / "out"), "--json")
+    done = run(short_path, "scenario", "run", str(write(short_path, ROUTER)), *options)
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    result = json.loads(done.stdout)
+    assert (result["in_doubt"], result["failed"]) == (0, 0) and result["failovers"] >= 1
+    history, _ = read_log(sorted(Path(result["logs"]).glob("ops-*")))
+    assert any(op.reply and op.unsubscribed_us for op in history), "subscribers must be checked for losses"
+    assert_nothing_left(short_path)
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(
+    "name", ["router_az_loss", "router_reshard", "plain_az_loss", "plain_router_az_loss"]
+)
+def test_scenarios_with_a_router_or_a_plain_cluster_hold(short_path: Path, name: str) -> None:
+    done = run(short_path, "scenario", "run", name, "--json")
+    assert done.returncode == 0, (done.stdout, done.stderr)
     assert_nothing_left(short_path)
 
 

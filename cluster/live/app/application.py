@@ -80,7 +80,7 @@ class UserApplication:
     ) -> None:
         """Prepare to run the shell commands `command` and `check`. `timeout_s` limits each of three waits:
         for the program's first command, for its exit, and for the check. With `router`, both connect through
-        `azimuth router`."""
+        `azimuth router`, as they do if the scenario has a router."""
         self._has_router = router
         self._command = command
         self._check = check
@@ -93,6 +93,7 @@ class UserApplication:
 
     def prepare(self, cluster: LiveCluster) -> None:
         """Put a proxy in front of each node. Call this before the cluster starts."""
+        self._has_router = self._has_router or cluster.scenario.router is not None
         self._observers = NodeObservers(cluster, self._meter)
         self._tls = cache(partial(tls_of, cluster)) if cluster.scenario.setup.tls else None
 
@@ -117,7 +118,8 @@ class UserApplication:
         if any(Target("primary_az", selector=APP) in step.targets for step in cluster.scenario.steps):
             gather_primaries(cluster, on_phase)
         if self._has_router:
-            router = self._cleanup.enter_context(TemporaryRouter(cluster.launcher))
+            arguments = [] if cluster.timeouts.router is None else cluster.timeouts.router.arguments()
+            router = self._cleanup.enter_context(TemporaryRouter(cluster.launcher, *arguments))
             address = self._listen(lambda: [router.address])
             self._variables = variables_of(cluster, address) | {"AZIMUTH_NODES": "{}:{}".format(*address)}
         else:

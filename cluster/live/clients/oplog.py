@@ -5,6 +5,7 @@ A file is a sequence of msgpack arrays:
 | record | fields |
 |---|---|
 | begin: before sending | `[0, id, client, workload, command, key, argument, began_us, shard, final]` |
+| subscription: behind a forwarder | `[2, id, subscribed_us, unsubscribed_us]`, as in `Op` |
 | end: after the reply | `[1, id, result, reply, ended_us, by]`; result: "ok", "fail" or "doubt" |
 
 Rules:
@@ -40,6 +41,7 @@ from azimuth.cluster.types import ShardId
 
 BEGIN = 0
 END = 1
+SUBSCRIPTION = 2
 TUPLE = 1  # msgpack extension: a tuple, packed as a list
 
 
@@ -109,6 +111,11 @@ class OpLog:
         with self._lock:
             self._write(record)
             self._totals[result] += 1
+
+    def subscription(self, number: int, subscribed_us: int, unsubscribed_us: int | None) -> None:
+        """Log the period in which the LISTEN operation with the id `number` had to receive every message."""
+        with self._lock:
+            self._write(_pack([SUBSCRIPTION, number, subscribed_us, unsubscribed_us]))
 
     def totals(self) -> Mapping[Result, int]:
         """Return the number of finished operations by outcome (succeeded, failed or unknown)."""
@@ -187,6 +194,9 @@ def _read_file(path: Path) -> list[tuple[Op, ShardId]]:
                     raise LogDamaged(f"{path}: operation {number} ends twice")
                 ended.add(number)
                 _finish(ops[number][0], _result(path, result), reply, ended_us)
+            case [2, int(number), int(since_us), int() | None as until_us] if number < len(ops):
+                op = ops[number][0]
+                op.subscribed_us, op.unsubscribed_us = since_us, until_us
             case _:
                 raise LogDamaged(f"{path}: invalid record: {str(record)[:100]}")
     return ops

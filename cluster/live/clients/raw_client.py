@@ -35,6 +35,7 @@ from typing import NamedTuple, Protocol
 import hiredis
 
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.sim.faults.splitting import split_at_random
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.workloads.base import DEFINITE, REDIRECTS_MAX, RETRY_US, Request
@@ -77,6 +78,8 @@ class Answer(NamedTuple):
     reply: object = None  # a RESP2 reply as hiredis parses it: bytes, int, list or None
     unexpected_error: str = ""  # an error that no workload should cause
     by: str = ""  # "host:port" of the node that answered, if the client knows it
+    # Behind a forwarder: when a subscription was confirmed, and when its confirmed end was requested
+    subscription: tuple[int, int | None] | None = None
 
 
 class Caller(Protocol):
@@ -161,15 +164,32 @@ class Connection:
     def gather(self, seconds: float) -> list[bytes]:
         """Return the pub/sub messages that arrive within `seconds`, or before the connection closes."""
         messages: list[bytes] = []
-        deadline = time.monotonic() + seconds
+        self._read_messages(messages, time.monotonic() + seconds)
+        return messages
+
+    def unsubscribe(self, command: bytes, messages: list[bytes], timeout_s: float) -> bool:
+        """Send `command`, which ends the subscription, and add the messages before its confirmation to
+        `messages`. Returns whether the confirmation has arrived."""
+        try:
+            self._socket.settimeout(timeout_s)
+            self._socket.sendall(pack([command]))
+        except OSError:
+            return False
+        return self._read_messages(messages, time.monotonic() + timeout_s)
+
+    def _read_messages(self, messages: list[bytes], deadline: float) -> bool:
+        """Add the messages that arrive until `deadline` to `messages`. Returns True as soon as the end of the
+        subscription is confirmed."""
         try:
             while True:
                 while (reply := self._reader.gets()) is not False:
                     if isinstance(reply, list) and reply[0] in MESSAGES:
                         messages.append(reply[2])
+                    elif isinstance(reply, list) and reply[0].endswith(b"unsubscribe"):
+                        return True
                 self._receive(deadline)
         except (OSError, hiredis.HiredisError, Lost):
-            return messages
+            return False
 
     def _receive(self, deadline: float) -> None:
         left = deadline - time.monotonic()
@@ -250,9 +270,13 @@ class RawClient:
         rng: random.Random,
         security: Security = OPEN,
         direct_ports: Mapping[int, int] | None = None,
+        *,
+        are_forwarders: bool = False,
     ) -> None:
-        """Create a client. `direct_ports` maps the ports that nodes announce to their own ports."""
+        """Create a client. `direct_ports` maps the ports that nodes announce to their own ports. With
+        `are_forwarders`, the addresses are those of a router or of a plain cluster."""
         assert addresses
+        self._are_forwarders = are_forwarders
         self._direct_ports = direct_ports or {}
         self._security = security
         self._addresses = list(addresses)
@@ -342,13 +366,25 @@ class RawClient:
                     self._primaries[request.shard] = self._target_of(outcome, address)
                     continue
                 if outcome.result is Result.OK:
-                    outcome = Answer(Result.OK, connection.gather(LISTEN_S), by=f"{address[0]}:{address[1]}")
+                    outcome = self._collect(connection, request)._replace(by=f"{address[0]}:{address[1]}")
                 return outcome
             except Lost:
                 self._avoid(request.shard, address)
             finally:
                 connection.close()
         return Answer(Result.FAIL)
+
+    def _collect(self, connection: Connection, request: Request) -> Answer:
+        """Receive messages on a connection that has just subscribed. A forwarder must deliver every message,
+        so its subscriber also reports in which period it was subscribed."""
+        subscribed_us = now_us()
+        messages = connection.gather(LISTEN_S)
+        if not self._are_forwarders:
+            return Answer(Result.OK, messages)
+        command = request.commands[0][0].replace("SUBSCRIBE", "UNSUBSCRIBE").encode()
+        leaving_us = now_us()
+        is_confirmed = connection.unsubscribe(command, messages, self._timeout_s)
+        return Answer(Result.OK, messages, subscription=(subscribed_us, leaving_us if is_confirmed else None))
 
     def _exchange(
         self, connection: Connection, request: Request, asking: bool, deadline: float

@@ -6,6 +6,7 @@ stdin.
 | `worker` | the process's number, unique among those that run at the same time |
 | `via` | `cluster`: redis-py's RedisCluster, unless it lacks a needed feature; `raw`: sockets |
 | `addresses` | `[[host, port], …]` of all nodes that clients may connect to |
+| `router` | `[host, port]` of a router, to which all clients connect instead; optional |
 | `shards` | `{"0001": [[0, 5460]], …}`: the slots of each shard |
 | `seed` | the seed of the clients' random choices |
 | `clients` | `[{"client": 12, "kind": "register", "ops_per_second": 3.75, "keys": 2}, …]`, see `ClientSpec` |
@@ -108,6 +109,7 @@ class Job:
     setup: Setup
     authority: str | None
     direct_ports: dict[int, int]
+    router: Address | None
 
     @classmethod
     def parse(cls, line: bytes) -> "Job":
@@ -143,6 +145,7 @@ class Job:
                 setup=Setup(**raw.get("setup", {})),
                 authority=raw.get("authority"),
                 direct_ports={int(announced): int(own) for announced, own in raw.get("direct_ports", ())},
+                router=(str(raw["router"][0]), int(raw["router"][1])) if raw.get("router") else None,
             )
         except KeyError as error:
             raise BadJob(f"the job has no {error}") from None
@@ -254,8 +257,11 @@ class Client(threading.Thread):
         """Connect to the cluster, retrying until it succeeds. Return None if the client is stopped first."""
         job = self.shared.job
         security = Security(job.setup.users, job.authority)
+        if job.router is not None or job.setup.plain:
+            forwarders = job.addresses if job.router is None else [job.router]
+            return RawClient(forwarders, job.op_timeout_s, self.rng, security, are_forwarders=True)
         # Not every supported redis-py applies its `address_remap` to redirects.
-        if job.via == "raw" or job.setup.plain or job.direct_ports or isinstance(self.workload, Pipeline):
+        if job.via == "raw" or job.direct_ports or isinstance(self.workload, Pipeline):
             return RawClient(job.addresses, job.op_timeout_s, self.rng, security, job.direct_ports)
         while not self.over():
             addresses = self.rng.sample(job.addresses, len(job.addresses))
@@ -273,6 +279,8 @@ class Client(threading.Thread):
         result, reply = answer.result, None
         if result is Result.OK or request.command == PIPELINE:
             result, reply = self._understand(request, answer)
+        if answer.subscription is not None:
+            log.subscription(number, *answer.subscription)
         log.end(number, result, reply, answer.by)
         if answer.unexpected_error:
             self.shared.print_error(self.number, request.command, request.key, answer.unexpected_error)

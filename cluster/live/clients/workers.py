@@ -1,7 +1,7 @@
 """Distributes the clients of a live run over processes.
 
 Half of the processes use redis-py's cluster client, and half use raw sockets
-(`cluster/live/clients/worker.py`).
+(`cluster/live/clients/worker.py`). If the scenario has a router, all connect to it with raw sockets.
 """
 
 import sys
@@ -14,6 +14,7 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.live.clients.client_processes import STOP_TIMEOUT_S, ClientProcesses
 from azimuth.cluster.live.clients.worker import EXIT_UNREAD
 from azimuth.cluster.live.harness.cluster import LiveCluster, shard_ranges
+from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.sim.scenario.schema import Scenario, WorkloadKind
 from azimuth.cluster.types import ShardId
@@ -32,7 +33,7 @@ ARGV = (sys.executable, "-P", "-m", "azimuth.cluster.live.clients.worker")
 
 
 class Workers(ClientProcesses):
-    """The client processes that run a scenario's workloads."""
+    """The client processes that run a scenario's workloads, and their router if the scenario has one."""
 
     ok_exit_codes = (0, EXIT_UNREAD)
 
@@ -42,13 +43,27 @@ class Workers(ClientProcesses):
         self._cluster = cluster
         self._shards: dict[ShardId, list[list[int]]] = {}
         self._addresses: list[tuple[str, int]] = []
+        self.router: TemporaryRouter | None = None
+
+    @property
+    def op_timeout_ms(self) -> int:
+        router = self._cluster.timeouts.router
+        return max(round(OP_TIMEOUT_MS * slowness()), 0 if router is None else router.client_timeout_ms)
 
     def start(self) -> None:
         # Saved for the final reads, because key names depend on the shards' slots at this time.
         self._shards, self._addresses = shard_ranges(self._cluster.topology), self._cluster.addresses()
+        if (options := self._cluster.timeouts.router) is not None:
+            self.router = TemporaryRouter(self._cluster.launcher, *options.arguments())
         for number, clients in enumerate(share_out(self._cluster.scenario, self._shards)):
             if clients:
                 self._begin(number, clients, "work")
+
+    def close(self) -> None:
+        """Kill the client processes and the router."""
+        self.kill()
+        if self.router is not None:
+            self.router.close()
 
     def read_back(self) -> int:
         """Read back the keys of all workloads in a new client process, at the end of a run. Return the number
@@ -73,11 +88,12 @@ class Workers(ClientProcesses):
             "worker": number,
             "via": "cluster" if number % 2 else "raw",
             "addresses": self._addresses[first:] + self._addresses[:first],
+            "router": None if self.router is None else self.router.address,
             "shards": self._shards,
             "seed": self._cluster.seed,
             "clients": clients,
             "log": str(self._directory / f"ops-{number}"),
-            "op_timeout_ms": round(OP_TIMEOUT_MS * slowness()),
+            "op_timeout_ms": self.op_timeout_ms,
             "final_timeout_s": FINAL_TIMEOUT_S * slowness(),
             "mode": mode,
             "setup": asdict(self._cluster.scenario.setup),

@@ -144,6 +144,15 @@ def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) 
     for step in scenario.steps:
         if (why := why_not(step, durability=durability, netns=netns)) is not None:
             raise ConfigError(f"{scenario.name}: line {step.line}: {step.action}: {why}")
+    if durability == "async" and scenario.client_features:
+        raise ConfigError(
+            f"{scenario.name}: only Azimuth can run a file with {scenario.client_features[0]}; leave "
+            "--compare out"
+        )
+    if scenario.router is not None and netns:
+        raise ConfigError(
+            f"{scenario.name}: a router is not possible with network namespaces; leave --netns out"
+        )
     round_trip_ms = scenario.cluster.round_trip_ms
     if round_trip_ms and netns:
         raise ConfigError(

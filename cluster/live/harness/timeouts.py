@@ -6,13 +6,13 @@ machine causes no elections. The times of the steps are never scaled, so a short
 failover.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from azimuth.cluster.control.slowness import slowness, with_scaled_timeouts
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import ClusterConfig, Durability, Limits
-from azimuth.cluster.sim.scenario.schema import Scenario
+from azimuth.cluster.sim.scenario.schema import RouterPart, Scenario
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +23,7 @@ class Timeouts:
     limits: Limits
     slowness: float  # of the machine
     scaled_by: float  # the factor that was applied to the timeouts; 1 if none
+    router: RouterPart | None = None  # the file's options, with a scaled wait for a primary
 
     def describe(self) -> str:
         """Return one line that states the timeouts, and whether and why they were scaled."""
@@ -61,4 +62,7 @@ def timeouts_for(scenario: Scenario, durability: Durability) -> Timeouts:
     scaled = with_scaled_timeouts(
         ClusterConfig(scenario.cluster.topology(), scenario.raft, limits=limits), factor
     )
-    return Timeouts(scaled.raft, scaled.limits, machine, factor)
+    router = scenario.router
+    if router is not None:
+        router = replace(router, primary_wait_ms=round(router.primary_wait_ms * factor))
+    return Timeouts(scaled.raft, scaled.limits, machine, factor, router)

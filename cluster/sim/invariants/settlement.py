@@ -20,7 +20,6 @@ import hiredis
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
-from azimuth.cluster.router.host import PRIMARY_WAIT_US
 from azimuth.cluster.router.poller import POLL_US, RECONNECT_US, SILENCE_US
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, CommandId
 from azimuth.cluster.sim.excuses import Excuse
@@ -179,7 +178,7 @@ class SettlementCheck:
         config = self.sim.config
         wait_us = 2_000 * config.raft.election_timeout_max_ms + config.unavailable_wait_us
         if node == ROUTER:
-            wait_us = PRIMARY_WAIT_US
+            wait_us = config.primary_wait_us
         else:
             wait_us -= self._machines[node].clock.jumped_since(since_us)
         has_waited = self._has_waited(since_us, wait_us) and self._was_unreachable(node, IN_TRANSIT_US_MAX)
@@ -196,7 +195,8 @@ class SettlementCheck:
         elif code == "TRYAGAIN" and self._refused_us.get((node, address), 0) >= op.began_us:
             Excuse.LIMIT_OVERTAKEN.count(self.sim.trace.marks)
         elif code in OUTAGE_ERRORS:
-            wait_us = PRIMARY_WAIT_US if node == ROUTER else self.sim.config.unavailable_wait_us
+            config = self.sim.config
+            wait_us = config.primary_wait_us if node == ROUTER else config.unavailable_wait_us
             # Commands share the timeout of an earlier command that waited for a primary.
             lacks_primary = self._was_unreachable(node, self.sim.world.now - op.began_us + wait_us)
             running = None if node == ROUTER else self._machines[node].node

@@ -11,6 +11,7 @@ from typing import Literal
 from azimuth.cluster import native
 from azimuth.cluster.az.regions import NO_REGIONS, Regions
 from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.router.host import PRIMARY_WAIT_US
 from azimuth.cluster.sim.workloads.values import ValueSizes
 from azimuth.cluster.types import Az
 
@@ -99,6 +100,8 @@ class SimConfig:
     load_balancer: bool = False  # the router's only seed leads each new connection to any running node
     misrouted_percent: float = 0.0  # share of the router's connections to a node that reach another node
     pipeline_order: Literal["total", "slot"] = "total"  # the router's option
+    primary_wait_us: int = PRIMARY_WAIT_US  # likewise
+    relays_broadcasts: bool = True  # for even seeds, some PUBLISH commands avoid the router's first shard
     forwarder_checks: tuple[ForwarderCheck, ...] = ()  # further clients (sim/forwarder_checks/)
     old_release_percent: float = 0.0  # share of node starts with only the features of release 0.3.0
     command_bytes_max: int = 0  # the limit for one command; 0: the product's default

@@ -60,7 +60,9 @@ class RouterProcess(SimProcess):
         config = self.sim.config
         addresses = tuple(node.client_address for node in self.sim.topology.nodes)
         seeds = (LOAD_BALANCER,) if config.load_balancer else addresses
-        settings = RouterSettings(seeds, pipeline_order=PipelineOrder(config.pipeline_order))
+        settings = RouterSettings(
+            seeds, primary_wait_us=config.primary_wait_us, pipeline_order=PipelineOrder(config.pipeline_order)
+        )
         if config.command_bytes_max:
             settings = replace(settings, command_bytes_max=config.command_bytes_max)
         self._host = _Host(self)

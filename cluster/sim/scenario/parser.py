@@ -23,6 +23,7 @@ from azimuth.cluster.az.topology import (
 )
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX, ROUND_TRIP_MS_MAX, RaftConfig
+from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder
 from azimuth.cluster.sim.scenario.schema import (
     ACTIONS,
     APP,
@@ -35,8 +36,10 @@ from azimuth.cluster.sim.scenario.schema import (
     KEYS_MAX,
     NO_OVERRIDE,
     OPS_PER_SECOND_MAX,
+    PRIMARY_WAIT_MS_MAX,
     REGION_TARGETS,
     REPEAT_MAX,
+    SETUP_KEYS,
     SMALL_CLIENTS_MAX,
     SMALL_OPS_PER_KEY_MAX,
     TARGETS,
@@ -52,6 +55,7 @@ from azimuth.cluster.sim.scenario.schema import (
     Options,
     OptionSpec,
     ReadMode,
+    RouterPart,
     Scenario,
     SizeOverride,
     Step,
@@ -64,6 +68,7 @@ from azimuth.cluster.sim.scenario.schema import (
     WorkloadPart,
     times_of,
 )
+from azimuth.cluster.sim.workloads.base import Setup
 from azimuth.cluster.sim.workloads.kinds import APPENDING_KINDS, UNSIZED_KINDS
 from azimuth.cluster.strict_toml import Table, read_toml
 from azimuth.cluster.types import Az
@@ -76,11 +81,16 @@ def parse_scenario(text: str, file: str, size: SizeOverride = NO_OVERRIDE) -> Sc
     Raises ConfigError with one line, `FILE:LINE: what is wrong and what is allowed`, if the text is invalid.
     """
     root = read_toml(text, file)
-    root.only("title", "story", "duration_ms", "subjects", "cluster", "raft", "workloads", "steps", "expect")
+    root.only(
+        "title", "story", "duration_ms", "subjects", "cluster", "raft", "router", "workloads", "steps",
+        "expect",
+    )  # fmt: skip
     title, story = _prose(root, "title"), _prose(root, "story")
     duration_ms = root.number("duration_ms", 1_000, DURATION_MS_MAX)
     subjects = _read_subjects(root)
-    cluster, topology = _read_cluster(root.table("cluster"), size)
+    setup = _read_setup(root.table("cluster"))
+    cluster, topology = _read_cluster(root.table("cluster"), size, is_plain=setup.plain)
+    router = _read_router(root.table("router")) if "router" in root else None
     raft = _read_raft(root.table("raft"), cluster.round_trip_ms)
     workloads = _read_workloads(root.tables("workloads"), duration_ms)
     if not workloads:
@@ -95,10 +105,12 @@ def parse_scenario(text: str, file: str, size: SizeOverride = NO_OVERRIDE) -> Sc
             )
     expect = _read_expect(root.table("expect"), subjects, steps)
     name = file.replace("\\", "/").rpartition("/")[2].removesuffix(".toml")
-    return Scenario(
-        name, title, story, duration_ms, cluster, raft, workloads, steps, expect, subjects,
+    scenario = Scenario(
+        name, title, story, duration_ms, cluster, raft, workloads, steps, expect, subjects, setup, router,
         states_timeouts=bool(root.table("raft").values), size_override=size,
     )  # fmt: skip
+    _check_client_features(root, scenario)
+    return scenario
 
 
 def _prose(root: Table, key: str) -> str:
@@ -119,10 +131,41 @@ def _read_subjects(root: Table) -> tuple[Subject, ...]:
     return tuple(subjects)
 
 
-def _read_cluster(table: Table, size: SizeOverride) -> tuple[ClusterPart, Topology]:
+def _read_setup(table: Table) -> Setup:
+    plain, tls, users = (table.take(key, bool, False) for key in SETUP_KEYS)
+    return Setup(plain=plain, tls=tls, users=users)
+
+
+def _read_router(table: Table) -> RouterPart:
+    table.only(*(each.name for each in fields(RouterPart)))
+    default = RouterPart()
+    return RouterPart(
+        table.word("pipeline_order", list(PipelineOrder), default.pipeline_order),
+        table.word("cross_slot", list(CrossSlotMode), default.cross_slot),
+        table.number("primary_wait_ms", 1, PRIMARY_WAIT_MS_MAX, default.primary_wait_ms),
+    )
+
+
+def _check_client_features(root: Table, scenario: Scenario) -> None:
+    """Raise ConfigError if another part of the file is impossible with the way in which clients connect."""
+    if scenario.client_features and len(scenario.subjects) > 1:
+        root.fail(f"only azimuth can run a file with {scenario.client_features[0]}", "subjects")
+    for table, step in zip(root.tables("steps"), scenario.steps, strict=True):
+        if scenario.setup.plain and step.action == "empty":
+            table.fail("empty needs several shards, and a plain cluster has one", "action")
+    if scenario.router is None:
+        return
+    for table, work in zip(root.tables("workloads"), scenario.workloads, strict=True):
+        if work.kind == "message" and not scenario.setup.plain:
+            table.fail("a router refuses SSUBSCRIBE unless the cluster is plain; use broadcast", "kind")
+    if scenario.expect.minority_acked_max is not None:
+        root.table("expect").fail("a router hides which node has answered; remove it", "minority_acked_max")
+
+
+def _read_cluster(table: Table, size: SizeOverride, *, is_plain: bool) -> tuple[ClusterPart, Topology]:
     table.only(
         "shards", "replicas", "azs", "read_mode", "regions", "preferred_region", "round_trip_ms",
-        "primaries_return_after_s",
+        "primaries_return_after_s", *SETUP_KEYS,
     )  # fmt: skip
     default, regions = ClusterPart(), read_regions(table)
     azs = table.take_list("azs", str, [str(az) for az in dict.fromkeys(regions.azs) or default.azs])
@@ -134,7 +177,11 @@ def _read_cluster(table: Table, size: SizeOverride) -> tuple[ClusterPart, Topolo
         table.fail("is the delay between regions, and there is no [cluster.regions]", "round_trip_ms")
     read_modes: tuple[ReadMode, ...] = get_args(ReadMode)
     return_key = "primaries_return_after_s"
-    shards = table.number("shards", 1, SHARDS_MAX, default.shards)
+    shards = table.number("shards", 1, SHARDS_MAX, 1 if is_plain else default.shards)
+    if is_plain and shards != 1:
+        table.fail("a plain cluster has one shard; leave it out", "shards")
+    if is_plain and size.shards not in (None, 1):
+        table.fail("a plain cluster has one shard; leave --shards out", "plain")
     replicas = table.number(
         "replicas", 0, REPLICAS_MAX, default_replicas(regions) if regions else default.replicas
     )

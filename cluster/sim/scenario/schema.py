@@ -25,12 +25,13 @@ There are deliberately no expressions, variables or includes: self-contained fil
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Final, Literal, get_args
 
 from azimuth.cluster.az.regions import NO_REGIONS, Regions
 from azimuth.cluster.az.topology import REPLICAS_MAX, Topology, plan_topology
 from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX, RaftConfig
+from azimuth.cluster.router.host import PRIMARY_WAIT_US, CrossSlotMode, PipelineOrder
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.workloads.base import Setup
 from azimuth.cluster.types import Az, ShardId
@@ -127,6 +128,8 @@ KEY_BYTES_MAX: Final = 64 << 20  # likewise, per key of a workload that appends 
 REPEAT_MAX: Final = 1_000
 SMALL_CLIENTS_MAX: Final = 8  # these two bound the search time of the `small` checker
 SMALL_OPS_PER_KEY_MAX: Final = 100
+PRIMARY_WAIT_MS_MAX: Final = 60_000
+SETUP_KEYS: Final = ("plain", "tls", "users")  # the keys of `[cluster]` that are stored in `Setup`
 _BASE_PORT: Final = 7001
 # A target can select its shard with these instead of an id.
 APP: Final = "app"  # the shard that the user's program uses most
@@ -160,6 +163,24 @@ class ClusterPart:
             base_port=_BASE_PORT,
             regions=self.regions,
         )
+
+
+@dataclass(frozen=True, slots=True)
+class RouterPart:
+    """The `[router]` table: the options of the router through which the clients connect."""
+
+    pipeline_order: PipelineOrder = PipelineOrder.TOTAL
+    cross_slot: CrossSlotMode = CrossSlotMode.SPLIT
+    primary_wait_ms: int = PRIMARY_WAIT_US // 1000
+
+    def arguments(self) -> list[str]:
+        """Return these options as arguments of `azimuth router`."""
+        return [f"--{it.name.replace('_', '-')}={getattr(self, it.name)}" for it in fields(self)]
+
+    @property
+    def client_timeout_ms(self) -> int:
+        """The timeout of the workloads' clients, which must not give up before the router does."""
+        return self.primary_wait_ms + 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -339,9 +360,16 @@ class Scenario:
     steps: tuple[Step, ...] = ()
     expect: Expect = Expect()
     subjects: tuple[Subject, ...] = ("azimuth",)
-    setup: Setup = field(default_factory=Setup)  # drawn by `azimuth chaos`; not in files
+    setup: Setup = field(default_factory=Setup)  # a file sets only `plain`, `tls` and `users`
+    router: RouterPart | None = None
     states_timeouts: bool = False  # `[raft]` or --no-scaling forbids a live run to scale `raft`
     size_override: SizeOverride = NO_OVERRIDE  # `cluster` already includes it
+
+    @property
+    def client_features(self) -> list[str]:
+        """The names of the features that change how clients connect. Only Azimuth has them."""
+        names = [name for name in SETUP_KEYS if getattr(self.setup, name)]
+        return names if self.router is None else [*names, "router"]
 
 
 # -- targets, conditions, actions and workloads --

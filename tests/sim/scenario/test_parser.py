@@ -480,7 +480,8 @@ def test_every_file_is_a_scenario_of_some_seconds_under_load(name: str) -> None:
     assert 80 <= sum(workload.ops_per_second for workload in scenario.workloads) <= 120
     uses = {"session", "leaderboard", "stream", "geo", "bank"}
     errands = {"queue", "script", "message", "broadcast"}
-    expected = {"uses": uses, "errands": errands | {"transaction"}}.get(
+    forwarded = dict.fromkeys(("router", "plain"), frozenset({"counter", "queue", "broadcast"}))
+    expected = {"uses": uses, "errands": errands | {"transaction"}, **forwarded}.get(
         name.partition("_")[0], set(WORKLOADS) - uses - errands - {"small", "pipeline"}
     )
     if name.startswith("incident_"):

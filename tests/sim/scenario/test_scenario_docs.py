@@ -19,15 +19,18 @@ from azimuth.cluster.sim.scenario.schema import (
     ACTIONS,
     CONDITIONS,
     NODES,
+    SETUP_KEYS,
     TARGETS,
     WORKLOADS,
     ActionSpec,
     ClusterPart,
     Expect,
     OptionSpec,
+    RouterPart,
     Scenario,
     Target,
 )
+from azimuth.cluster.sim.workloads.base import Setup
 
 ROOT = Path(__file__).resolve().parents[3]
 REFERENCE = ROOT / "docs" / "reference" / "scenario-files.md"
@@ -205,6 +208,7 @@ def as_toml(value: Any) -> str:
                 "name",
                 "cluster",
                 "raft",
+                "router",
                 "workloads",
                 "steps",
                 "expect",
@@ -214,6 +218,7 @@ def as_toml(value: Any) -> str:
             },
         ),
         (ClusterPart, "`[cluster]` is laid out", set()),
+        (RouterPart, "With a `[router]` table", set()),
         (Expect, "## Expectations", {"subjects"}),
     ],
 )
@@ -225,4 +230,5 @@ def test_every_key_is_documented_with_its_default(kind: type, heading: str, besi
     }
     if kind is ClusterPart:
         defaults["preferred_region"] = "none"  # stored in `regions`
+        defaults |= {key: as_toml(getattr(Setup(), key)) for key in SETUP_KEYS}
     assert documented(heading) == defaults
