@@ -31,7 +31,7 @@ from azimuth.cluster.sim.faults.splitting import split_at_random
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.machine.router import ROUTER
-from azimuth.cluster.sim.model.parser import pack
+from azimuth.cluster.sim.model.parser import CommandReader, pack
 from azimuth.cluster.sim.subjects import ClientSession
 from azimuth.cluster.sim.workloads.base import DEFINITE, REDIRECTS_MAX, RETRY_US, Request, Workload
 from azimuth.cluster.sim.workloads.history import Op, Result
@@ -226,7 +226,16 @@ class Connection:
     def _check_error(self, reply: object) -> None:
         if self._settlement is not None and isinstance(reply, hiredis.ReplyError) and (op := self._oldest_op):
             cause = str(reply).rpartition(" replied: ")[2]  # of a command that has run for only some slots
-            self._settlement.on_error(self.machine.id, self._address, op, cause.partition(" ")[0])
+            self._settlement.on_error(
+                self.machine.id, self._address, op, cause.partition(" ")[0], self._unanswered_commands
+            )
+
+    def _unanswered_commands(self) -> tuple[list[list[bytes]], int]:
+        """Return the commands of the unanswered operations, and the position of the next to be answered."""
+        reader = CommandReader()
+        reader.feed(b"".join(pending.data for pending in dict.fromkeys(self.expected) if pending is not None))
+        commands = list(iter(reader.next, None))
+        return commands, len(commands) - len(self.expected)
 
     def _note_redirect(self, reply: object) -> None:
         """Save a MOVED error that a transaction receives before its EXEC.
@@ -461,7 +470,6 @@ class SimClient:
         op, config = pending.op, self.sim.config
         relays = config.relays_broadcasts and config.seed % 2 == 0
         op.is_relayed = self.router is None or (relays and op.number % 4 == 0)
-        op.met_old_release = bool(self.sim.config.old_release_percent)
         if op.is_relayed and self.router is not None and op.number % 8 == 0:
             nodes = [node for _, nodes in sorted(self.sim.serving_nodes.items()) for node in nodes]
             pending.machine = self.sim.machines[nodes[op.number // 8 % len(nodes)]]

@@ -37,6 +37,10 @@ class Excuse(Enum):
     LIMIT_OWN_ENGINE = _CLOSED, "A node whose engine restarts may refuse a login."
     LIMIT_RESENDS = _CLOSED, "A command is sent again at most twice."
     LIMIT_UNBOUND = _UPGRADE_FROM_0_3, "Writes are settled only once all members are known to be upgraded."
+    LIMIT_UNBOUND_BUFFER = (
+        _UPGRADE_FROM_0_3,
+        "That also holds for a command in the data thread's send buffer.",
+    )
     LIMIT_LOST_READ = _CLOSED, "Reads without a write are not sent again after the crash of an engine."
     LIMIT_DIVIDED_ENTRY = _CLOSED, "The log cannot prove the outcome of a command that spans a snapshot."
     LIMIT_COMPACTED = _CLOSED, "A compacted log cannot prove the outcome of a command."
@@ -125,7 +129,10 @@ class Excuse(Enum):
     # The commands of one connection (invariants/ and forwarder_checks/).
     ABANDONED_WITHOUT_WAIT = _ABANDONED, "A command that has not had to wait is sent after the end of input."
     ABANDONED_UNNOTICED = _ABANDONED, "A command is sent if the forwarder has not read the end of input yet."
-    ABANDONED_PASSED_ON = _ABANDONED, "A command that was already sent can still run."
+    ABANDONED_PASSED_ON = (
+        _ABANDONED,
+        "A command that was sent on an unbound connection can still be passed on.",
+    )
     KEYS_DURING_SLOT_MOVE = "reference/router.md#commands-without-keys", "KEYS can miss a key that is moving."
     TIMEOUT_AFTER_CLOCK_JUMP = (
         "reference/exactly-once.md#the-state-of-a-connection",

@@ -58,7 +58,7 @@ from azimuth.cluster.sim.workloads.base import Request, Workload
 from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, Result, Violation
 from azimuth.cluster.sim.workloads.kinds import LISTEN, make_workload
 from azimuth.cluster.sim.workloads.users import ACCESS
-from azimuth.cluster.types import NodeId, ShardId, Term
+from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot, Term
 
 LOSS_REPORT_US = confirmations.TIMEOUT_US + 2_000_000  # with the slow ticks that send and repeat a report
 CONVERGE_US = 60_000_000
@@ -74,9 +74,9 @@ class Broken(Exception):
     """Raised to end the run after a fatal violation, because further violations would only be noise."""
 
 
-def _any_installs(machines: Sequence[Machine]) -> bool:
-    """Return whether one of `machines` is receiving or installing a snapshot."""
-    return any(machine.node is not None and machine.node.installing for machine in machines)
+def _shards_installing(machines: Sequence[Machine]) -> set[ShardId]:
+    """Return the shards in which one of `machines` is receiving or installing a snapshot."""
+    return {machine.shard for machine in machines if machine.node is not None and machine.node.installing}
 
 
 class Simulation(SimCluster):
@@ -262,7 +262,7 @@ class Simulation(SimCluster):
         client.restless = 0.0  # a restless probe would keep returning to that leader
         probe = Driver(client, self._probe_workload(), probes_per_second(self.config), 64, probe=True)
         probe.start()
-        installed, was_installing = self.trace.marks["began_anew"], _any_installs(healed)
+        installing = _shards_installing(healed)  # such a node may be between two transfers at the deadline
         wasted_votes = self._votes_for_lossy_nodes(healed)
         timeout_us = self.config.raft.election_timeout_max_ms * 1000
         self.go(self.network.backlog_us({machine.id for machine in healed}))
@@ -281,18 +281,17 @@ class Simulation(SimCluster):
                 "liveness: the deadline starts again, because a node behind a lossy link got votes"
             )
             served = self.go(serve_deadline_us(self.config), self._every_shard_serves)
-        if not served and all(self._serves(one.id) or one.id in backing_off for one in self.topology.shards):
+        if not served and self._unserved_shards() <= backing_off:
             Excuse.ENGINE_BACKOFF.count(marks)
             served = self.go(max(0, reboot_due - self.world.now), self._every_shard_serves)
-        installing = was_installing or _any_installs(healed)  # a node may be between two transfers now
-        if not served and (installing or self.trace.marks["began_anew"] > installed):
+        installing |= _shards_installing(healed) | self._shards_installed_since(healed, began)
+        if not served and installing and self._unserved_shards() <= installing:
             Excuse.SNAPSHOT_TRANSFER.count(marks)
             served = self.go(install_deadline_us(self.config), self._every_shard_serves)
         if not served:
-            missing = [shard.id for shard in self.topology.shards if not self._serves(shard.id)]
-            self._fail_unserved(missing, "had no primary", began)
+            self._fail_unserved(sorted(self._unserved_shards()), "had no primary", began)
         acked = self.go(find_deadline_us(self.config), self._every_shard_acked)
-        if not acked and _any_installs(healed):
+        if not acked and set(self.serving_nodes) - set(self.first_ack_after) <= _shards_installing(healed):
             Excuse.SNAPSHOT_TRANSFER.count(marks)
             acked = self.go(install_deadline_us(self.config), self._every_shard_acked)
         probe.stop()
@@ -328,6 +327,13 @@ class Simulation(SimCluster):
             and not (isinstance(machine.node, AzimuthNode) and machine.node.replica.is_backing_off)
         }
 
+    def _shards_installed_since(self, healed: Sequence[Machine], since_us: int) -> set[ShardId]:
+        """Return the shards in which a healed node has installed a snapshot since the time `since_us`."""
+        nodes = {
+            node for at_us, node, event, _ in self.trace.noted if event == "began_anew" and at_us >= since_us
+        }
+        return {machine.shard for machine in healed if machine.id in nodes}
+
     def _votes_for_lossy_nodes(self, healed: Sequence[Machine]) -> set[tuple[NodeId, Term]]:
         """Return the candidate and term of each healed node's current vote for a node behind a lossy link.
 
@@ -352,6 +358,9 @@ class Simulation(SimCluster):
         return any(
             machine.node is not None and machine.node.established for machine in self.primaries_of(shard)
         )
+
+    def _unserved_shards(self) -> set[ShardId]:
+        return {shard.id for shard in self.topology.shards if not self._serves(shard.id)}
 
     def _every_shard_serves(self) -> bool:
         return all(self._serves(shard.id) for shard in self.topology.shards)
@@ -435,10 +444,21 @@ class Simulation(SimCluster):
 
         if listeners() and any(op.is_relayed for op in self.history):
             self.go(LOSS_REPORT_US + 4 * self.config.raft.round_trip_us, lambda: not listeners())
+            self._mark_messages_of_old_releases()
         for listener in listeners():
             listener.leave(is_final=True)
         if listeners():
             self.go(2 * self.config.op_timeout_us, lambda: not listeners())
+
+    def _mark_messages_of_old_releases(self) -> None:
+        """Set `met_old_release` in the relayed messages whose loss an old release had to report."""
+        if self.settlement is None or not self.config.old_release_percent:
+            return
+        first_shard = min(self.owner(Slot(slot)) for slot in range(SLOT_COUNT))
+        for op in self.history:
+            if op.is_relayed:
+                answered_by = self.answered_by.get(op.number)
+                op.met_old_release = self.settlement.old_releases.had_to_report(op, answered_by, first_shard)
 
     def _redirects_to_primary(self, pair: tuple[ShardId, Machine]) -> bool:
         """Return whether the machine redirects the shard's clients to the shard's primary. Returns True if

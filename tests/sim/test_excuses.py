@@ -2,16 +2,29 @@
 
 import re
 from collections import Counter
+from contextlib import nullcontext
 
 import pytest
 
 from azimuth.cli.sim.coverage.lines import CLUSTER_DIRECTORY
+from azimuth.cluster import native
+from azimuth.cluster.front.engine.forwarding import INTRODUCTION
+from azimuth.cluster.front.settlement.protocol import SESSION
 from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.sim.invariants.abandoned_commands import ABANDONED
+from azimuth.cluster.sim.invariants.deadlines import serve_deadline_us
+from azimuth.cluster.sim.invariants.overtaken_commands import OvertakenCommands
+from azimuth.cluster.sim.invariants.settlement import UNSETTLED
+from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
+from azimuth.cluster.sim.model.parser import pack
+from azimuth.cluster.sim.simulation import Broken, Simulation
+from azimuth.cluster.sim.subjects import azimuth as subject
 from azimuth.cluster.sim.workloads.history import LOST_WRITE, Op, Result
 from azimuth.cluster.wal.recovery import Recovery
 from tests.sim.checkers.support import story
-from tests.sim.regressions.stage import MS, Stage
+from tests.sim.regressions.stage import MS, SECOND, Stage
+from tests.sim.test_settlement import connect_through_follower, plain_stage
 
 THREE_MESSAGES = "2-3 PUBLISH a = 1\n4-5 PUBLISH b = 1\n6-7 PUBLISH c = 1"
 
@@ -59,6 +72,98 @@ def test_lost_relayed_message_is_excused_only_if_it_has_met_an_old_release():
     assert judge(history) == ([], {"old_release_loses_message": 1})
 
 
+def test_only_the_nodes_that_report_a_loss_count_as_its_old_release():
+    sim = Simulation(SimConfig(seed=1, shards=3, router=True, old_release_percent=1e-9))
+    sim._boot()
+    releases, (first, own, third) = sim.settlement.old_releases, sim.shards
+    publisher, replica = (one for one in sim.serving_nodes[own] if one != sim.primary_id_of(own))
+    followers = [one for one in sim.serving_nodes[first] if one != sim.primary_id_of(first)]
+
+    def is_excused_by(node):
+        """Let `node` run the old release for a while, and return whether that excuses a message."""
+        op = Op(0, 0, "broadcast", "PUBLISH", "k", "v1", sim.world.now)
+        sim.machines[node].node.is_old = True
+        sim.go(20 * MS)
+        sim.machines[node].node.is_old = False
+        sim.go(20 * MS)
+        return releases.had_to_report(op, publisher, first)
+
+    assert all(map(is_excused_by, [publisher, sim.primary_id_of(own), sim.primary_id_of(first)]))
+    assert not any(map(is_excused_by, [replica, *followers, sim.primary_id_of(third)]))
+
+
+@pytest.mark.parametrize(
+    ("pipeline", "position", "is_overtaken"),
+    [
+        ("GET a; SET a v1", 0, True),
+        ("GET a; INCR {a}n", 0, True),
+        ("KEYS *; SET b v1", 0, True),
+        ("MULTI; SET a v3; EXEC; NO-SUCH a; MULTI; SET a v1; EXEC", 2, True),
+        ("SET a v1", 0, False),
+        ("SET a v1; GET a", 0, False),
+        ("SET a v1; GET a", 1, False),
+        ("GET a; SET b v1", 0, False),
+        ("GET a; SET a v2", 0, False),
+        ("MULTI; GET a; SET a v1; EXEC", 1, False),
+    ],
+)
+def test_tryagain_needs_a_later_write_for_the_slot_that_was_sent(pipeline, position, is_overtaken):
+    check = OvertakenCommands()
+    check.on_forwarded("router", "0001-001", [b"SET", b"a", b"v1"])
+    commands = [command.split() for command in pipeline.encode().split(b";")]
+    assert check.is_overtaken(commands, position) == is_overtaken
+
+
+@pytest.mark.parametrize("is_unbound", [False, True])
+def test_former_leader_may_pass_an_abandoned_write_on_only_from_an_unbound_connection(is_unbound):
+    sim = Simulation(SimConfig(seed=1, shards=1, plain=True))
+    (follower, former, leader), write = sim.machines, [b"SET", b"k", b"v1"]
+    abandoned = sim.settlement.abandoned
+    if is_unbound:
+        abandoned.on_sent_unbound(former, write)
+    abandoned.on_client_gone(follower, pack(write), sim.world.now)
+    sim.go(SECOND)
+    abandoned.on_forwarded(former, leader, write)
+    assert [violation.kind for violation in sim.violations] == ([] if is_unbound else [ABANDONED])
+    assert sim.trace.marks["abandoned_passed_on"] == is_unbound
+
+
+@pytest.mark.parametrize("is_own_shard", [False, True])
+def test_snapshot_transfer_extends_only_the_deadline_of_its_own_shard(is_own_shard, monkeypatch):
+    sim = Simulation(SimConfig(seed=1, shards=2, workloads=(WorkloadConfig("register", 1, 10.0, keys=2),)))
+    sim._boot()
+    installing = property(lambda node: node.inner.shard.id == sim.shards[0 if is_own_shard else 1])
+    monkeypatch.setattr(subject.AzimuthNode, "installing", installing)
+    due_us = sim.world.now + serve_deadline_us(sim.config) + 100 * MS
+    monkeypatch.setattr(sim, "_serves", lambda shard: shard != sim.shards[0] or sim.world.now > due_us)
+    sim.accepting = True
+    with nullcontext() if is_own_shard else pytest.raises(Broken):
+        sim._liveness_phase()
+    assert sim.trace.marks["snapshot_transfer"] == is_own_shard
+
+
+@pytest.mark.skipif(native.core is None, reason="only the native path buffers commands")
+@pytest.mark.parametrize(("has_reply_arrived", "is_waiting"), [(True, True), (True, False), (False, True)])
+def test_unbound_connection_without_commands_excuses_only_a_command_that_c_may_hold(
+    has_reply_arrived, is_waiting
+):
+    stage = Stage("counter", plain=True, native=True, old_release_percent=1e-9)
+    stage.sim._boot()
+    stage.go(2 * SECOND)
+    check, primary = stage.sim.settlement, stage.primary()
+    follower, reply = stage.others(primary)[0], b"+OK\r\n+unbound\r\n"
+    link = check.observe_link(follower.process, primary.id)
+    link.on_request(pack([INTRODUCTION, b"token", b"1", b"client-9"]) + pack([SESSION, b"key"]))
+    link.on_reply(reply)
+    if has_reply_arrived:
+        link.on_reply_reached_c(reply)
+    op = Op(-1, 9, "counter", "INCR", "k", None, stage.sim.world.now)
+    link.on_closed()
+    check.on_disconnected(follower.id, "client-9", op if is_waiting else None)
+    is_excused = has_reply_arrived and is_waiting
+    assert [violation.kind for violation in stage.sim.violations] == ([] if is_excused else [UNSETTLED])
+
+
 @pytest.mark.parametrize("is_last_batch_intact", [False, True])
 def test_recovery_may_cut_off_a_damaged_batch_only_if_nothing_later_is_intact(
     is_last_batch_intact, monkeypatch
@@ -82,3 +187,19 @@ def test_recovery_may_cut_off_a_damaged_batch_only_if_nothing_later_is_intact(
     violations = stage.play(script)
     assert ["intact in a later batch" in text for text in violations] == [True] * is_last_batch_intact
     assert stage.sim.trace.marks["damaged_last_batch"] == (not is_last_batch_intact)
+
+
+def test_router_soon_reaches_the_nodes_again_after_its_polls_are_lost_in_a_power_cut():
+    stage = plain_stage(router=True)
+
+    def script():
+        client, *machines = connect_through_follower(stage)
+        stage.sim.faults.pause(machines)
+        stage.go(200 * MS)  # so that each node has an unanswered poll
+        stage.kill(*machines, power=True)
+        stage.start(*machines)
+        stage.primary()
+        stage.until(lambda: stage.sim.trace.marks["node_unusable"] >= 3, "the polls are given up", SECOND)
+        stage.acked(stage.incr(machines[0], client))
+
+    assert stage.play(script) == []

@@ -20,11 +20,13 @@ import hiredis
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
-from azimuth.cluster.router.poller import POLL_US, RECONNECT_US, SILENCE_US
+from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, CommandId
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.abandoned_commands import AbandonedCommands
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
+from azimuth.cluster.sim.invariants.old_releases import OldReleases
+from azimuth.cluster.sim.invariants.overtaken_commands import Commands, OvertakenCommands
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess
 from azimuth.cluster.sim.machine.router import ROUTER
@@ -62,9 +64,12 @@ class SettlementCheck:
         self.sim = sim
         self.records = CompletionRecords(sim.trace.marks)
         self.abandoned = AbandonedCommands(sim)
+        self.old_releases = OldReleases(sim, machines)
+        self._overtaken = OvertakenCommands()
         # A forwarder sends a client's command to a leader
         self.on_forwarded = Subscribers[[NodeId, NodeId, Sequence[bytes]]]()
-        self.on_forwarded.add(self.abandoned.on_forwarded)
+        for check in self.abandoned, self.old_releases, self._overtaken:
+            self.on_forwarded.add(check.on_forwarded)
         self.links: dict[bytes, _ObservedLink] = {}  # by the key of their connection
         self.forked_us: dict[tuple[NodeId, int], int] = {}  # the last fork of a primary in a term
         self._machines = machines
@@ -125,6 +130,7 @@ class SettlementCheck:
         reached = {primary.shard for primary in primaries if self._is_known_to_router(primary)}
         if self.sim.config.router and len(reached) < self.sim.config.shards:
             self._unreachable_us[ROUTER] = now_us
+        self.old_releases.sample(now_us + SAMPLE_US)
         self.sim.world.after(SAMPLE_US, self._sample)
 
     def _sample_pause(self, machine: Machine) -> None:
@@ -142,10 +148,8 @@ class SettlementCheck:
             for machine in self._machines.values()
             if machine.shard == primary.shard and isinstance(machine.node, AzimuthNode)
         }
-        polled_from_us = self._polled_from_us.get(primary.id, 0)
-        if primary.silent_end_us is not None:  # the next poll was lost, as in a cut
-            polled_from_us = max(polled_from_us, primary.silent_end_us + POLL_US + SILENCE_US + RECONNECT_US)
-        return self.sim.world.now >= polled_from_us and terms[primary.id] == max(terms.values())
+        is_polled = self.sim.world.now >= self._polled_from_us.get(primary.id, 0)
+        return is_polled and terms[primary.id] == max(terms.values())
 
     def _sample_progress(self, machine: Machine) -> bool:
         """Record a leader's commit index, and return whether `machine` is a primary that executes and commits
@@ -186,13 +190,17 @@ class SettlementCheck:
             self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
         self._judge(node, address, op, "disconnected", since_us, lacks_primary=False)
 
-    def on_error(self, node: NodeId, address: str, op: Op, code: str) -> None:
-        """Check that `node` may answer a command of `op` with the error `code`."""
+    def on_error(
+        self, node: NodeId, address: str, op: Op, code: str, pipeline: Callable[[], tuple[Commands, int]]
+    ) -> None:
+        """Check that `node` may answer a command of `op` with the error `code`. `pipeline` returns the
+        commands of the client's unanswered operations, and the position of that command among them."""
+        was_refused = self._refused_us.get((node, address), 0) >= op.began_us
         if code == "INDOUBT":
             self.on_disconnected(node, address, op)
         elif code == "READONLY" and self.sim.config.sources:
             Excuse.READONLY_IN_MIGRATION.count(self.sim.trace.marks)
-        elif code == "TRYAGAIN" and self._refused_us.get((node, address), 0) >= op.began_us:
+        elif code == "TRYAGAIN" and was_refused and self._overtaken.is_overtaken(*pipeline()):
             Excuse.LIMIT_OVERTAKEN.count(self.sim.trace.marks)
         elif code in OUTAGE_ERRORS:
             config = self.sim.config
@@ -225,7 +233,7 @@ class SettlementCheck:
     def _judge(
         self, node: NodeId, address: str, op: Op | None, what: str, since_us: int, *, lacks_primary: bool
     ) -> None:
-        limit = self._limit_since(node, address, since_us) or (
+        limit = self._limit_since(node, address, since_us, is_idle=op is None) or (
             Excuse.LIMIT_NO_PRIMARY if lacks_primary else None
         )
         if limit is not None:
@@ -239,8 +247,9 @@ class SettlementCheck:
         text = f"{node} {what} {address}, which {waiting}, and no limit of the settlement applies"
         self.sim.violate(Violation(UNSETTLED, node, text, numbers))
 
-    def _limit_since(self, node: NodeId, address: str, since_us: int) -> Excuse | None:
-        """Return a limit that has applied to a client at or after the time `since_us`, or None."""
+    def _limit_since(self, node: NodeId, address: str, since_us: int, *, is_idle: bool) -> Excuse | None:
+        """Return a limit that has applied to a client at or after the time `since_us`, or None. `is_idle`
+        means that the client awaits no reply."""
         running = None if node == ROUTER else self._machines[node].node
         if running is not None:
             self._sample_pause(self._machines[node])  # a jump ends timeouts before the next sample
@@ -255,6 +264,8 @@ class SettlementCheck:
                 return Excuse.LIMIT_OWN_PRIMARY
         clients = address, _ANY_CLIENT
         for limit in Excuse:
+            if limit is Excuse.LIMIT_UNBOUND_BUFFER and is_idle:
+                continue
             if any(self._applied_us.get((node, client, limit), 0) >= since_us for client in clients):
                 return limit
         if any(link.is_unbound_for(node, address) for link in self.links.values()):
@@ -291,6 +302,8 @@ class _ObservedLink(LinkObserver):
         self._keys_read: set[bytes] = set()
         self._ended_in_term = self._may_be_unbound = False
         self._is_open_at_leader = True
+        self._bytes_before_c = 0  # of the replies that are sent, and have not reached the data thread
+        self._may_buffer_commands = False  # the data thread has received the end of an unbound handshake
 
     def on_request(self, data: bytes) -> None:
         self._commands.feed(data)
@@ -310,6 +323,8 @@ class _ObservedLink(LinkObserver):
     def _on_command(self, name: bytes, args: list[bytes]) -> None:
         self._has_commands = True
         self._check.on_forwarded.notify(self._forwarder, self._leader.id, args)
+        if self._may_be_unbound:
+            self._check.abandoned.on_sent_unbound(self._leader.id, args)
         if name in _READS_OF_VALUES or (name, args[-1]) == (b"SET", b"GET"):
             self._keys_read.add(args[1])
         block = [*self._transaction, args]
@@ -335,6 +350,7 @@ class _ObservedLink(LinkObserver):
 
     def on_reply(self, data: bytes) -> None:
         node = self._leader.node
+        self._bytes_before_c += len(data)
         recent = self._reply_tail + data  # a farewell may be sent in pieces
         self._reply_tail = recent[1 - _FAREWELL_BYTES :]
         if _FAREWELL.search(recent) and node is not None and node.leads and not node.serves:
@@ -361,12 +377,17 @@ class _ObservedLink(LinkObserver):
             and (self._forwarder, self._address) == (node, address)
         )
 
+    def on_reply_reached_c(self, data: bytes) -> None:
+        self._bytes_before_c -= len(data)
+        self._may_buffer_commands |= self._may_be_unbound and not self._bytes_before_c
+
     def on_closed(self) -> None:
         if not self._has_ended and self._has_commands:
             self._check.on_connection_ended(self._forwarder, self._address)
-        may_have_sent = self._has_commands or self._check.sim.config.native  # C may have buffered them
-        if not self._has_ended and may_have_sent and self._may_be_unbound:
-            self._apply(Excuse.LIMIT_UNBOUND)
+            if self._may_be_unbound:
+                self._apply(Excuse.LIMIT_UNBOUND)
+        elif not self._has_ended and self._may_buffer_commands and not self._is_temporary:
+            self._apply(Excuse.LIMIT_UNBOUND_BUFFER)
         self._has_ended = True
 
     def on_closed_at_leader(self) -> None:

@@ -107,7 +107,6 @@ class Machine:
         self.process: SimProcess | None = None
         self.make_process: Callable[[Machine], SimProcess] = SimProcess
         self.incarnations = 0
-        self.silent_end_us: int | None = None  # when a process last ended without closing its connections
         self.wanted = True  # whether the supervisor restarts a process that exits
         self.gone = False  # permanently lost, including the disk
         self.description: Topology | None = None  # topology to start with, if not the current one
@@ -203,8 +202,6 @@ class Machine:
         reset = reset_arrives or ending is Ending.STOPPED
         if reset:
             process.on_reset.notify()
-        else:
-            self.silent_end_us = self.sim.world.now
         for transport, _ in process.sessions:
             transport.on_process_ended(reset=reset)  # type: ignore[attr-defined]  # all are client.Connection
         if self.wanted and (ending is not Ending.BUG or not self.sim.is_azimuth):
@@ -624,6 +621,7 @@ class LinkObserver:
 
     def on_request(self, data: bytes) -> None: ...
     def on_reply(self, data: bytes) -> None: ...
+    def on_reply_reached_c(self, data: bytes) -> None: ...
     def on_closed(self) -> None: ...
     def on_closed_at_leader(self) -> None: ...
 

@@ -47,6 +47,7 @@ class SimDial:
 
     def _receive(self, data: bytes) -> None:
         if self._socket is not None:
+            self._link.observer.on_reply_reached_c(data)
             self._socket.put(data)
             return
         self._reply += data
@@ -104,7 +105,7 @@ class _StreamObservers(LinkObserver):
     ) -> None:
         self._observe_stream = observe_stream
         self._when_delivered = when_delivered
-        self._requests, self._replies = _Frames(), _Frames()
+        self._requests, self._replies, self._arrived = _Frames(), _Frames(), _Frames()
         self._at_follower: dict[int, LinkObserver] = {}  # the streams that are open at each end
         self._at_leader: dict[int, LinkObserver] = {}
 
@@ -125,6 +126,11 @@ class _StreamObservers(LinkObserver):
             elif kind == _CLOSE:
                 self._end_at_leader(stream)
                 self._end_at_follower(stream)
+
+    def on_reply_reached_c(self, data: bytes) -> None:
+        for kind, stream, payload in self._arrived.parse(data):
+            if kind == _DATA and stream in self._at_follower:
+                self._at_follower[stream].on_reply_reached_c(payload)
 
     def _end_at_follower(self, stream: int) -> None:
         if (observer := self._at_follower.pop(stream, None)) is not None:

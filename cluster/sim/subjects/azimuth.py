@@ -69,7 +69,7 @@ class AzimuthNode:
         self._gather_bytes = config.gather_bytes
         self._process = process
         self._machines = process.machine.peers
-        self._is_old = _runs_old_release(process)
+        self.is_old = _runs_old_release(process)
         self._greeted: dict[NodeId, int] = {}  # the incarnation of each peer whose handshake has arrived
         command_bytes_max = config.command_bytes_max or COMMAND_BYTES_MAX
 
@@ -84,7 +84,7 @@ class AzimuthNode:
         has_data_loop = config.uses_native_path and not spec.journal_only
         self.forks: SimForks | None = None
         setup = process.snapshot_setup
-        if setup is not None and config.forks and not self._is_old:
+        if setup is not None and config.forks and not self.is_old:
             self.forks = SimForks(process, serving_engine)
             setup = replace(setup, forks=self.forks)
         self.data_loop = make_data_loop(process, command_bytes_max) if has_data_loop else None
@@ -100,7 +100,7 @@ class AzimuthNode:
                 clock_skew_ms_max=CLOCK_SKEW_MS_MAX + config.wall_clocks_apart_us // 1000,
                 command_bytes_max=command_bytes_max,
                 node_token=process.id.encode().hex().encode(),
-                features=legacy.FEATURES_OF_0_3 if self._is_old else ALL_FEATURES,
+                features=legacy.FEATURES_OF_0_3 if self.is_old else ALL_FEATURES,
             ),
             storage=process.wal,
             make_engine=None if spec.journal_only else make_engine,
@@ -113,7 +113,7 @@ class AzimuthNode:
             disk_totals=process.wal.totals,
         )
         self.refresh()
-        self.handshake = legacy.HANDSHAKE if self._is_old else self.inner.handshake
+        self.handshake = legacy.HANDSHAKE if self.is_old else self.inner.handshake
         self.start = self.inner.start
         self.on_tick: Callable[[], None] = self.inner.on_tick
         if config.has_extension:
@@ -177,7 +177,7 @@ class AzimuthNode:
 
     def on_message(self, sender: NodeId, message: object) -> None:
         self._receive_handshake(sender)
-        if self._is_old and isinstance(message, Gossip):
+        if self.is_old and isinstance(message, Gossip):
             message = replace(message, envelopes=())  # protobuf skips unknown fields
         self._receive(sender, message)
 
