@@ -7,6 +7,8 @@ effect.
 
 from enum import Enum
 
+HOLDS_SHARED_STATE = False
+
 SHOWN_CHARS_MAX = 40
 
 

@@ -27,6 +27,8 @@ from azimuth.cluster.az.regions import NO_REGIONS, Regions, check_regions, plan_
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId, ShardId, Slot
 
+HOLDS_SHARED_STATE = False
+
 SHARDS_MAX: Final = 500
 REPLICAS_MAX: Final = 5
 PEER_PORT_OFFSET: Final = 10_000  # as Redis Cluster's bus port

@@ -28,6 +28,8 @@ from azimuth.cluster.shard.acl import decode as decode_access
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Log
 
+HOLDS_SHARED_STATE = False
+
 RULES_REFUSED = "its engine refuses the rules of user"  # begins a problem in a node's status
 
 

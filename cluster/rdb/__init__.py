@@ -14,3 +14,5 @@
 Redis and Valkey share the format up to version 11. After that Redis counts on from 12 and Valkey from 80, and
 the same type number has different meanings. "The engine's format" is Valkey's version 80.
 """
+
+HOLDS_SHARED_STATE = False  # in all modules of this package

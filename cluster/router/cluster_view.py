@@ -10,6 +10,8 @@ from azimuth.cluster.router.host import RouterHost
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import NodeId, ShardId
 
+HOLDS_SHARED_STATE = False
+
 
 class RouterView:
     """The routing table, as the router's `Forwarder` needs it."""

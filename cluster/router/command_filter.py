@@ -20,6 +20,8 @@ from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker, is_refus
 from azimuth.cluster.router.returned_commands import Answered
 from azimuth.cluster.router.routing_table import RoutingTable
 
+HOLDS_SHARED_STATE = False
+
 _NO_FOLLOWERS: Final = "a router has no replication stream, so connect to a node"
 _REFUSED: Final = {
     "psync": _NO_FOLLOWERS,

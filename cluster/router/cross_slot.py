@@ -13,6 +13,8 @@ from azimuth.cluster.router.host import CrossSlotMode
 from azimuth.cluster.router.splitting import SPLIT_COMMANDS, can_split_transaction, has_several_slots
 from azimuth.cluster.types import Log
 
+HOLDS_SHARED_STATE = False
+
 _HASH_TAG: Final = "give the keys a common hash tag, as in {user:1}:name and {user:1}:cart"
 
 

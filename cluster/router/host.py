@@ -11,6 +11,8 @@ from azimuth.cluster.front.engine.lane import ClientLane
 from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 
+HOLDS_SHARED_STATE = False
+
 # Below the 5 s after which redis-py gives up on a reply and sends its command again.
 PRIMARY_WAIT_US: Final = 4_000_000
 

@@ -16,6 +16,8 @@ from azimuth.cluster.router.requests import Request
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId
 
+HOLDS_SHARED_STATE = False
+
 
 class InFlight:
     """The requests that have been sent and not answered, by shard. It is false if there are none."""

@@ -18,6 +18,8 @@ from azimuth.cluster.router import merged_replies
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId
 
+HOLDS_SHARED_STATE = False
+
 # The nodes themselves apply these to all shards, or give the same answer in all.
 _ON_ANY_SHARD: Final = frozenset({
     "acl|cat", "acl|dryrun", "acl|genpass", "acl|getuser", "acl|list", "acl|users", "acl|whoami",

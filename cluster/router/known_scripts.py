@@ -23,6 +23,8 @@ from azimuth.cluster.front.settlement.forwarding_lane import Forwarded, Forwardi
 from azimuth.cluster.front.settlement.resumption import Primary
 from azimuth.cluster.types import Subscribers
 
+HOLDS_SHARED_STATE = True
+
 _LOADS_MAX: Final = 4 * (LOADED_MAX + EVALUATED_MAX)
 _SCRIPT_COMMAND: Final = re.compile(rb"\*\d+\r\n\$\d+\r\n(?i:eval|script)")  # the start of an encoded one
 _NOT_PERMITTED: Final = (b"-NOPERM", b"-EXECABORT")

@@ -19,6 +19,8 @@ from azimuth.cluster.front.session.command_queue import BEFORE_AUTH
 from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.router.host import RouterHost, open_control_lane
 
+HOLDS_SHARED_STATE = True
+
 Login = tuple[bytes, bytes]  # user and password
 LOGINS_KEPT_MAX: Final = 64
 ANSWER_US: Final = 500_000  # then another node is asked, unless the nodes have been slower lately

@@ -10,6 +10,8 @@ from azimuth.cluster.errors import InDoubt
 from azimuth.cluster.front.engine.reply_rewriting import change_text
 from azimuth.cluster.front.protocol.resp import encode_array, encode_integer, reply_end
 
+HOLDS_SHARED_STATE = False
+
 _NOTHING_TO_KILL: Final = b"-NOTBUSY "
 _IN_DOUBT: Final = b"-%b " % InDoubt.code.encode()
 # The fields of INFO that are added up. The others are shown only if all shards agree.

@@ -12,6 +12,8 @@ from azimuth.cluster.front.engine.client_errors import ContainedLanes
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.protocol.resp import OK, ReplySplitter, encode_command
 
+HOLDS_SHARED_STATE = False
+
 
 class RelayedMonitors(Monitors):
     """The connections of the clients that run MONITOR. The router itself reports no commands."""

@@ -13,6 +13,8 @@ from azimuth.cluster.node.clients.native_host import restore_session
 from azimuth.cluster.router.host import RouterHost
 from azimuth.cluster.router.returned_commands import resume
 
+HOLDS_SHARED_STATE = True
+
 
 class RouterNativeHost:
     """A router's `NativePathHost`."""

@@ -37,6 +37,8 @@ from azimuth.cluster.router.logins import AcceptedLogins, Candidate, Login, Logi
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import Log, NodeId
 
+HOLDS_SHARED_STATE = True
+
 POLL_US: Final = 100_000
 URGENT_POLL_US: Final = 10_000  # while commands wait for a primary
 RECONNECT_US: Final = 100_000

@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 from azimuth.cluster.errors import TryAgain
 from azimuth.cluster.front.settlement.refusals import AT_REPLICA, MOVED, NOT_SERVING
 
+HOLDS_SHARED_STATE = False
+
 OVERTAKEN: Final = TryAgain("Not executed, because a later command for its slot has already run").resp()
 
 

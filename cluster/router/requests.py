@@ -31,6 +31,8 @@ from azimuth.cluster.router.splitting import (
 )
 from azimuth.cluster.types import ShardId, Slot
 
+HOLDS_SHARED_STATE = False
+
 _PING: Final = encode_command([b"PING"])
 _ONLY_SOME_SHARDS: Final = "The command ran on only some shards; another replied"
 

@@ -17,6 +17,8 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router.redirects import OVERTAKEN, Decision, Outcome, decide, is_redirect
 from azimuth.cluster.shard.routing.slots import key_slots
 
+HOLDS_SHARED_STATE = False
+
 
 class Answered(Command):
     """A stand-in for a command that must not run again. `raw` is its reply, or empty if the connection must

@@ -51,6 +51,8 @@ from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.router.users import ForwardedUsers
 from azimuth.cluster.types import Log, ShardId, Slot
 
+HOLDS_SHARED_STATE = False
+
 TICK_US: Final = URGENT_POLL_US
 SWEEP_US: Final = 1_000_000
 READ_AHEAD_SHARE: Final = 2  # waiting clients are read until all clients hold 1/2 of the memory budget

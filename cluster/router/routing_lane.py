@@ -43,6 +43,8 @@ from azimuth.cluster.router.requests import Request, RequestPlanner, Split
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId
 
+HOLDS_SHARED_STATE = False
+
 RETRY_FIRST_US: Final = 2_000  # doubled up to POLL_US
 PART_BYTES: Final = 1 << 10  # the memory of one part of a split command, besides its keys and values
 _REPEATABLE: Final = (RequestKind.READ, RequestKind.REPEATABLE)

@@ -13,6 +13,8 @@ from azimuth.cluster.front.engine.identity import NodeIdentity
 from azimuth.cluster.front.settlement.resumption import Primary
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
+HOLDS_SHARED_STATE = True
+
 
 class RoutingTable:
     """The primaries, the slots' owners and the nodes' addresses."""

@@ -5,6 +5,8 @@ from typing import NamedTuple
 
 from azimuth.cluster.types import ShardId
 
+HOLDS_SHARED_STATE = False
+
 
 class RouterStatus(NamedTuple):
     """A snapshot of a router's state. The counters run from the router's start."""

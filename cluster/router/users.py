@@ -4,6 +4,8 @@ from collections.abc import Callable
 
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 
+HOLDS_SHARED_STATE = False
+
 
 class ForwardedUsers:
     """The logins that nodes have accepted. The primary checks the permission for each command."""

@@ -10,6 +10,8 @@ from azimuth.cluster.front.commands.info import Plus
 from azimuth.cluster.node.node import Node
 from azimuth.cluster.runtime.security.tls import Reloaded
 
+HOLDS_SHARED_STATE = False
+
 
 def process_facts(node: Node, config_path: Path, tls: Reloaded | None) -> dict[str, object]:
     used = resource.getrusage(resource.RUSAGE_SELF)

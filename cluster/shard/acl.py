@@ -26,6 +26,8 @@ import msgpack
 
 from azimuth.cluster.errors import ConfigError
 
+HOLDS_SHARED_STATE = False
+
 FORMAT_VERSION: Final = 1
 OPEN_ACCESS: Final = "open-access"  # built-in ACL that requires no login
 ALL_PERMISSIONS: Final = "~* &* +@all"  # an access string

@@ -1,7 +1,8 @@
 """A bug in handling one client ends that connection, and a bug in shared state ends the node."""
 
 from collections.abc import Callable
-from importlib.util import find_spec
+from importlib import import_module
+from pkgutil import walk_packages
 from typing import NoReturn
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands import config, info
 from azimuth.cluster.front.engine import pubsub
-from azimuth.cluster.front.engine.client_errors import CLIENT_MODULES, EVENT, ClientErrors
+from azimuth.cluster.front.engine.client_errors import EVENT, ClientErrors, declared_sharing
 from azimuth.cluster.front.engine.lane import ClientLane
 from azimuth.cluster.front.session import local_commands
 from azimuth.cluster.front.session.sender import Sender
@@ -175,9 +176,22 @@ def test_bug_in_a_reply_callback_closes_the_connection_of_the_client_that_it_wor
     world.run_until(lambda: client.closed)
 
 
-@pytest.mark.parametrize("name", CLIENT_MODULES)
-def test_every_listed_module_exists(name: str) -> None:
-    assert find_spec(f"azimuth.cluster.{name}") is not None
+@pytest.mark.parametrize("package", ["azimuth.cluster.front", "azimuth.cluster.router"])
+def test_every_module_that_works_for_clients_declares_whether_it_holds_shared_state(package: str) -> None:
+    modules = walk_packages(import_module(package).__path__, f"{package}.")
+    names = [import_module(module.name).__name__ for module in modules if not module.ispkg]
+    assert names and [name for name in names if declared_sharing(name) is None] == []
+
+
+@pytest.mark.parametrize("module", ["splitting", "cross_slot", "in_flight", "redirects"])
+def test_a_bug_in_routing_one_clients_command_is_not_fatal(module: str) -> None:
+    namespace = {"__name__": import_module(f"azimuth.cluster.router.{module}").__name__}
+    errors = ClientErrors(NullLog(), contains=True)
+    try:
+        exec("raise KeyError", namespace)
+    except KeyError as error:
+        errors.record(error, 1, "")
+    assert errors.count == 1
 
 
 def test_nodes_in_memory_raise_client_errors(monkeypatch: pytest.MonkeyPatch) -> None:

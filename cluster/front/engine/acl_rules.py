@@ -15,6 +15,8 @@ from typing import Final
 from azimuth.cluster.front.commands import determinism, module_rewrites
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 
+HOLDS_SHARED_STATE = False
+
 _ALIASES: Final = {"allcommands": "+@all", "nocommands": "-@all"}
 _CACHED_MAX: Final = 64
 

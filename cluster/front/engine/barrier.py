@@ -12,6 +12,8 @@ from typing import Final, Protocol
 from azimuth.cluster.front.engine.lane import Receiver, ReplyTo, role_offset
 from azimuth.cluster.front.protocol.resp import encode_command
 
+HOLDS_SHARED_STATE = True
+
 _ROLE: Final = encode_command([b"ROLE"])
 
 

@@ -5,11 +5,13 @@ its replies, and its timeouts. An unexpected exception there is *contained*: it 
 connection is closed without a reply, so the outcome of the client's commands is in doubt. The same holds
 for a connection to the peer port (runtime/net/grpc_connection.py).
 
-An exception stays fatal if it has unwound a function of any module that is not listed in `CLIENT_MODULES`.
-That function may have left shared state half changed: Raft, the WAL, the reply gate, a lane, the C extension.
-A new module is fatal until someone lists it.
+An exception stays fatal if it has unwound a function that may have left shared state half changed: Raft, the
+WAL, the reply gate, a lane, the C extension. A module or a whole package sets `HOLDS_SHARED_STATE` to False
+if it holds only one client's state, or no state on which an acknowledgement depends. A module without that
+declaration counts as shared, and a test demands one throughout cluster/front/ and cluster/router/.
 """
 
+import sys
 import traceback
 from collections.abc import Callable
 from functools import partial, wraps
@@ -18,71 +20,10 @@ from typing import Concatenate, Final, NamedTuple, ParamSpec, Protocol, TypeVar,
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.types import Log
 
+HOLDS_SHARED_STATE = False
+
 EVENT: Final = "client_error_contained"
 _PACKAGE: Final = "azimuth.cluster."
-# Packages and modules that hold one client's state, or no state on which an acknowledgement depends.
-CLIENT_MODULES: Final = (
-    "az.topology",
-    "errors",
-    "front.commands",
-    "front.engine.acl_rules",
-    "front.engine.client_errors",
-    "front.engine.cursors",
-    "front.engine.fallbacks",
-    "front.engine.forwarded",
-    "front.engine.forwarding",
-    "front.engine.message_batches",
-    "front.engine.node_tokens",
-    "front.engine.pubsub",
-    "front.engine.reply_rewriting",
-    "front.protocol",
-    "front.search",
-    "front.session",
-    "front.settlement.binding",
-    "front.settlement.protocol",
-    "node.clients.availability",
-    "node.clients.fallback_reasons",
-    "node.clients.follower_view",
-    "node.clients.forwarder",
-    "node.clients.info_fields",
-    "node.clients.manager",
-    "node.clients.native_host",
-    "node.clients.open_sessions",
-    "node.clients.pause_detector",
-    "node.clients.replica_offsets",
-    "node.clients.sentinel",
-    "node.clients.unblock",
-    "node.psync",
-    "node.search.service",
-    "node.settlement.service",
-    "node.users",
-    "rdb",
-    "router.cluster_view",
-    "router.command_filter",
-    "router.keyless",
-    "router.merged_replies",
-    "router.monitor",
-    "router.requests",
-    "router.router",
-    "router.returned_commands",
-    "router.routing_lane",
-    "router.users",
-    "runtime.info_fields",
-    "runtime.net.admin_proxy",
-    "runtime.net.client_connection",
-    "runtime.net.codec",
-    "runtime.net.grpc_connection",
-    "runtime.net.grpc_stream",
-    "runtime.net.peer_transport",
-    "runtime.net.slots_codec",
-    "runtime.security.iam",
-    "runtime.security.iam_keys",
-    "runtime.security.tls",
-    "runtime.security.tls_layer",
-    "shard.acl",
-    "shard.routing.slots",
-)
-_PREFIXES: Final = tuple(f"{_PACKAGE}{name}." for name in CLIENT_MODULES)
 # The lane's wrappers around a client's receiver hold no state of the lane.
 _REPLY_WRAPPERS: Final = {
     (f"{_PACKAGE}front.engine.lane", "deliver"),
@@ -145,12 +86,19 @@ class ContainedLanes(NamedTuple):
         )
 
 
+def declared_sharing(module: str) -> bool | None:
+    """Return `HOLDS_SHARED_STATE` of an imported module, or else of its nearest package that sets it. Returns
+    None if there is no such declaration."""
+    declared: bool | None = getattr(sys.modules.get(module), "HOLDS_SHARED_STATE", None)
+    return declared_sharing(module.rpartition(".")[0]) if declared is None and "." in module else declared
+
+
 def is_fatal(error: Exception) -> bool:
     """Return whether `error` may have damaged shared state on its way to the function that caught it."""
     _catcher, *unwound = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
     functions = [(str(frame.f_globals.get("__name__")), frame.f_code.co_name) for frame in unwound]
     return any(
-        module.startswith(_PACKAGE) and not f"{module}.".startswith(_PREFIXES)
+        module.startswith(_PACKAGE) and declared_sharing(module) is not False
         for module, name in functions
         if (module, name) not in _REPLY_WRAPPERS
     )

@@ -5,6 +5,8 @@ from typing import Protocol
 
 from azimuth.cluster.front.engine.pubsub import Subscriptions
 
+HOLDS_SHARED_STATE = False
+
 
 class Client(Protocol):
     """A client's identity, and the ways to send it data."""

@@ -20,6 +20,8 @@ from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, str
 from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.types import ShardId
 
+HOLDS_SHARED_STATE = False
+
 CURSOR_AT: Final = {"scan": 1, "hscan": 2, "sscan": 2, "zscan": 2}
 IN_LUA: Final = load_lua(__file__, "cursors.lua")
 _RESTART_CURSORS: Final = range(10**12, 10**12 + (1 << 32))  # 13 digits, so none is a marked cursor

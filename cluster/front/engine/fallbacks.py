@@ -7,6 +7,8 @@ explains the reasons to operators.
 from collections import Counter
 from enum import StrEnum
 
+HOLDS_SHARED_STATE = False
+
 
 class FallbackReason(StrEnum):
     """The reason why Python handles a command."""

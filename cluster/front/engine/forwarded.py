@@ -8,6 +8,8 @@ from typing import Final
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
 
+HOLDS_SHARED_STATE = False
+
 # The data commands that have no key. All other commands without keys concern the server or the connection.
 KEYLESS_DATA: Final = frozenset({"dbsize", "keys", "publish", "randomkey", "scan", "time"})
 _CHANGES_SERVER: Final = command_sets.HAS_SIDE_EFFECTS | {"client|kill", "client|pause", "client|unpause"}

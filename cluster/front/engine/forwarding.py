@@ -30,6 +30,8 @@ from azimuth.cluster.front.engine.identity import CONFIRMED, Check, Identify, No
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.types import NodeId
 
+HOLDS_SHARED_STATE = False
+
 INTRODUCTION = b"AZIMUTH.CLIENT"  # arguments: token, id, address, name, library, library version
 # A prefix of the id: this node accepts returned commands. Version 0.2 allows no further argument, but accepts
 # a sign.

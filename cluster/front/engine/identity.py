@@ -17,6 +17,8 @@ from azimuth.cluster.front.commands.routes import NodeReport
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.types import NodeId, ShardId
 
+HOLDS_SHARED_STATE = True
+
 EXPECT: Final = b"AZIMUTH.EXPECT"  # arguments: cluster id, shard, node. An empty one matches any.
 CONFIRMED: Final = b"+CONFIRMED\r\n"  # not OK, which accepts a multiplexed connection
 # These do not name this node's cluster, because the connection has not logged in.

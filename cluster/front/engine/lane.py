@@ -29,6 +29,8 @@ from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from azimuth.cluster.types import Offset
 
+HOLDS_SHARED_STATE = True
+
 
 class Receiver(Protocol):
     """A recipient of the engine's replies: a client session, or a wrapper around one."""

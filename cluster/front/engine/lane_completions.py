@@ -10,6 +10,8 @@ from azimuth.cluster.front.engine.memory_meter import DISCARDED
 from azimuth.cluster.shard.ledger import CommandId, Ledger, Marker
 from azimuth.cluster.types import Offset
 
+HOLDS_SHARED_STATE = True
+
 
 class NumberingClient(ErrorOwner, Protocol):
     """The session of a connection that numbers its commands."""

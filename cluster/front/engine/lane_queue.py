@@ -9,6 +9,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, Protocol
 
+HOLDS_SHARED_STATE = True
+
 CONNECTING_MAX: Final = 32
 CONNECT_TIMEOUT_US: Final = 1_000_000  # after that, a connection no longer holds the others back
 POLL_US: Final = 1_000

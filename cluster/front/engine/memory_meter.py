@@ -10,6 +10,8 @@ from typing import Final
 
 from azimuth.cluster.front.protocol.resp import ReplySplitter
 
+HOLDS_SHARED_STATE = True
+
 CLIENT_MEMORY_BYTES_MAX: Final = 512 << 20  # the default budget, unless the process has little memory
 COMMANDS_IN_BUDGET: Final = 4  # a node's budget has room for at least this many of the largest commands
 GROWTH_BYTES_MIN: Final = 16 << 10  # a client that holds less is not counted

@@ -17,6 +17,8 @@ from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import encode_command, strict_integer
 
+HOLDS_SHARED_STATE = False
+
 SUBSCRIBE: Final = b"AZIMUTH.SUBSCRIBE"
 BATCH: Final = b"azimuth.batch"
 NO_POSITION: Final = b"-"

@@ -25,6 +25,8 @@ from azimuth.cluster.front.engine.upstreams import OpenLane, Upstream, Upstreams
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.types import NodeId
 
+HOLDS_SHARED_STATE = True
+
 REFUSED_US: Final = 10_000_000  # after a refusal, upstreams to that node use their own connections this long
 ROUTER: Final = b"router"  # replaces the token in a router's preface
 ROUTERS_MAX: Final = 224  # connections at one node; the rest of MULTIPLEXED_MAX in proxy.h is for followers

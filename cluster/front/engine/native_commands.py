@@ -13,6 +13,8 @@ from azimuth.cluster.front.protocol.command_sets import SCRIPTS
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.protocol.key_spec import KeySpec
 
+HOLDS_SHARED_STATE = True
+
 KEY_SPECS_MAX: Final = 2  # as in commands.h
 _TRANSACTION: Final = {"multi": Kind.MULTI, "exec": Kind.EXEC, "watch": Kind.WATCH, "unwatch": Kind.UNWATCH}
 _RULES: Final = rule_table.by_command(CommandRule, EntryPoint.NATIVE)

@@ -12,6 +12,8 @@ from azimuth.cluster.front.protocol.key_spec import KeySpec
 from azimuth.cluster.shard.ledger import Ledger
 from azimuth.cluster.types import Slot
 
+HOLDS_SHARED_STATE = False
+
 # The members of these enums have the same names in cluster/native/include/.
 Kind = Enum("Kind", "PYTHON DATA CONTAINER MULTI EXEC WATCH UNWATCH")
 Rule = Enum(

@@ -12,6 +12,8 @@ from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.front.engine.native_core import Core
 from azimuth.cluster.types import NodeId
 
+HOLDS_SHARED_STATE = False
+
 DIAL_US_MAX: Final = 5_000_000
 
 

@@ -7,6 +7,8 @@ and from the C structs of log.h.
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+HOLDS_SHARED_STATE = False
+
 
 class HandedOffLink(NamedTuple):
     """The state that the C extension needs to take over an open gRPC stream to a peer."""

@@ -37,6 +37,8 @@ from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, Offset, Slot, Subscribers
 
+HOLDS_SHARED_STATE = True
+
 NATIVE_COMMAND_BYTES_MAX = 64 << 10  # larger commands are handled in Python
 RECONNECT_US = 100_000
 LEASE_STEP_US = 20_000  # smaller extensions of the lease are not passed to the core

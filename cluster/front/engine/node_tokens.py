@@ -17,6 +17,8 @@ from typing import Final
 
 from azimuth.cluster.types import NodeId
 
+HOLDS_SHARED_STATE = False
+
 ROUTER_TOKEN_PREFIX: Final = b"router-"
 ROUTER_CLIENT_IDS: Final = range(1 << 42, 1 << 43)  # no node uses these (node/clients/client_ids.py)
 

@@ -36,6 +36,8 @@ from azimuth.cluster.front.protocol.resp import (
     encode_integer,
 )
 
+HOLDS_SHARED_STATE = False
+
 # For each command: the set that it changes (channels, patterns, shard channels), and whether it adds. The
 # engine's confirmation starts with the command's name.
 _KINDS: Final = {name: (which, True) for which, name in enumerate(SUBSCRIBING)} | {

@@ -16,6 +16,8 @@ from typing import Final
 from azimuth.cluster.errors import InDoubt
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 
+HOLDS_SHARED_STATE = False
+
 _LIBRARY_COMMAND: Final = rb"function\r\n\$\d\r\n(?:load|restore)"
 _LOADS_LIBRARY: Final = re.compile(rb"\*\d+\r\n\$8\r\n%b\r\n" % _LIBRARY_COMMAND, re.I)
 _RUNS_LUA: Final = re.compile(

@@ -6,6 +6,8 @@ from typing import Final
 from azimuth.cluster.front.engine.lane import Queued, Receiver
 from azimuth.cluster.front.protocol.resp import reply_end
 
+HOLDS_SHARED_STATE = False
+
 ABORTED: Final = b"-EXECABORT Transaction discarded because of: "
 Rewrite = Callable[[bytes], bytes]  # called once, when the reply is delivered
 

@@ -22,6 +22,8 @@ from azimuth.cluster.front.engine.native_core import UpstreamCore, UpstreamEvent
 from azimuth.cluster.front.engine.native_io import Dial, Dialed, NativeIo
 from azimuth.cluster.types import NodeId, ShardId
 
+HOLDS_SHARED_STATE = True
+
 OnData = Callable[[bytes], None]
 OpenLane = Callable[[OnData, Callable[[], None]], Lane]
 

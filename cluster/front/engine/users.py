@@ -45,6 +45,8 @@ from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.shard.acl import ALL_PERMISSIONS, Access, User
 from azimuth.cluster.types import Log
 
+HOLDS_SHARED_STATE = True
+
 UNCONFIGURED: Final = -1
 DEFAULT: Final = "default"
 LANE_RULES: Final = ("+role", "+multi", "+exec", "+unwatch", "+hello", "+auth")

@@ -15,6 +15,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
 
+HOLDS_SHARED_STATE = True
+
 TURN_WORK: Final = 5_000
 LARGE_BYTES: Final = 2 << 20  # smaller work needs no `expect`
 BYTES_PER_WORK: Final = 128  # bytes that pass through a shard in one unit of work

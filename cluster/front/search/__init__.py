@@ -17,3 +17,5 @@
 
 cluster/node/search/ sends the queries to the shards.
 """
+
+HOLDS_SHARED_STATE = False  # in all modules of this package

@@ -21,3 +21,5 @@ Each part owns its state, and uses only the parts above it in this table. Of the
 | `Dispatcher` | the choice among these handlers, and rejected commands |
 | `NativeLink` | the client's state on the native path |
 """
+
+HOLDS_SHARED_STATE = False  # in all modules of this package

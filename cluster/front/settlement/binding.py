@@ -10,6 +10,8 @@ from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.front.settlement.protocol import NEXT
 from azimuth.cluster.shard.ledger import CommandId
 
+HOLDS_SHARED_STATE = False
+
 
 class Binding:
     def __init__(self, key: bytes) -> None:

@@ -28,6 +28,8 @@ from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.settlement.protocol import SESSION, Bound, parse_bound, with_number
 
+HOLDS_SHARED_STATE = True
+
 _PUSH: Final = ord(">")
 
 

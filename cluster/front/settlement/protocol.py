@@ -17,6 +17,8 @@ from azimuth.cluster.front.protocol.resp import (
 )
 from azimuth.cluster.shard.ledger import SESSION_KEY_BYTES
 
+HOLDS_SHARED_STATE = False
+
 SESSION: Final = b"AZIMUTH.SESSION"
 NEXT: Final = b"AZIMUTH.NEXT"
 SETTLE: Final = b"AZIMUTH.SETTLE"

@@ -10,6 +10,8 @@ from typing import Final
 from azimuth.cluster.errors import ClusterDown, ReadOnly
 from azimuth.cluster.front.engine.native_path import lost_replies
 
+HOLDS_SHARED_STATE = False
+
 # Not LOADING, after which redis-py repeats a whole pipeline, including the commands that have run.
 OUTAGE: Final = ClusterDown("The shard has no serving primary")
 # Whole texts, so that a script's other errors with these codes reach its client unchanged.

@@ -19,6 +19,8 @@ from azimuth.cluster.front.settlement.forwarding_lane import Forwarded, Forwardi
 from azimuth.cluster.front.settlement.protocol import NoReply, Outcome, Query, parse_outcomes
 from azimuth.cluster.types import NodeId
 
+HOLDS_SHARED_STATE = True
+
 RESENDS_MAX: Final = 2  # a request may be what ends each primary's engine
 
 

@@ -13,6 +13,8 @@ from azimuth.cluster.front.settlement.resumption import Primary, Resumption
 from azimuth.cluster.shard.ledger import SESSION_KEY_BYTES
 from azimuth.cluster.types import NodeId
 
+HOLDS_SHARED_STATE = True
+
 CONNECTING_MAX: Final = 32
 POLL_US: Final = 10_000
 SETTLE_US_MAX: Final = 30_000_000  # until a primary has answered, however many clients are ahead

@@ -14,6 +14,8 @@ from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.context import NodeContext
 
+HOLDS_SHARED_STATE = False
+
 
 class Availability:
     """The tracker of how long a node of a plain cluster has been without a serving leader."""

@@ -10,6 +10,8 @@ from azimuth.cluster.front.protocol.command_table import CommandTable, Dispositi
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.session import Session
 
+HOLDS_SHARED_STATE = False
+
 # By the reason for which C has handed the client off (`HandoffReason` in cluster/native/include/client.h).
 BY_HANDOFF: Final = {
     **dict.fromkeys(

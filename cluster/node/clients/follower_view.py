@@ -9,6 +9,8 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId, ShardId
 
+HOLDS_SHARED_STATE = False
+
 
 class FollowerView:
     """The node's own Raft state and gossip, as its `Forwarder` needs them."""

@@ -32,6 +32,8 @@ from azimuth.cluster.front.settlement.settler import Settler
 from azimuth.cluster.node.clients.pause_detector import PauseDetector, Timers
 from azimuth.cluster.types import NodeId, ShardId
 
+HOLDS_SHARED_STATE = False
+
 UNREACHABLE_PAUSE_US: Final = 20_000  # between attempts to connect to a primary that cannot be reached
 SILENT_PRIMARY_US: Final = 1_000_000  # for the replies of a former primary that may have failed
 LIVE_PRIMARY_US: Final = 10_000_000  # for those of a former primary that is known to be alive

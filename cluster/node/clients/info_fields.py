@@ -15,6 +15,8 @@ from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.clients.memory_budget import MemoryBudget
 from azimuth.cluster.node.context import NodeContext
 
+HOLDS_SHARED_STATE = False
+
 
 @dataclass(slots=True)
 class Totals:

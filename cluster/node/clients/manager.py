@@ -71,6 +71,8 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.types import Slot
 
+HOLDS_SHARED_STATE = False
+
 SILENT_US = 100_000  # an engine that is silent this long may be running a long script
 # Limit on uncommitted replies and effects. Above it, new commands wait.
 PARKED_BYTES_MAX = 64 << 20

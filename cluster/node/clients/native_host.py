@@ -16,6 +16,8 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.types import Offset
 
+HOLDS_SHARED_STATE = False
+
 
 class NativeHost:
     """A node's `NativePathHost` and `NativeEngineHost`."""

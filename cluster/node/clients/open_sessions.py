@@ -15,6 +15,8 @@ from azimuth.cluster.node.clients.memory_budget import MemoryBudget
 from azimuth.cluster.node.clients.pending_logins import PendingLogins
 from azimuth.cluster.types import Log
 
+HOLDS_SHARED_STATE = False
+
 SWEPT_PER_TURN_MAX: Final = 512
 
 

@@ -13,6 +13,8 @@ from typing import Final, Protocol
 
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 
+HOLDS_SHARED_STATE = False
+
 RENEW_US: Final = 50_000
 PAUSE_US: Final = WAIT_US_MAX  # a timer that has not run for this long shows that commands may have waited
 # The delay is counted in polls, so that a busy event loop and a slow data thread get enough iterations.

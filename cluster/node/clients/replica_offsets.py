@@ -13,6 +13,8 @@ from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.stream import decode_header
 from azimuth.cluster.types import Index, Offset
 
+HOLDS_SHARED_STATE = False
+
 
 @dataclass(frozen=True, slots=True)
 class _AwaitsReplicas:

@@ -22,6 +22,8 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId
 
+HOLDS_SHARED_STATE = False
+
 
 class Sentinel:
     """The source of a node's Sentinel replies and messages."""

@@ -14,6 +14,8 @@ from azimuth.cluster.front.protocol.command_sets import WAITS
 from azimuth.cluster.front.protocol.resp import Command, encode_command, encode_integer, strict_integer
 from azimuth.cluster.front.session.session import Session
 
+HOLDS_SHARED_STATE = False
+
 ATTEMPTS: Final = 20  # each is a round trip, in which the engine also reads the other client's connection
 _UNBLOCKED: Final = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
 

@@ -17,3 +17,5 @@ followers, with the same replication id and offsets.
 | `stream_edits.py`, `compatibility.py` | masking messages, and relabeling data for older servers |
 | `unsupported.py` | the writes that older servers cannot apply |
 """
+
+HOLDS_SHARED_STATE = False  # in all modules of this package

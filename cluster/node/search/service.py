@@ -67,6 +67,8 @@ from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.sequencer import OnReply
 from azimuth.cluster.types import NodeId
 
+HOLDS_SHARED_STATE = False
+
 # A query waits this many times as long as a command waits for a primary: 4 s, which outlasts a failover and
 # ends before the 5 s after which redis-py gives up.
 WAIT_FACTOR: Final = 4

@@ -24,6 +24,8 @@ from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settlement.record_search import RecordCache, RecordSearch
 
+HOLDS_SHARED_STATE = False
+
 POLL_US: Final = 1_000
 CACHE_US: Final = 10_000_000  # after the last query
 _NOT_PRIMARY: Final = "this node is not the shard's primary"

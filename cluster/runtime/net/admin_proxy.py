@@ -33,6 +33,8 @@ from azimuth.cluster.runtime.net.grpc_stream import PREFACE
 from azimuth.cluster.runtime.system.socket_directory import make_socket_directory, remove_socket_directory
 from azimuth.cluster.runtime.valkey.binary import SOCKET_PATH_BYTES_MAX
 
+HOLDS_SHARED_STATE = False
+
 LISTENING: Final = "grpc.sock"
 MESSAGE_BYTES_MAX: Final = 80 << 20
 CLOSE_GRACE_S: Final = 0.2

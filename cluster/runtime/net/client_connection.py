@@ -11,6 +11,8 @@ from azimuth.cluster.front.session.output import SendProgress, SocketTransport
 from azimuth.cluster.front.session.timeouts import CLOSE_S
 from azimuth.cluster.runtime.net.listener import cork
 
+HOLDS_SHARED_STATE = False
+
 WRITE_HIGH_WATER = 1 << 20
 
 

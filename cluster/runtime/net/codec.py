@@ -58,6 +58,8 @@ from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
 
+HOLDS_SHARED_STATE = False
+
 PROTOCOL_VERSION = 1
 NUMBER_MAX = 1 << 62  # limit for terms, indexes and offsets; never reached, and sums fit in 63 bits
 NAME_BYTES_MAX = 255

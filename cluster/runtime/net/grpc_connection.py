@@ -21,6 +21,8 @@ from azimuth.cluster.runtime.net.grpc_stream import OK, UNAVAILABLE, MessageStre
 from azimuth.cluster.runtime.security.tls_layer import TlsLayer
 from azimuth.cluster.types import Subscribers
 
+HOLDS_SHARED_STATE = False
+
 QUIET_S, QUIET_TIMES = 2.0, 2
 REQUEST_BYTES_MAX = 64 << 10
 BUFFER_BYTES = 1 << 20  # with more unsent bytes than this, `has_room` is false

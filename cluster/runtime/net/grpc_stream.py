@@ -41,6 +41,8 @@ from h2.events import (
 from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
+HOLDS_SHARED_STATE = False
+
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_BYTES: Final = 16 << 20
 FRAME_BYTES_MAX: Final = 1 << 20  # the largest frame that this side accepts; HTTP/2's default is 16 KB

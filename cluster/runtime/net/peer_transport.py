@@ -63,6 +63,8 @@ from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.types import Log, NodeId, Subscribers
 
+HOLDS_SHARED_STATE = False
+
 PATH = "/azimuth.raft.Peer/Exchange"
 GRPC_BYTES_MAX = 80 << 20
 MESSAGE_BYTES_MAX = 76 << 20  # an entry of 72 MB (ENTRY_BYTES_MAX) plus a margin

@@ -22,6 +22,8 @@ from azimuth.cluster.shard.slot_moves.messages import (
 )
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot, Term
 
+HOLDS_SHARED_STATE = False
+
 NUMBER_MAX: Final = 1 << 62
 TEXT_MAX: Final = 500
 

@@ -11,6 +11,8 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, quote
 
+HOLDS_SHARED_STATE = False
+
 TOKEN_AGE_MAX_S: Final = 900
 CLOCK_SKEW_MAX_S: Final = 300  # how far a client's clock may be ahead of the node's
 SERVICES: Final = ("memorydb", "elasticache")

@@ -19,6 +19,8 @@ from azimuth.cluster.runtime.security.iam import IamKey
 from azimuth.cluster.runtime.system.directory import save_atomically
 from azimuth.cluster.runtime.system.text_files import decode_text
 
+HOLDS_SHARED_STATE = False
+
 NAME: Final = "iam-keys.json"
 _LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
 

@@ -32,6 +32,8 @@ from azimuth.cluster.types import Log
 if TYPE_CHECKING:
     from cryptography import x509
 
+HOLDS_SHARED_STATE = False
+
 ADMIN: Final = "admin"
 AUTHORITY: Final = "ca"
 

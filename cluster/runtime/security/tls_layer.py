@@ -13,6 +13,8 @@ from typing import Any, cast
 
 from azimuth.cluster import native
 
+HOLDS_SHARED_STATE = False
+
 READ_BYTES = 16 << 10  # one TLS record
 # A memory BIO never shrinks, so data pass through it in pieces of this size.
 PIECE_BYTES = 8 << 10

@@ -16,6 +16,8 @@ from azimuth.cluster.az.topology import even_slot_ranges as even_slot_ranges
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.types import SLOT_COUNT, Slot
 
+HOLDS_SHARED_STATE = False
+
 _MASK: Final = SLOT_COUNT - 1
 _RANGE: Final = re.compile(r"(0|[1-9][0-9]{0,4})(?:-(0|[1-9][0-9]{0,4}))?")
 _crc = binascii.crc_hqx
