@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.waiting import DEADLINE_S, wait_until
 
+pytestmark = pytest.mark.process
+
 ENDLESS = """
 import os, subprocess, sys
 from pathlib import Path

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.selection import LONG_PATHS, PROCESS_PATHS
+from tests.support.selection import SLOW_FILE
 
 ROOT = Path(__file__).parents[1]
 EXAMPLES = """
@@ -64,5 +64,15 @@ def test_the_target_for_processes_runs_marked_tests_and_those_with_a_listed_fixt
     assert outcomes == {"process": "PASSED", "listed_fixture": "PASSED"}, output
 
 
-def test_all_listed_paths_exist():
-    assert [path for path in PROCESS_PATHS | LONG_PATHS if not path.exists()] == []
+@pytest.mark.parametrize(
+    ("markers", "is_left_out"),
+    [
+        ("pytest.mark.process", True),
+        ("[pytest.mark.apart, pytest.mark.nightly]", True),
+        ("[\n    pytest.mark.apart,\n    pytest.mark.e2e,\n]", True),
+        ("pytest.mark.apart\n@pytest.mark.nightly", False),
+        ("[\n    pytest.mark.apart,\n]\nSEEDS = [\n    pytest.mark.nightly,\n]", False),
+    ],
+)
+def test_the_quick_run_imports_no_file_whose_own_marker_names_another_target(markers, is_left_out):
+    assert bool(SLOW_FILE.search(f"pytestmark = {markers}\n")) == is_left_out

@@ -12,6 +12,8 @@ from azimuth.cluster.control.operations import placement
 from tests.deploy.kubernetes.tools import needs, program
 from tests.deploy.tools import DEPLOY, TOOLS, check
 
+pytestmark = pytest.mark.process
+
 
 def test_containerfile_passes_hadolint() -> None:
     assert check(TOOLS / "hadolint", DEPLOY / "container" / "Containerfile") == ""

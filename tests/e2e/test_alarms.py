@@ -35,6 +35,8 @@ from tests.support.source_servers import source_server
 from tests.support.stock_engine import valkey_binary
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 PROGRAMS = ("prometheus", "promtool", "prometheus-alertmanager")
 DISK_MB = 300

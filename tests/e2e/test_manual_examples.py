@@ -9,6 +9,8 @@ from azimuth.cluster.control.local.up import free_base_port
 from tests.support.console_examples import Shell, examples, matches, saved_files
 from tests.support.programs import free_port
 
+pytestmark = pytest.mark.process
+
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 TUTORIAL = (ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")

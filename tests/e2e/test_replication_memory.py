@@ -12,6 +12,8 @@ from tests.support.programs import run_azimuth
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import valkey_binary
 
+pytestmark = pytest.mark.process
+
 VALUE_BYTES = 10_000
 COPIED_KEYS, LIST_ELEMENTS, STREAMED_KEYS = 60_000, 20_000, 30_000  # 1.1 GB together
 NODE_BYTES_MAX = 300 << 20

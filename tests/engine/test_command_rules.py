@@ -32,6 +32,8 @@ from tests.native.scripted_front import ScriptedFront
 from tests.support import modules
 from tests.support.stock_engine import redis8_binary, stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 HAS_MODULES = all(Path(path).is_file() for path in (modules.JSON, modules.BLOOM))
 LIBRARY = (
     b"#!lua name=lib\nredis.register_function('f', function(_, args) return redis.pcall(unpack(args)) end)"

@@ -23,6 +23,8 @@ from tests.support.engine_driver import (
     until_offset,
 )
 
+pytestmark = pytest.mark.process
+
 STREAM = b"".join(
     [
         pack("SELECT", "0"),

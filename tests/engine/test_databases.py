@@ -25,6 +25,8 @@ from tests.support.engine_driver import (
 )
 from tests.support.keys import file_keys
 
+pytestmark = pytest.mark.process
+
 IN_THREE = pack("SELECT", 0) + pack("SET", "k", "zero") + pack("SELECT", 3) + pack("SET", "k", "three")
 MORE = pack("APPEND", "k", "!")  # the same primary continues without another SELECT
 

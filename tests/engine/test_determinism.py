@@ -18,6 +18,8 @@ from tests.engine.rewriting_front import LIBRARY, WAYS, Front
 from tests.support.seeds import seeds
 from tests.support.stock_engine import Connection, StockEngine, redis_binary, stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 # Each differs between a stock primary and its replica, if the field `a` is expired and not yet removed.
 DIVERGING = [
     "HDEL @h:a a b", "HGETDEL @h:a FIELDS 2 a b", "HPERSIST @h:a FIELDS 2 a b",

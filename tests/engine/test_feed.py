@@ -24,6 +24,8 @@ from tests.support.engine_driver import (
     until_offset,
 )
 
+pytestmark = pytest.mark.process
+
 FIRST = pack("SELECT", 0) + pack("SET", "k", 1)
 SECOND = pack("SET", "k", 2)
 THIRD = pack("SET", "k", 3)

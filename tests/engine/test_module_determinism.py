@@ -16,7 +16,7 @@ from tests.support.modules import SEARCH, needs_modules
 from tests.support.seeds import seeds
 from tests.support.stock_engine import stock_engine, valkey_binary
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.process, needs_modules]
 PARTIAL_UPDATES = [
     f"json.{name}" for name in ["arrinsert", "arrpop", "arrtrim", "numincrby", "nummultby", "numpowby"]
 ]

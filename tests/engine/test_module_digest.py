@@ -15,7 +15,7 @@ from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
 from tests.support.stock_engine import stock_engine, valkey_binary
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.process, needs_modules]
 DOCUMENT = 'JSON.SET k $ {"text":"a","count":1,"price":1.5,"time":1700000000.25,"list":[1,2]}'
 SCALED = "BF.RESERVE k 0.01 2; BF.MADD k " + " ".join("abcdefghij")
 # What both engines run, and what only the second one runs. Counters stay equal wherever that is possible.

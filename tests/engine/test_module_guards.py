@@ -21,7 +21,7 @@ from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
 from tests.support.stock_engine import stock_engine, valkey_binary
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.process, needs_modules]
 OPTIONS = (*LOAD_MODULES, "--maxmemory", "100mb", "--crash-log-enabled", "no")
 
 

@@ -9,6 +9,8 @@ from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 from tests.engine.rewriting_front import WAYS, Front
 from tests.support.stock_engine import stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 IN_LUA = [way for way in WAYS if way != "direct"]
 LONGEST = random.Random(1).randbytes(EXPIRING_FIELD_BYTES_MAX)
 SETS_EXPIRY = [

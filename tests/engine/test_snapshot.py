@@ -25,6 +25,8 @@ from tests.support.engine_driver import (
     until_offset,
 )
 
+pytestmark = pytest.mark.process
+
 LATER_MS = 4102444800000
 STREAM = b"".join(
     pack(*words)

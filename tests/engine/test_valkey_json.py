@@ -19,6 +19,8 @@ from tests.support.modules import JSON, VALKEY_JSON, needs_modules, needs_valkey
 from tests.support.seeds import seeds
 from tests.support.stock_engine import valkey_binary
 
+pytestmark = pytest.mark.process
+
 REAL = pytest.param(VALKEY_JSON, id="valkey-json", marks=needs_valkey_json)
 STAND_IN = pytest.param(JSON, id="RedisJSON", marks=needs_modules)
 only_real = pytest.mark.parametrize("shared_pair", [REAL], indirect=True)

@@ -6,6 +6,8 @@ from azimuth.cluster.runtime.valkey.module_digest import combined, digest_comman
 from tests.support.modules import VALKEY_JSON, needs_valkey_json
 from tests.support.stock_engine import stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 
 def digest(engine, *, as_saved):
     _, of_modules, _ = (engine.call(*map(str.encode, words)) for words in digest_commands(as_saved=as_saved))

@@ -11,6 +11,8 @@ from tests.engine.replica_pair import let_a_millisecond_expire, value_of
 from tests.engine.rewriting_front import WAYS, Front
 from tests.support.stock_engine import stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 COMMANDS = [
     *(
         f"{name} k {field} {step}"

@@ -22,6 +22,8 @@ from tests.live.inner_pytest import CONFTEST, DEADLINE_S, assert_nothing_left, d
 from tests.support.modules import SEARCH, needs_modules
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 pytest_plugins = ["pytester"]
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -4,6 +4,8 @@ import pytest
 
 from tests.live.inner_pytest import CONFTEST, assert_nothing_left, run
 
+pytestmark = pytest.mark.process
+
 pytest_plugins = ["pytester"]
 
 TESTS = """

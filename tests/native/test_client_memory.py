@@ -10,7 +10,10 @@ from azimuth.cluster.front.engine.native_core import LostReplies, MemoryLimits
 from azimuth.cluster.front.protocol.resp import encode_bulk
 from tests.native.scripted_front import ScriptedFront, encode, real_table, role
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 WINDOW_FIRST = 1 + EXTRA_READS_MAX
 ELEMENT = encode_bulk(bytes(50_000))
 LARGE_REPLY = b"*40\r\n" + ELEMENT * 40

@@ -10,7 +10,10 @@ import pytest
 
 from azimuth.cluster import native
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 SETUP = """
 import glob, resource, socket, sys

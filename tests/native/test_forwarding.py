@@ -8,7 +8,10 @@ from azimuth.cluster.front.session.pipeline import Stall
 from tests.native.native_world import NativePlainWorld, fallbacks, pipeline, replies
 from tests.support.node_world import Client, Member, connection_of, text_code
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 SECOND = 1_000_000
 

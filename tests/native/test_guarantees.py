@@ -10,7 +10,10 @@ from tests.native.client_streams import encode
 from tests.node.sharded_world import FIRST, SECOND_SHARD, STRAY, move
 from tests.support.node_world import World, text_code
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 WITHIN_LEASE_US = 30_000
 # Commands are separated by semicolons. The last reply of each request acknowledges a write to the slot of

@@ -9,7 +9,10 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import MARK_PREFIX
 from tests.native.scripted_front import ALL_SLOTS, OK, QUEUED, ScriptedFront, encode, real_table, role
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 BUSY = b"-BUSY Valkey is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.\r\n"
 ABORTED = b"-EXECABORT Transaction discarded because of: "

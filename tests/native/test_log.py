@@ -6,7 +6,10 @@ import pytest
 from azimuth.cluster import native
 from tests.native.rebuild import json_of
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 SEEDS = (3,)  # it found a bug, as did 10, 39, 42 and 1114
 LATE = [pytest.param((10, 39, 42, 1114), marks=pytest.mark.nightly)]

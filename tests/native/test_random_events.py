@@ -9,7 +9,10 @@ from azimuth.cluster import native
 from tests.fuzz import compiler_arguments
 from tests.native.rebuild import COMPILER
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 SANITIZE = ("-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 

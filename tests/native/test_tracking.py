@@ -6,7 +6,10 @@ from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_core import CachedReply, LostReplies
 from tests.native.scripted_front import OK, QUEUED, ScriptedFront, encode, real_table, role
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 VALUE = b"$1\r\n>\r\n"
 BUSY = b"-BUSY Valkey is busy running a script.\r\n"

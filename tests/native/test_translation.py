@@ -16,7 +16,10 @@ from tests.native.translation import MARK, OTHER_MARK, SERVED_SLOT, run_in_c, ru
 from tests.support.seeds import seeds
 from tests.support.stock_engine import stock_engine, valkey_binary
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 WORDS = [b"{a}1", b"{a}2"] * 8 + [
     b"{b}",

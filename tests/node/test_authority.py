@@ -5,6 +5,8 @@ import pytest
 from azimuth.cluster.shard.acl import Access, User
 from tests.support.node_world import Client, Member, World, text_code
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 ALL = "~* &* +@all"
 

@@ -10,6 +10,8 @@ from azimuth.cluster.node.clients.unblock_queue import BATCH_CLIENTS_MAX
 from azimuth.cluster.node.settlement.service import SettlementService
 from tests.support.node_world import Client, FrontLane, Member, World, text_code
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 CLIENTS = 300
 

@@ -25,6 +25,8 @@ from azimuth.cluster.types import NodeId
 from tests.support.node_world import Client, Member, World
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 DEFINITE = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT")
 CLIENTS = 6
 FAULTS = 14

@@ -14,6 +14,8 @@ from azimuth.cluster.node.clients.memory_budget import STALL_S
 from azimuth.cluster.shard.acl import Access, User
 from tests.support.node_world import Client, Member, World, text
 
+pytestmark = pytest.mark.nightly
+
 SECOND, KB = 1_000_000, 1 << 10
 BUDGET = 1000 * KB
 VALUE = b"v" * (100 * KB)

@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.node_world import Client, Member, World
 
+pytestmark = pytest.mark.nightly
+
 SECOND, SIZE = 1_000_000, 2 << 20
 LARGE = b"x" * SIZE
 

@@ -6,6 +6,8 @@ from azimuth.cluster.engine.protocol import DATABASES
 from tests.node.plain_world import SECOND, PlainWorld
 from tests.support.node_world import Client, Member, World
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def world() -> World:

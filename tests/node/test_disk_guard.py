@@ -11,6 +11,8 @@ from azimuth.cluster.shard.snapshot.manager import DiskSpace
 from tests.node.plain_world import SECOND, PlainWorld
 from tests.support.node_world import World, text
 
+pytestmark = pytest.mark.nightly
+
 STATES = {"A": DiskSpace.AMPLE, "L": DiskSpace.LOW, "F": DiskSpace.FULL}
 
 

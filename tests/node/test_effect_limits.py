@@ -10,6 +10,8 @@ from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.support.node_world import Client, World, text, text_code
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 ENTRY_BYTES_MAX = 1000
 
 

@@ -15,6 +15,8 @@ from azimuth.cluster.types import NodeId
 from tests.support.node_world import Member, World, text_code
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 
 def test_an_engine_that_dies_alone_is_rebuilt_and_never_answers_meanwhile() -> None:
     world = World(seed=6)

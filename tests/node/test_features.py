@@ -10,6 +10,8 @@ from azimuth.cluster.shard.envelope import Envelope, decode_envelope
 from azimuth.cluster.shard.routing.gossip import Gossip
 from tests.support.node_world import Member, World
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 TAG = Feature.CONFIRMATIONS  # stands for a feature with log records
 RECORD = Envelope(TAG, b"body")

@@ -10,6 +10,8 @@ from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 from tests.node.elections import BUSY_US, SECOND, holds_no_election
 from tests.support.node_world import Client, Member, World
 
+pytestmark = pytest.mark.nightly
+
 PART = bytes(1 << 20)
 LARGE = PART * 7
 

@@ -15,6 +15,8 @@ from azimuth.cluster.front.protocol.resp import strict_integer
 from tests.support.node_world import Client, Member, World
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 LONG = b"1" * 5000  # more digits than int() takes from text
 ODD = (
     b"",

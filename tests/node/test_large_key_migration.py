@@ -7,6 +7,8 @@ from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
 from tests.support.node_world import World
 
+pytestmark = pytest.mark.nightly
+
 READ_BYTES = 256 << 10
 
 

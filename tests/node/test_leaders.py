@@ -2,10 +2,14 @@
 
 from dataclasses import replace
 
+import pytest
+
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.types import Az
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
+
+pytestmark = pytest.mark.nightly
 
 
 def test_leader_can_add_a_member_that_it_already_knows_from_gossip() -> None:

@@ -10,6 +10,8 @@ from azimuth.cluster.front.engine.work_budget import TURN_WORK as TURN_WORK_OF_A
 from azimuth.cluster.front.session.pipeline import TURN_WORK
 from tests.support.node_world import World, text, text_code
 
+pytestmark = pytest.mark.nightly
+
 
 def test_closed_sessions_are_forgotten() -> None:
     world = World()

@@ -11,6 +11,8 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.stream import major_minor_in
 from tests.support.node_world import Member, World
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 LOAD_US = 30_000
 JSON = {"json": 1}

@@ -14,6 +14,8 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NodeId
 from tests.support.node_world import Member, World
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 
 

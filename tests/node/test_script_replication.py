@@ -9,6 +9,8 @@ from azimuth.cluster.front.commands.script_cache import ScriptCache
 from azimuth.cluster.node.script_replication import decode_update
 from tests.support.node_world import World
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 
 

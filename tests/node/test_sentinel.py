@@ -11,6 +11,8 @@ from azimuth.cluster.node import NodeSettings
 from tests.support import node_world
 from tests.support.node_world import Client, Member, World, text, text_code
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 INSTANCE_CHANNELS = ("+slave", "+sentinel", "+sdown", "-sdown")
 

@@ -12,6 +12,8 @@ from azimuth.cluster.sim.model.engine import ModelEngine, ModelLane, _State
 from azimuth.cluster.sim.model.replies import OK, Refused, Reply
 from tests.support.node_world import Client, Member, World, text_code
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 Words = tuple[str | int, ...]
 

@@ -12,6 +12,8 @@ from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.gossip import Gossip, ParameterChange
 from tests.support.node_world import Member, World, text_code
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 DEFAULTS = {"timeout": "0", "hz": "10"}
 

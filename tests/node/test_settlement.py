@@ -24,6 +24,8 @@ from tests.support.node_world import (
     transport_of,
 )
 
+pytestmark = pytest.mark.nightly
+
 KEY = b"0123456789abcdef"
 # From before a command leaves its follower until after its reply is back.
 MOMENTS_US = [0, 60, 200, 700, 1_400, 2_200, 3_000, 6_000]

@@ -27,6 +27,8 @@ from tests.node.sharded_world import (
     with_shards,
 )
 
+pytestmark = pytest.mark.nightly
+
 
 def is_in_doubt(reply: object) -> bool:
     return isinstance(reply, hiredis.ReplyError) and str(reply).startswith("INDOUBT")

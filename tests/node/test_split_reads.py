@@ -10,6 +10,8 @@ from tests.support.command_streams import TINY, random_reads, random_values
 from tests.support.node_world import World, text
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 BYTES_MAX = 2 * TINY.command_bytes_max  # the nodes of a plain cluster send each other longer commands
 
 

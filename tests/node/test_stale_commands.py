@@ -5,6 +5,8 @@ import pytest
 from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.support.node_world import Client, Member, World
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 
 

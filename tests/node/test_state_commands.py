@@ -8,6 +8,8 @@ from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.replica_host import Serving
 from tests.support.node_world import Client, Member, World, text_code
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 BUSY = b"-BUSY Valkey is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.\r\n"
 

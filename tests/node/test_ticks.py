@@ -2,7 +2,11 @@
 
 from collections import Counter
 
+import pytest
+
 from tests.support.node_world import Member, World
+
+pytestmark = pytest.mark.nightly
 
 
 def counting(world: World) -> Counter[str]:

@@ -9,6 +9,8 @@ from azimuth.cluster.node.psync.stream_edits import edit_effects
 from azimuth.cluster.runtime.valkey.rdb_version import claim_common_version
 from tests.support.stock_engine import redis_binary, stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 
 def test_only_messages_are_masked_and_no_length_changes() -> None:
     lookalike = encode_command([b"SET", b"key", encode_command([b"PUBLISH", b"a", b"b"])])

@@ -14,6 +14,8 @@ from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from tests.raft.harness import Cluster, Member, Packet
 from tests.support.seeds import first_quick
 
+pytestmark = pytest.mark.nightly
+
 A, B, C, D, E = NAMES = tuple(NodeId(str(number)) for number in range(1, 6))
 
 

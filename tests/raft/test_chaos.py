@@ -14,6 +14,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from tests.raft.chaos import Chaos, run_seed
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 STEPS = 1500
 PICK = st.integers(0, 63)
 

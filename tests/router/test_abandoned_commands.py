@@ -11,6 +11,8 @@ from tests.router.multiplexed_world import MultiplexingRouter
 from tests.router.router_world import SECOND, RouterClient, connected_client, unreplicated_world
 from tests.support.node_world import World
 
+pytestmark = pytest.mark.nightly
+
 needs_native = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 # A router's C path sends the first pipeline. It leaves the second to Python, because of its first command.
 both_senders = pytest.mark.parametrize("first", ["DEL", "ECHO"], ids=["native", "python"])

@@ -13,6 +13,8 @@ from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of
 from tests.router.router_world import SECOND, WorldRouter
 from tests.support.node_world import FrontLane, Member, World, text
 
+pytestmark = pytest.mark.nightly
+
 BALANCER = ("load-balancer", 6379)
 RELEASES = {"current": ALL_FEATURES, "0.4.0": ALL_FEATURES - {Feature.IDENTITY}}
 

@@ -6,6 +6,8 @@ from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import with_shards
 from tests.router.router_world import WorldRouter
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.parametrize("in_transaction", [False, True])
 @pytest.mark.parametrize("kind", ["plain", "sharded"])

@@ -15,6 +15,8 @@ from tests.router.forwarders import FOLLOWERS, PATHS, ROUTERS, Forwarding, every
 from tests.router.router_world import SECOND, RouterClient
 from tests.support.node_world import text_code
 
+pytestmark = pytest.mark.nightly
+
 SHARDED = ROUTERS[-1]
 
 

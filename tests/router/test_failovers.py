@@ -7,6 +7,8 @@ from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
 from tests.router.router_world import FAULTS, SECOND, WorldRouter, fail_primary
 from tests.support.node_world import text_code, transport_of
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(params=["plain", "sharded"])
 def world(request):

@@ -9,6 +9,8 @@ from azimuth.cluster.types import SLOT_COUNT
 from tests.node.sharded_world import with_shards
 from tests.router.router_world import SECOND, WorldRouter
 
+pytestmark = pytest.mark.nightly
+
 
 def spread_slots(routes, shards):
     """Give `routes` a newer layout, in which the first `shards` shards own slots."""

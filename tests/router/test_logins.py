@@ -15,6 +15,8 @@ from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
 from tests.router.router_world import SECOND, RouterClient, WorldRouter, set_passwords
 from tests.support.node_world import text_code
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(params=["plain", "sharded"])
 def world(request):

@@ -11,6 +11,8 @@ from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_sha
 from tests.router.router_world import SECOND, WorldRouter
 from tests.support.node_world import World, text, text_code
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def world():

@@ -16,6 +16,8 @@ from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_sha
 from tests.router.router_world import SECOND, WorldRouter, fail_primary, unreplicated_world
 from tests.support.node_world import World, text, text_code
 
+pytestmark = pytest.mark.nightly
+
 TRANSACTIONS = CrossSlotMode.SPLIT_TRANSACTIONS
 
 

@@ -12,6 +12,8 @@ from tests.node.plain_world import PlainWorld
 from tests.router.router_world import SECOND, WorldRouter
 from tests.support.node_world import Client, World, text_code
 
+pytestmark = pytest.mark.nightly
+
 FAULTS = ["crash", *(pytest.param(fault, marks=pytest.mark.nightly) for fault in ("isolate", "planned"))]
 
 

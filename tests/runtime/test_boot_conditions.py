@@ -17,6 +17,8 @@ from azimuth.cluster.runtime.system.directory import RealDirectory
 from azimuth.cluster.runtime.system.process_setup import EXIT_DISK, exit_code_of
 from tests.support.topologies import make_topology
 
+pytestmark = pytest.mark.process
+
 FINAL = set(map(int, re.findall(r"^RestartPreventExitStatus=(.*)$", TEMPLATE.read_text(), re.M)[0].split()))
 
 

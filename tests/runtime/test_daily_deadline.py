@@ -3,9 +3,13 @@
 import asyncio
 from datetime import date
 
+import pytest
+
 from azimuth.cluster.runtime import daily_snapshot
 from azimuth.cluster.runtime.config import SnapshotSettings
 from azimuth.cluster.types import NullLog
+
+pytestmark = pytest.mark.process
 
 
 def test_child_that_neither_prints_nor_computes_is_ended(tmp_path, monkeypatch):

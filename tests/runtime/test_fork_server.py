@@ -16,7 +16,10 @@ from azimuth.cluster.control.local.processes import command_line
 from azimuth.cluster.runtime.fork_server import MODULE, PYTHON, SpawnRequest, forker, is_possible
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(not is_possible([PYTHON]), reason="only Linux lets a process rename itself")
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(not is_possible([PYTHON]), reason="only Linux lets a process rename itself"),
+]
 SLEEP = [*PYTHON, "timeit", "-n1", "-r1", "import time; time.sleep(600)"]
 FAIL = [*PYTHON, "timeit", "1 / 0"]
 

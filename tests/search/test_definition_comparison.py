@@ -12,6 +12,8 @@ from azimuth.cluster.runtime.consistency.index_definitions import DefinitionComp
 from tests.search.engines import as_words
 from tests.support.modules import needs_modules
 
+pytestmark = pytest.mark.process
+
 LONG_NAME = "n" * 100
 DEFINITIONS = [
     "FT.CREATE i PREFIX 2 a: b: FILTER @size>1 LANGUAGE german SCORE 0.3 NOFREQS STOPWORDS 3 z x y SCHEMA "

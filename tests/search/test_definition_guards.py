@@ -11,6 +11,8 @@ from tests.search.engines import as_words, search_engine
 from tests.support.modules import needs_modules
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 HNSW = "v VECTOR HNSW 8 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
 SAFE_FILTERS = [
     "@a % 2 == 0 && @a / @b > -1.5e-3",

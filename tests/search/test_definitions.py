@@ -26,7 +26,7 @@ from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
 from tests.support.waiting import wait_until
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.process, needs_modules]
 SCHEMAS = [
     "SCHEMA a TEXT",
     "SCHEMA a TEXT SORTABLE",

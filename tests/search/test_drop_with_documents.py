@@ -23,6 +23,8 @@ from tests.search.random_queries import assert_error
 from tests.support.modules import needs_modules
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 INDEX = IndexState(b"idx", b"1", (b"doc:",), False, 100)
 VECTORS = (
     "FT.CREATE i PREFIX 1 doc: SCHEMA v VECTOR HNSW 8 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2 EF_RUNTIME 7"

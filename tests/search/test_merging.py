@@ -25,7 +25,7 @@ from tests.search.sharded_documents import assert_same_rows, placed
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.process, needs_modules]
 DOCUMENTS = 60
 KNN = ("*=>[KNN 5 @vector $blob AS far]", "PARAMS", 2, "blob", pack([0.5] * 3), "DIALECT", 2)
 

@@ -8,6 +8,8 @@ from azimuth.cluster.errors import NoPermission
 from azimuth.cluster.front.search.permissions import KeyAccess, covers
 from tests.support.stock_engine import stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 
 @pytest.mark.parametrize(
     ("rules", "prefixes", "reads", "writes"),

@@ -10,6 +10,8 @@ from azimuth.cluster.front.search.summaries import plan_profile
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 
 def nested_filter(depth):
     return "$.f[?" + "(" * depth + "@>1" + ")" * depth + "]"

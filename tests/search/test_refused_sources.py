@@ -14,6 +14,8 @@ from tests.search.engines import search_engine
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.stock_engine import valkey_binary
 
+pytestmark = pytest.mark.process
+
 
 @pytest.mark.parametrize(
     "logged",

@@ -9,6 +9,8 @@ from redis.exceptions import ResponseError
 from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, SourceIndexes
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
 
+pytestmark = pytest.mark.process
+
 UNKNOWN = ResponseError("unknown command")
 
 

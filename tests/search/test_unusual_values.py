@@ -12,7 +12,7 @@ from tests.search.sharded_documents import assert_same_rows, placed
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.process, needs_modules]
 NUMBERS = [0, -0.0, 1, 1 + 2**-50, 1.5, 1.5 + 2**-48, 0.3, 0.1 + 0.2, -2.5, 9, 10, 2**53, 1e19, 1e19 + 4096]
 TEXTS = [
     "a",

@@ -17,6 +17,8 @@ from azimuth.cluster.node.search.shard_queries import ShardQueries
 from tests.search.engines import as_words
 from tests.support.stock_engine import stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 HITS = encode_array([b":0\r\n"])
 # Replaces the module's commands for a script. Any other FT command is unknown.
 MODULE = b"""

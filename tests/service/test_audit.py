@@ -21,6 +21,8 @@ from tests.service.raw_requests import ask as get
 from tests.service.running import served
 from tests.support.waiting import wait_until, written_text
 
+pytestmark = pytest.mark.process
+
 PASSWORD = "correct-horse-battery"
 
 

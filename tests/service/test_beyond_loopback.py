@@ -26,6 +26,8 @@ from tests.service.console.browser import chromium, in_browser
 from tests.service.running import db_of, until_available, until_gone
 from tests.support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.process
+
 HOST = "127.0.0.2"
 PASSWORD = "let me in please"
 BOX = Az("box")

@@ -11,6 +11,8 @@ from azimuth.cluster.service.service import Service
 from tests.service.in_process import serving
 from tests.service.raw_requests import SIGNED, ask
 
+pytestmark = pytest.mark.process
+
 CALL = {"x-amz-target": "AmazonMemoryDB.DescribeClusters", "content-type": "application/x-amz-json-1.1"}
 
 

@@ -21,6 +21,8 @@ from tests.service.in_process import CREDENTIALS, client_of
 from tests.service.running import OPEN, db_of, served, until_available, until_gone
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 PASSWORD = "sixteen letters!"
 KEY = "alias/shop"
 MARK = "geheim"

@@ -22,6 +22,8 @@ from azimuth.cluster.service.registry import running_clusters
 from azimuth.cluster.service.service import NameTaken, Service
 from tests.support.waiting import DEADLINE_S, wait_until
 
+pytestmark = pytest.mark.process
+
 
 def test_interrupted_jobs_resume_at_startup(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     records = Records(root / "service.db")

@@ -12,6 +12,8 @@ from azimuth.cli.serve import host_of_clusters, serve
 from azimuth.cluster.errors import ConfigError
 from tests.support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.process
+
 
 @pytest.mark.parametrize(
     ("words", "said"),

@@ -18,6 +18,8 @@ from azimuth.cluster.types import Slot
 from tests.sim.regressions.stage import MS, SECOND, Stage
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 NATIVE = pytest.mark.parametrize("native", [False, True])
 
 

@@ -16,6 +16,8 @@ from azimuth.cluster.sim.sweep import run_config, run_seed
 from azimuth.cluster.sim.workloads.history import LOST_WRITE, Violation
 from azimuth.cluster.types import ShardId
 
+pytestmark = pytest.mark.nightly
+
 SMALL = SimConfig(
     seed=5,
     shards=1,

@@ -1,9 +1,13 @@
 """The final comparison of replicas waits for commits that are under way, and still reports divergence."""
 
+import pytest
+
 from azimuth.cluster.sim.workloads.base import command
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import Offset
 from tests.sim.regressions.stage import MS, SHARD, Stage
+
+pytestmark = pytest.mark.nightly
 
 
 def test_comparison_waits_for_an_expiry_that_a_slow_disk_has_not_committed() -> None:

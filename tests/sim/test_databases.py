@@ -11,6 +11,8 @@ from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 CONFIGS = [swarm.draw_base_config(seed, draws_routers=False) for seed in range(300)]
 SNAPSHOTS = [config.seed for config in CONFIGS if 0 < config.snapshot_bytes <= 1_000][:60]
 # Pipelines select databases themselves. Forcing their two databases into one would show each value twice.

@@ -1,7 +1,11 @@
 """The simulator notices a failed write that was committed, even if no client ever reads it."""
 
+import pytest
+
 from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.regressions.stage import Stage
+
+pytestmark = pytest.mark.nightly
 
 
 def test_failed_write_that_was_committed_and_overwritten_is_reported() -> None:

@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.programs import AZIMUTH
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.parametrize(
     "options",

@@ -9,6 +9,8 @@ from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.parametrize("seed", seeds(2, 40))
 def test_cluster_with_mixed_features_is_safe_and_recovers(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,6 +19,8 @@ from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import SECOND, SHARD, Stage, Wire
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 PING = pack([b"PING"])
 
 

@@ -17,6 +17,8 @@ from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 RUNS = 12
 
 

@@ -8,6 +8,8 @@ from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.shard.routing.members import shard_of
 from tests.sim.regressions.stage import MS, SECOND, Stage
 
+pytestmark = pytest.mark.nightly
+
 SHARDS = gossip.SMALL_CLUSTER_SHARDS_MAX + 1
 
 

@@ -15,6 +15,8 @@ from tests.sim.regressions import gray
 from tests.sim.regressions.gray import slow_components
 from tests.sim.regressions.stage import MS, SECOND, Stage
 
+pytestmark = pytest.mark.nightly
+
 
 def play(stage, script):
     assert stage.play(lambda: script(stage, stage.primary())) == []

@@ -1,7 +1,11 @@
 """The liveness deadline starts again only for an election that a node behind a lossy link has taken."""
 
+import pytest
+
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import WASTED_ELECTIONS_MAX, Simulation
+
+pytestmark = pytest.mark.nightly
 
 
 def restarts_of_the_deadline(monkeypatch, *, lossy):

@@ -15,6 +15,8 @@ from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import MS, SECOND, Stage
 
+pytestmark = pytest.mark.nightly
+
 QUICK = RaftConfig(election_timeout_min_ms=100, election_timeout_max_ms=200, heartbeat_ms=25, lease_ms=70)
 
 

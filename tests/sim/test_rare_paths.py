@@ -17,6 +17,8 @@ from azimuth.cluster.wal.format import MARK
 from tests.shard.snapshot.harness import new_disk
 from tests.sim.regressions.stage import SECOND, Stage
 
+pytestmark = pytest.mark.nightly
+
 paths = pytest.mark.parametrize(
     "is_native",
     [False, True][: 1 + bool(native.core)],

@@ -21,6 +21,8 @@ from azimuth.cluster.sim.sweep import run_config, run_seed
 from azimuth.cluster.sim.workloads.history import Result
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 PYTHON_SEED, NATIVE_SEED = 4, 3
 
 

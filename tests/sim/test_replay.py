@@ -11,6 +11,8 @@ from azimuth.cluster.sim.faults.swarm import FAULTS, draw_config
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig
 from azimuth.cluster.sim.replay import dump, load
 
+pytestmark = pytest.mark.nightly
+
 
 def test_drawn_configurations_round_trip() -> None:
     for seed in range(60):

@@ -1,11 +1,15 @@
 """The simulated clients that read from replicas."""
 
+import pytest
+
 from azimuth.cluster.sim.client import Pending
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.replica_reader import ReplicaReader
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Op
 from azimuth.cluster.types import ShardId
+
+pytestmark = pytest.mark.nightly
 
 
 def test_timeout_on_an_old_connection_does_not_close_the_current_one() -> None:

@@ -16,6 +16,8 @@ from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadC
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import MS, SECOND
 
+pytestmark = pytest.mark.nightly
+
 HAS_C = native.core is not None
 FORWARDERS = {
     "follower": {"plain": True, "shards": 1, "native": HAS_C},

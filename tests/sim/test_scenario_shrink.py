@@ -8,6 +8,8 @@ from click.testing import CliRunner
 from azimuth.cli.commands import cli
 from azimuth.testing import Scenario, simulate
 
+pytestmark = pytest.mark.nightly
+
 LOSSY = Scenario.build(
     duration_ms=2000,
     cluster={"shards": 2},

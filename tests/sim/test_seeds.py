@@ -16,6 +16,8 @@ from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 SCENARIOS = sorted((ROOT / "scenarios").glob("*.toml"))
 

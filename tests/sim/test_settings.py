@@ -12,6 +12,8 @@ from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import SECOND, Stage
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 LIST = "list"
 OPERATORS = 3
 

@@ -22,6 +22,8 @@ from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage
 
+pytestmark = pytest.mark.nightly
+
 LEADER = 0.5001  # the `pick` of a fault
 paths = pytest.mark.parametrize(
     "is_native",

@@ -15,6 +15,8 @@ from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
 from azimuth.cluster.sim.sweep import Summary
 from azimuth.cluster.sim.workloads.history import Violation
 
+pytestmark = pytest.mark.nightly
+
 OPS = 700
 
 

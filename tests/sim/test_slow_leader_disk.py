@@ -6,6 +6,8 @@ from azimuth.cluster import native
 from azimuth.cluster.raft.storage import SnapshotMark
 from tests.sim.regressions.stage import MS, SECOND, Stage
 
+pytestmark = pytest.mark.nightly
+
 NEEDS_C = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
 

@@ -20,6 +20,7 @@ import sys
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import note
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -30,6 +31,8 @@ from azimuth.cluster.types import Index, NodeId, Term
 from tests.raft.chaos import PACKETS_MAX, Chaos
 from tests.raft.harness import MS, Cluster, Packet
 from tests.sim.stateful import budget
+
+pytestmark = pytest.mark.nightly
 
 PICK = st.integers(0, 63)
 NODE = st.integers(1, 5)  # in a group of three, 4 and 5 are 1 and 2 again

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
+import pytest
 from hypothesis import note
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -26,6 +27,8 @@ from azimuth.cluster.sim.workloads.history import Op, Result
 from azimuth.cluster.types import NodeId
 from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage
 from tests.sim.stateful import budget
+
+pytestmark = pytest.mark.nightly
 
 KINDS = ("list", "counter", "register", "transaction")
 TARGETS = ("primary", "first", "second", "third")

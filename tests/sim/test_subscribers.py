@@ -7,6 +7,8 @@ from azimuth.cluster import native
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
 
+pytestmark = pytest.mark.nightly
+
 
 def run(seed: int, kinds: tuple[str, ...], victim: float = 0.6, **fields) -> list:
     """Run publishers and subscribers through the faults `kinds`, and return the LISTEN operations."""

@@ -15,6 +15,8 @@ from azimuth.cluster.sim.subjects.registry import SUBJECTS
 from azimuth.cluster.sim.sweep import SIMULATOR_ERROR, parse_seeds, run_summarized
 from azimuth.cluster.sim.workloads.history import Violation
 
+pytestmark = pytest.mark.nightly
+
 
 def small_config(seed: int) -> SimConfig:
     """Return a configuration that runs in a few hundredths of a second."""

@@ -14,6 +14,8 @@ from azimuth.cluster.sim.waiting_client import check_role, check_wait
 from tests.sim.regressions.stage import MS, SECOND, Stage
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 BOTH_PATHS = pytest.mark.parametrize("native", [True, False], ids=["native", "python"])
 
 

@@ -6,6 +6,8 @@ from hypothesis import strategies as st
 
 from azimuth.testing import assert_held, simulate, strategies
 
+pytestmark = pytest.mark.nightly
+
 SEEDS = st.integers(0, 1000)
 SMALL = strategies.topologies(max_shards=1)
 CRASHES = ("power_cut", "kill", "lose_disk")

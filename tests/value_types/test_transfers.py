@@ -44,6 +44,8 @@ from tests.value_types.samples import (
     write_samples,
 )
 
+pytestmark = pytest.mark.process
+
 HAS_MODULES = not modules.needs_modules.args[0]
 MODULES = (modules.JSON, modules.BLOOM) if HAS_MODULES else ()
 TYPES = tuple(SAMPLES) if HAS_MODULES else CORE_TYPES

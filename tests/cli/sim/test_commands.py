@@ -26,6 +26,8 @@ from azimuth.cluster.sim.replay import dump
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
 from tests.support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.nightly
+
 FAKE_WORKER = (sys.executable, "-P", str(Path(__file__).with_name("fake_sim_worker.py")))
 SCENARIO = """\
 title = "Mine"

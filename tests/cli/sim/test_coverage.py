@@ -13,6 +13,8 @@ from azimuth.cli.sim.coverage.marks import find_marks, logged_events
 from azimuth.cluster import native
 from azimuth.cluster.errors import ConfigError
 
+pytestmark = pytest.mark.nightly
+
 needs_gcov = pytest.mark.skipif(
     native.core is None or not (shutil.which("gcc") and shutil.which("gcov")), reason="needs gcc and gcov"
 )

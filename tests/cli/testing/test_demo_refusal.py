@@ -6,6 +6,8 @@ from azimuth.cluster.live.demo import Demo, DemoFailed
 from azimuth.cluster.runtime.config import SnapshotSettings
 from tests.control.snapshots.fake_nodes import make_launcher
 
+pytestmark = pytest.mark.nightly
+
 
 def test_demo_refuses_an_asynchronous_cluster(tmp_path):
     launcher = make_launcher(tmp_path / "cluster", durability="async", snapshots=SnapshotSettings())

@@ -14,6 +14,8 @@ from azimuth.cluster.live.report.summary import summary
 from azimuth.cluster.live.report.text import repeat_commands
 from tests.support.seeds import first_quick
 
+pytestmark = pytest.mark.nightly
+
 TEXT = """
 title = "my own file"
 story = "s"

@@ -14,6 +14,8 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.sim.scenario.schema import Expect
 from azimuth.testing import Scenario
 
+pytestmark = pytest.mark.nightly
+
 ROOT = Path(__file__).resolve().parents[3]
 NAMES = sorted(path.stem for path in (ROOT / "scenarios").glob("*.toml"))
 GOOD = """\

@@ -14,6 +14,8 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.harness.timeouts import timeouts_for
 from azimuth.testing import Scenario
 
+pytestmark = pytest.mark.nightly
+
 KILL = {"at_ms": 300, "action": "kill", "target": "az-a", "for_ms": 300}
 HELD = Scenario.build(duration_ms=1500, cluster={"shards": 1}, expect={"acked_min": 0}, steps=[KILL])
 FILES = {

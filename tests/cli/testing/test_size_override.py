@@ -9,6 +9,8 @@ import pytest
 from azimuth.testing import Scenario
 from tests.cli.in_process import azimuth
 
+pytestmark = pytest.mark.nightly
+
 KILL = {"at_ms": 200, "action": "kill", "target": "replica:0002", "for_ms": 300}
 COMMANDS = [("scenario", "run", "--on", "sim", "two.toml"), ("sim", "run", "--scenario", "two.toml")]
 

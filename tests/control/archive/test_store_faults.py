@@ -9,6 +9,8 @@ from azimuth.cluster.shard.archive import pages
 from tests.shard.archive.support import archived, ranges
 from tests.support.object_store import object_store  # noqa: F401
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def s3(object_store, monkeypatch):  # noqa: F811

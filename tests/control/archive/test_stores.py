@@ -20,6 +20,8 @@ from azimuth.cluster.shard.archive.writer import ShardWriter
 from tests.shard.archive.support import POLICY, ShardLog, keys_at
 from tests.support.key_commands import unauthenticated_command
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def store(place) -> RepositoryStore:

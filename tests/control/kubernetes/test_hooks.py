@@ -18,6 +18,8 @@ from tests.control.kubernetes.fakes import FakeKubernetes, Killed, make_release
 from tests.support.certificates import names_in
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def kubernetes(monkeypatch: pytest.MonkeyPatch) -> FakeKubernetes:

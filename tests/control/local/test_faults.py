@@ -12,6 +12,8 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.types import NodeId
 from tests.support.launcher_fixtures import MakeLauncher
 
+pytestmark = pytest.mark.process
+
 
 def test_killing_a_zone_kills_its_engines_and_start_restores_it(
     make_launcher: MakeLauncher, options: UpOptions

@@ -47,6 +47,8 @@ from azimuth.cluster.types import Az, NodeId
 from tests.support.launcher_fixtures import AZS, FAKE_NODE, MakeLauncher
 from tests.support.topologies import make_topology
 
+pytestmark = pytest.mark.process
+
 
 def test_up_makes_a_cluster_and_a_second_up_changes_nothing(
     make_launcher: MakeLauncher, options: UpOptions

@@ -23,6 +23,8 @@ from azimuth.cluster.control.local.processes import (
 )
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 PARENT = """
 import subprocess, sys, time
 child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"])

@@ -16,6 +16,8 @@ from azimuth.cluster.control.monitoring.cloudwatch_logs import CloudWatchLogs
 from azimuth.cluster.control.monitoring.log_forwarding import Checkpoint, Forwarder, LinesNotSent
 from azimuth.cluster.errors import ConfigError
 
+pytestmark = pytest.mark.nightly
+
 HOUR_MS = 3_600_000
 FIRST, SECOND = "demo/audit/0001-001", "demo/audit/0001-002"
 

@@ -10,6 +10,8 @@ from azimuth.cluster.control.operations.failover import fail_over
 from azimuth.cluster.runtime.pb import admin_pb2
 from tests.support.statuses import node_status
 
+pytestmark = pytest.mark.process
+
 OLD, NEW = "0001-001", "0001-003"
 
 

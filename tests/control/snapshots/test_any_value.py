@@ -19,6 +19,8 @@ from tests.control.snapshots.stock_server import connect
 from tests.support.engine_driver import KINDS, digest_of, dumped, engines, feed_empty, pack, until_offset
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.process
+
 SEEDS = seeds(1, range(1, 8))
 NEGATIVE_ZERO = [
     ("ZADD", "shrunk", 1, "x" * 100, "-0", "zero"), ("ZREM", "shrunk", "x" * 100),

@@ -36,6 +36,8 @@ from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.control.snapshots.sample_snapshots import CLUSTER_ID, make_set, rewritten, write_piece
 from tests.control.snapshots.stock_server import LIBRARY, Valkey
 
+pytestmark = pytest.mark.process
+
 Files = dict[str, bytes]
 
 

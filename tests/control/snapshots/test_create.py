@@ -30,6 +30,8 @@ from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
 from azimuth.cluster.types import NodeId
 from tests.control.snapshots.fake_nodes import NOW, FakeNodes, ReplyHook, make_launcher
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def launcher(tmp_path: Path) -> Launcher:

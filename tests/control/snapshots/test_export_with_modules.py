@@ -2,12 +2,16 @@
 
 from pathlib import Path
 
+import pytest
+
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.functions import make_portable
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules
 from tests.support.modules import SEARCH, needs_modules
+
+pytestmark = pytest.mark.process
 
 LIBRARY = "#!lua name=lib\nserver.register_function('f', function() return 1 end)"
 INDEX = "FT.CREATE i SCORE 0.5 SCHEMA t TEXT WEIGHT 2 v VECTOR HNSW 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2"

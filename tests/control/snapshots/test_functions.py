@@ -2,12 +2,16 @@
 
 from collections.abc import Callable
 
+import pytest
+
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.functions import make_portable
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.front.protocol.lua import library_for_engine
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.control.snapshots.stock_server import Valkey
+
+pytestmark = pytest.mark.process
 
 LIBRARIES = {
     "old": "redis.register_function('old', function() return redis.call('GET', 'server.name') end)",

@@ -21,6 +21,8 @@ from tests.support.key_commands import unauthenticated_command
 from tests.support.seeds import first_quick
 from tests.support.unreadable import make_unreadable
 
+pytestmark = pytest.mark.nightly
+
 DOWN = "0001-003"
 
 

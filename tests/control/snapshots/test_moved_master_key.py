@@ -8,6 +8,8 @@ from azimuth.cluster.control.snapshots.catalog import copy_set, no_report
 from azimuth.cluster.runtime.security.master_keys import FileProvider
 from tests.control.snapshots.sample_snapshots import make_set
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture
 def run(store, valkey, tmp_path, monkeypatch):

@@ -30,6 +30,8 @@ from tests.control.snapshots.stock_server import Valkey, connect, fill_with_ever
 from tests.support.seeds import first_quick
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 AT_MS = 1 << 45
 
 

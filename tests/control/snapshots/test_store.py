@@ -26,6 +26,8 @@ from azimuth.cluster.control.snapshots.store import (
 from azimuth.cluster.errors import ConfigError
 from tests.support.unreadable import make_unreadable
 
+pytestmark = pytest.mark.nightly
+
 
 def nothing(count: int) -> None:
     pass

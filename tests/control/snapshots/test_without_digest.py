@@ -16,6 +16,8 @@ from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
 from tests.control.snapshots.restore.seeding import options, seed
 from tests.control.snapshots.sample_snapshots import make_set, rewritten, write_piece
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture
 def digests(store, valkey, tmp_path):

@@ -16,6 +16,8 @@ from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.control.snapshots.sample_snapshots import write_piece
 from tests.control.snapshots.stock_server import Valkey, fill_with_everything
 
+pytestmark = pytest.mark.process
+
 PROOF_KEY = with_checksum(f"{PREFIX}0a0a0a-0001-1:string:0:1")
 
 

@@ -20,6 +20,8 @@ from tests.deploy.kubernetes.rendering import needs_helm, of_kind, pod_templates
 from tests.deploy.kubernetes.tools import CHART
 from tests.support.selection import needs_tool
 
+pytestmark = pytest.mark.process
+
 EVERYTHING = {
     "shards": 2,
     "zones": 5,

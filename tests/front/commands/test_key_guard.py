@@ -19,6 +19,8 @@ from azimuth.cluster.shard.routing.slots import SlotRange, parse_slot_range
 from tests.support.stock_engine import StockEngine, redis_binary, stock_engine, valkey_binary
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 OURS, ALSO_OURS, THEIRS = "b", "c", "a"
 NON_LOCAL = b"-ERR Attempted to access a non local key in a cluster node"
 GET = "return redis.call('get', ARGV[1])"

@@ -12,6 +12,8 @@ from azimuth.cluster.front.protocol.resp import CommandParser, encode_bulk, enco
 from tests.front.commands.sample_library import LIBRARY
 from tests.support.stock_engine import stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 Call = Callable[..., bytes]
 
 

@@ -26,7 +26,7 @@ from tests.native.translation import SERVED_SLOT, run_in_c, run_in_python
 from tests.support.modules import ALL, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.process, needs_modules]
 UNKNOWN = [  # entries of the reply to COMMAND
     [name, -2, [flag, b"module"], 1, 1, 1, [], [], [], []]
     for name, flag in ((b"ts.add", b"write"), (b"ts.del", b"write"), (b"ts.get", b"readonly"))

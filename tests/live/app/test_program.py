@@ -8,6 +8,8 @@ from azimuth.cluster.live.app.program import APP_DIRECTORY, HEAD_BYTES, MARKER, 
 from azimuth.cluster.live.harness.reaper import clear
 from tests.support.waiting import DEADLINE_S, wait_until
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture
 def start(tmp_path, monkeypatch):

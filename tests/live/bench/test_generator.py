@@ -23,6 +23,8 @@ from azimuth.cluster.live.bench.load_loop import Connection, compile_loop, run_i
 from azimuth.cluster.live.bench.run import BenchSettings, Run
 from azimuth.cluster.live.bench.workloads import WORKLOADS, RequestBuilder, encode, key_name
 
+pytestmark = pytest.mark.process
+
 # The command that each operation of a workload executes exactly once.
 COUNTED = {
     "set": ["set"],

@@ -21,6 +21,8 @@ from azimuth.cluster.types import ShardId
 from tests.live.clients.faulty_node import COMMAND, FakeNode, Worker, in_turn, job, read_history
 from tests.support.waiting import DEADLINE_S, wait_until
 
+pytestmark = pytest.mark.process
+
 
 @pytest.mark.parametrize(
     "changes",

@@ -2,7 +2,11 @@
 
 import random
 
+import pytest
+
 from azimuth.cluster.live.faults.proxy import Listener, Proxy
+
+pytestmark = pytest.mark.nightly
 
 
 def test_distance_adds_to_a_slow_link_and_outlasts_healing():

@@ -37,6 +37,8 @@ from tests.support.running_cluster import RunningCluster
 from tests.support.topologies import make_topology
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.nightly
+
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 SOCKET_TIMEOUT_S = 30.0
 ONE_READ = 1 << 18  # the most that the proxy reads from a socket at once

@@ -35,6 +35,8 @@ from tests.live.faults.namespaces import AZS, A, B, C, needs_root
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.nightly
+
 SOCKET_TIMEOUT_S = 60.0
 CLONE_NEWNET = 0x40000000
 PORT = 7001

@@ -34,6 +34,8 @@ from azimuth.cluster.wal.writer import WalWriter
 from tests.live.faults.shim_processes import ShimRuns, data_directory, listing, made, sync, write
 from tests.support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.nightly
+
 SEEDS = range(40)
 
 

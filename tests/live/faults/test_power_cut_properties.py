@@ -3,12 +3,15 @@
 import os
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from azimuth.cluster.live.faults.power_cut import SECTOR_BYTES, lose_unsynced
 from azimuth.cluster.live.faults.shim import Shim
 from tests.live.faults.shim_processes import ShimRuns, data_directory, listing, made, sync, write
+
+pytestmark = pytest.mark.nightly
 
 SIZE = 4 * SECTOR_BYTES
 

@@ -17,6 +17,8 @@ from tests.live.faults.loop_disk import LoopDisk, why_no_loop_disk
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import wait_until, written_text
 
+pytestmark = pytest.mark.nightly
+
 WRITERS = 8
 WRITES = 1_500
 VALUE_BYTES = (0, 15, 15, 200, 3_000, 40_000)

@@ -34,6 +34,8 @@ from tests.support.checked_load import LISTS, CheckedLoad, list_keys
 from tests.support.running_cluster import Cluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
+pytestmark = pytest.mark.nightly
+
 COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.shim")
 BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 HOUR_MS = 3_600_000

@@ -12,6 +12,8 @@ import pytest
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
 
+pytestmark = pytest.mark.nightly
+
 needs_root = pytest.mark.skipif(not can_mount(), reason="mounting needs root on Linux")
 
 

@@ -25,6 +25,8 @@ from azimuth.cluster.live.report.page import page, write_report
 from azimuth.cluster.live.report.text import value_at, verdict
 from tests.live.report.samples import SAMPLE, samples
 
+pytestmark = pytest.mark.nightly
+
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 FLAGS = (
     "--headless=new",

@@ -3,11 +3,14 @@
 from copy import deepcopy
 from typing import Any
 
+import pytest
 from rich.console import Console
 
 from azimuth.cluster.live.report.summary import summary
 from azimuth.cluster.live.report.text import number_text, verdict, with_unit
 from tests.live.report.samples import run, samples
+
+pytestmark = pytest.mark.nightly
 
 
 def printed(result: dict[str, Any]) -> list[str]:

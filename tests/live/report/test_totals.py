@@ -2,10 +2,13 @@
 
 from typing import Any
 
+import pytest
 from rich.console import Console
 
 from azimuth.cluster.live.report.totals import totals, totals_table
 from tests.live.report.samples import run, samples
+
+pytestmark = pytest.mark.nightly
 
 
 def with_gaps(subject: str, *gaps: float) -> dict[str, Any]:

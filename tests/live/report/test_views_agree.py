@@ -21,6 +21,8 @@ from azimuth.cluster.sim.scenario.schema import WORKLOADS
 from tests.live.report.samples import HEIGHTS
 from tests.sim.result.runs import simulate, step
 
+pytestmark = pytest.mark.nightly
+
 COUNTS = ("acked", "failed", "in_doubt", "acked_writes", "checked_writes", "lost", "stale_reads", "failovers")
 
 

@@ -1,7 +1,11 @@
 """The mark of incomplete data, on every member and in the record that a snapshot holds."""
 
+import pytest
+
 from azimuth.cluster.node.migration.completeness import AFTER_RESHARDING, incomplete_reason_of
 from tests.node.migration.sources import HALVES, HIGH, LOW, FollowingWorld
+
+pytestmark = pytest.mark.nightly
 
 
 def reason(world):

@@ -9,6 +9,8 @@ from azimuth.cluster.runtime.migration.config import Address
 from azimuth.cluster.runtime.migration.server_info import ServerInfo
 from tests.node.migration.sources import ID, OTHER_ID, FollowingWorld
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 
 

@@ -12,7 +12,10 @@ from azimuth.cluster.node.migration.rewrites import REWRITES
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import redis8_binary, valkey_binary
 
-pytestmark = pytest.mark.skipif(redis8_binary() is None, reason="Redis 8 is not installed")
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.skipif(redis8_binary() is None, reason="Redis 8 is not installed"),
+]
 LATE_MS = 9_999_999_999_999
 
 

@@ -13,6 +13,8 @@ from azimuth.cluster.sim.model.replies import Refused
 from tests.node.migration.sources import HALVES, HIGH, ID, LOW, OTHER_ID, PASSWORD, FollowingWorld, encoded
 from tests.support.node_world import text, text_code
 
+pytestmark = pytest.mark.nightly
+
 SECOND = 1_000_000
 
 

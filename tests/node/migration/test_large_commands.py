@@ -5,6 +5,8 @@ import pytest
 from tests.node.elections import holds_no_election
 from tests.node.migration.sources import FollowingWorld, encoded
 
+pytestmark = pytest.mark.nightly
+
 PIECE_BYTES = 64 << 10
 MEMBERS = [b"%0100d" % number for number in range(30_000)]
 

@@ -15,7 +15,7 @@ from tests.node.migration.stream_parser import ALL_SLOTS, make_parser, wait_for
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.nightly, needs_modules]
 FAR_MS = 2**45
 NUMBERS = [0.1 + 0.2, 1.7976931348623157e308, 2.2250738585072011e-308]
 DOCUMENTS = {

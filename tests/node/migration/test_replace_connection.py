@@ -1,7 +1,11 @@
 """The primary commits the addresses that its links have learned."""
 
+import pytest
+
 from azimuth.cluster.node.migration.record import State
 from tests.node.migration.sources import FollowingWorld
+
+pytestmark = pytest.mark.nightly
 
 
 def replace_connection(world, old):

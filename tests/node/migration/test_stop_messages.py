@@ -1,6 +1,10 @@
 """The reason that a shard gives when its engine rejects a command of the source."""
 
+import pytest
+
 from azimuth.cluster.node.migration.errors import name_newer_option
+
+pytestmark = pytest.mark.nightly
 
 
 def test_only_an_option_of_that_command_is_named_and_never_a_value():

@@ -13,6 +13,8 @@ from tests.node.migration.sources import HALVES, encoded
 from tests.node.migration.stream_parser import ALL_SLOTS, make_parser, wait_for
 from tests.support.stock_engine import redis8_binary, redis_binary, stock_engine, valkey_binary
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture
 def path_of_commands():

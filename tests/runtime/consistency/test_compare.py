@@ -11,6 +11,8 @@ from azimuth.cluster.value_types.table import WINDOW_ELEMENTS_MAX
 from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support.stock_engine import stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 MANY = [f"element{number}" for number in range(300)]
 PAIRS = " ".join(f"{number} {name}" for number, name in enumerate(MANY))
 FAR = 4_102_444_800_000  # the year 2100, in ms

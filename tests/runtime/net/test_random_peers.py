@@ -11,6 +11,8 @@ from tests.fuzz.peer_port import check_messages, check_stream
 from tests.support.node_world import World
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.parametrize("seed", seeds(1, 20))
 def test_random_frames_raise_nothing(seed) -> None:

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.process
+
 FAULTS = """
 import resource, sys
 from azimuth.cluster.runtime.system.process_setup import keep_memory

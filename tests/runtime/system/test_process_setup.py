@@ -12,6 +12,8 @@ from azimuth.cluster.runtime.logs.events import AUDIT_NAME, History
 from azimuth.cluster.runtime.logs.rotating_file import LineFile
 from tests.support.waiting import DEADLINE_S, wait_until
 
+pytestmark = pytest.mark.process
+
 FULL = Path("/dev/full")  # every write to it fails with ENOSPC
 
 LOG_AND_EXIT = """

@@ -14,6 +14,8 @@ from azimuth.cluster.runtime.valkey.trial import can_defragment, try_engine
 from tests.support.engine_driver import Recorder, fake_engine, new_engine
 from tests.support.stock_engine import redis8_binary, redis_binary, stock_engine, valkey_binary
 
+pytestmark = pytest.mark.process
+
 
 def test_bundled_engine_is_found_and_accepted() -> None:
     assert check_engine(find_engine(None)).startswith("Valkey ")

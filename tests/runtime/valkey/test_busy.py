@@ -5,6 +5,8 @@ The short timeout is set only after the engine has started, so that a slow start
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.engine_driver import (
     engines,
     feed_empty,
@@ -14,6 +16,8 @@ from tests.support.engine_driver import (
     until_loaded,
     until_offset,
 )
+
+pytestmark = pytest.mark.process
 
 
 def test_replica_applying_a_long_effect_is_not_killed(memory_path: Path) -> None:

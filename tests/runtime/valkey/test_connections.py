@@ -3,7 +3,11 @@
 import asyncio
 import socket
 
+import pytest
+
 from azimuth.cluster.runtime.valkey.connections import LaneLink
+
+pytestmark = pytest.mark.process
 
 
 async def test_the_engine_sees_the_end_of_a_lane_in_the_same_turn():

@@ -33,6 +33,8 @@ from tests.support.engine_driver import (
     until_offset,
 )
 
+pytestmark = pytest.mark.process
+
 HOST = """
 import asyncio, sys
 from pathlib import Path

@@ -1,9 +1,12 @@
 """A paused feed passes on exactly the bytes up to its limit, and loses none."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from azimuth.cluster.runtime.valkey.feed_pause import HELD_BYTES_MAX, FeedPause
+
+pytestmark = pytest.mark.process
 
 
 @given(st.lists(st.binary(max_size=20)), st.lists(st.binary(max_size=20)), st.integers(0, 100))

@@ -35,6 +35,8 @@ from tests.support.engine_driver import (
 )
 from tests.support.keys import file_keys
 
+pytestmark = pytest.mark.process
+
 NAME = "snapshot.tmp"
 MB = 1 << 20
 

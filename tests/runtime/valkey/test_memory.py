@@ -29,6 +29,8 @@ from tests.support.engine_driver import (
 )
 from tests.support.topologies import make_topology
 
+pytestmark = pytest.mark.process
+
 LIMIT = 20 * MB
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and prlimit")
 

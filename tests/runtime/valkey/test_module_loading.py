@@ -28,7 +28,7 @@ from tests.support.keys import file_keys
 from tests.support.modules import BLOOM, JSON, SEARCH, needs_modules
 from tests.support.waiting import DEADLINE_S
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.process, needs_modules]
 VECTORS = 1500
 SLOW_INDEX = (
     "FT.CREATE i SCHEMA v VECTOR HNSW 10 TYPE FLOAT32 DIM 256 DISTANCE_METRIC L2 M 64 EF_CONSTRUCTION 2000"

@@ -15,6 +15,8 @@ from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
 from tests.support.modules import BLOOM, JSON, SEARCH, needs_modules
 from tests.support.topologies import make_topology
 
+pytestmark = pytest.mark.process
+
 
 def identify(*texts: str) -> dict[str, int]:
     return versions_of(try_engine(find_engine(None), 60, modules=find_modules(texts)))

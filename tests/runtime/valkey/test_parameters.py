@@ -13,6 +13,8 @@ from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, checked, complete, without_effect
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 
 def test_values_are_normalized_to_strings() -> None:
     given = {"activedefrag": True, "maxmemory": 1_000_000, "slowlog-log-slower-than": "-1"}

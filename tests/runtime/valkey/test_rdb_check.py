@@ -16,6 +16,8 @@ from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
 from tests.support.engine_driver import fake_engine
 from tests.support.modules import JSON, needs_modules
 
+pytestmark = pytest.mark.process
+
 MB = 1 << 20
 HEADER = b"REDIS0011\xfa\x0brepl-offset\xc0\x07"
 RECORD = b"\x00\x06secret\x05value"

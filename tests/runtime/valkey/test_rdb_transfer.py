@@ -42,6 +42,8 @@ from tests.support.engine_driver import (
 from tests.support.keys import file_keys
 from tests.support.stock_engine import redis8_binary
 
+pytestmark = pytest.mark.process
+
 REAL = KINDS[1:]
 MANY = 150_000  # keys: a digest of them takes about half a second, or several on a slow machine
 LATER_MS = 4102444800000

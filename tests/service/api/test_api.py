@@ -22,6 +22,8 @@ from tests.service.api.calls import NEW, fault
 from tests.service.in_process import client_of, serving
 from tests.service.raw_requests import SIGNED
 
+pytestmark = pytest.mark.process
+
 PASSWORD = "sixteen letters!"
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -6,6 +6,8 @@ import pytest
 
 from tests.service.api.calls import NEW, fault
 
+pytestmark = pytest.mark.process
+
 INVALID = "InvalidParameterValueException"
 
 

@@ -21,6 +21,8 @@ from tests.service.in_process import client_of
 from tests.service.running import db_of, described, served
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 TAGS = [{"Key": "team", "Value": "shop"}]
 PASSWORD = "sixteen letters!"
 

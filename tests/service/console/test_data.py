@@ -25,6 +25,8 @@ from tests.service.console.servers import answers
 from tests.support.programs import free_port
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 READER = Login("reader", "secret")
 
 

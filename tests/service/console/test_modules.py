@@ -25,7 +25,7 @@ from tests.support.programs import free_port
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import wait_until
 
-pytestmark = needs_modules
+pytestmark = [pytest.mark.process, needs_modules]
 DOCUMENT = {HOSTILE: ["Zoë\n", "\u202egnp.exe"], "id": 9007199254740993, "address": {"city": "Köln"}}
 
 

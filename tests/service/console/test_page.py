@@ -9,7 +9,7 @@ from tests.service.console.browser import blank_page, chromium, go, in_browser, 
 from tests.service.console.samples import Samples, cluster, events, everything, listed, serve_samples
 from tests.support.waiting import wait_until
 
-pytestmark = in_browser
+pytestmark = [pytest.mark.process, in_browser]
 HOSTILE = "<img src=x onerror=document.title='hacked'>&amp;\"'"
 
 

@@ -22,6 +22,8 @@ from azimuth.cluster.service.console.proof_worker import Round, Tally
 from tests.service.console.servers import answers
 from tests.support.waiting import DEADLINE_S, wait_until
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture(scope="module", params=[pytest.param("one server", marks=pytest.mark.nightly), "a cluster"])
 def server(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Any]:

@@ -19,6 +19,8 @@ from tests.service.console.http_requests import ask
 from tests.service.in_process import serving
 from tests.support.waiting import wait_until, written_text
 
+pytestmark = pytest.mark.process
+
 SHOP = "/console/clusters/shop"
 SESSION = "0123456789abcdef" * 2
 Lay = Callable[..., Path]

@@ -8,6 +8,8 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service.console.connection import Bulk
 from azimuth.cluster.service.console.text import escaped, quoted, shown, split_command
 
+pytestmark = pytest.mark.process
+
 
 @pytest.mark.parametrize(
     ("line", "words"),

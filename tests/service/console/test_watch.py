@@ -17,6 +17,8 @@ from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import NodeId
 from tests.service.console.samples import cluster
 
+pytestmark = pytest.mark.process
+
 Lay = Callable[..., Path]
 
 

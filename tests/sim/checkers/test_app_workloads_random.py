@@ -19,6 +19,8 @@ from azimuth.cluster.sim.checkers.sessions import CLOCKS_APART_US
 from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result
 from tests.sim.checkers.support import in_order
 
+pytestmark = pytest.mark.nightly
+
 Step = Callable[[Any, str, Any], tuple[Any, Any]]
 MS = 1000
 

@@ -20,6 +20,8 @@ from tests.sim.checkers.support import (
     spoil,
 )
 
+pytestmark = pytest.mark.nightly
+
 HISTORIES = 2500
 
 # The minimum number of violations of each kind, which shows that the histories are varied enough.

@@ -6,6 +6,8 @@ from azimuth.cluster.sim.faults.swarm import draw_base_config
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.simulation import Simulation
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.mark.parametrize("seed", range(4))
 def test_shards_form_under_faults_and_every_node_ends_as_a_voter(seed: int) -> None:

@@ -17,6 +17,8 @@ from tests.sim.regressions.slots import TARGET, Move
 from tests.sim.regressions.stage import SECOND
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.nightly
+
 
 def test_only_engine_of_a_shard_is_replaced_after_its_loss_during_a_slot_move() -> None:
     move = Move("list", replicas=0, spare_azs=("az-a", "az-b", "az-c"))

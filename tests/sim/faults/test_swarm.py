@@ -11,6 +11,8 @@ from azimuth.cluster.sim.faults.value_sizes import SIZE_CLASSES
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def configs():

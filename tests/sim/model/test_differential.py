@@ -31,6 +31,8 @@ from tests.support.engine_driver import (
     until_offset,
 )
 
+pytestmark = pytest.mark.process
+
 UNORDERED = (b"KEYS", b"SMEMBERS", b"HGETALL", b"SPOP", b"EXEC", b"GEOSEARCH")
 
 SCORES_THAT_ARE_NO_PLACES = (

@@ -9,6 +9,8 @@ from azimuth.cluster.sim.result.evaluate import evaluate
 from azimuth.cluster.sim.result.observations import AppFigures
 from tests.sim.result.runs import scenario, simulate, step, unmet
 
+pytestmark = pytest.mark.nightly
+
 APP_LIMITS = {"app_pause_ms_max": 500, "app_errors_max": 2, "app_failovers_min": 1, "app_failovers_max": 2}
 
 

@@ -9,6 +9,8 @@ from azimuth.cluster.sim.result.evaluate import evaluate
 from azimuth.cluster.sim.scenario.schema import Expect
 from tests.sim.result.runs import simulate, step, unmet
 
+pytestmark = pytest.mark.nightly
+
 
 @pytest.fixture(scope="module")
 def hung_engine():

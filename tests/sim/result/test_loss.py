@@ -13,6 +13,8 @@ from azimuth.cluster.sim.scenario.schema import WORKLOADS
 from azimuth.cluster.sim.workloads.history import Op, Result
 from tests.sim.result.runs import simulate, step, unmet
 
+pytestmark = pytest.mark.nightly
+
 # The asynchronous subject keeps nothing on disk, so this erases all its data.
 ERASE_AT_THE_END = step(1000, "power_cut", "all")
 CLAIMS = ("lost", "stale_reads", "linearizable")

@@ -6,6 +6,8 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.sim.scenario.schema import ACTIONS
 from tests.sim.result.runs import scenario, simulate, step, unmet
 
+pytestmark = pytest.mark.nightly
+
 KILL_B = step(100, "kill", "az-b")
 
 

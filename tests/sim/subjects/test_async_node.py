@@ -6,6 +6,7 @@ Most runs have one shard over three zones and last a few seconds. Tests inspect 
 from collections import Counter
 from functools import cache
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -19,6 +20,8 @@ from azimuth.cluster.sim.subjects.async_stream import NOTHING, EffectStream
 from azimuth.cluster.sim.subjects.azimuth import AzimuthSubject
 from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, LOST_WRITE
 from azimuth.cluster.types import ShardId
+
+pytestmark = pytest.mark.nightly
 
 SHARD = ShardId("0001")
 FIRST_AZ = 0.05  # as a fault's `pick`

@@ -19,6 +19,8 @@ from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.subjects.syncobj_node import PySyncObjSubject
 from tests.sim.subjects.syncobj_harness import Bench, KeepData, KeepSectors
 
+pytestmark = pytest.mark.nightly
+
 OK = [("OK", 0)]
 
 

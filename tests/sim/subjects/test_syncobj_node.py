@@ -29,6 +29,8 @@ from azimuth.cluster.sim.workloads.history import LOST_WRITE
 from azimuth.cluster.types import NodeId
 from tests.sim.subjects.syncobj_harness import Bench, KeepNothing
 
+pytestmark = pytest.mark.nightly
+
 JUDGED = ("register", "list", "counter", "chain", "set", "transaction", "small")
 
 

@@ -2,9 +2,13 @@
 
 import json
 
+import pytest
+
 from azimuth.cluster.sim.workloads.history import Op, Result
 from azimuth.cluster.sim.workloads.jepsen import jepsen_lines
 from azimuth.testing import Scenario, simulate
+
+pytestmark = pytest.mark.nightly
 
 
 def events_of(*ops):

@@ -26,6 +26,8 @@ from azimuth.cluster.sim.workloads.kinds import KINDS, find_tags
 from azimuth.cluster.types import Offset, ShardId
 from tests.support.topologies import make_topology
 
+pytestmark = pytest.mark.nightly
+
 USES = ["session", "leaderboard", "stream", "geo", "bank"]
 TOPOLOGY = make_topology(shards=3, azs=("a", "b", "c"), host="h")
 

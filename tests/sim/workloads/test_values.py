@@ -11,6 +11,8 @@ from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.kinds import KINDS, UNSIZED_KINDS
 from azimuth.cluster.sim.workloads.values import SizeChooser, ValueSizes, abbreviate, expand, token_of
 
+pytestmark = pytest.mark.nightly
+
 LABEL = "v12:[200000]"
 VALUE = expand(LABEL)
 OTHER = expand("v13:[200000]")

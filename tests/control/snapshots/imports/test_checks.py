@@ -37,6 +37,8 @@ from tests.search.engines import search_engine
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.seeds import first_quick
 
+pytestmark = pytest.mark.process
+
 OPTIONS = UpOptions(shards=1)
 
 

@@ -21,6 +21,8 @@ from tests.control.snapshots.stock_server import LIBRARY, connect
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.programs import run_azimuth
 
+pytestmark = pytest.mark.process
+
 PASSWORD = "a-password-of-some-length"
 COMMAND_BYTES_MAX = 2000
 CONTENTS = {

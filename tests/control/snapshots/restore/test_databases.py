@@ -16,6 +16,8 @@ from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.control.snapshots.fake_cluster import COMMAND_BYTES_MAX, fake_launcher, use_as_cluster
 from tests.control.snapshots.stock_server import Valkey, connect, fill_with_everything
 
+pytestmark = pytest.mark.process
+
 
 def client_of(server: Valkey, database: int) -> Any:
     return connect(unix_socket_path=str(server.door), db=database)

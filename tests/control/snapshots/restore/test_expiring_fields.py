@@ -13,6 +13,8 @@ from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
 from tests.support.stock_engine import redis8_binary
 
+pytestmark = pytest.mark.process
+
 FIELDS = {b"field-%d" % number: os.urandom(20) for number in range(100)}
 FAR_MS = 2**45
 in_both_ways = pytest.mark.parametrize("command_bytes_max", [1 << 20, 300], ids=["whole", "in parts"])

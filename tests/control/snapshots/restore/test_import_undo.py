@@ -15,6 +15,8 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
 from tests.control.snapshots.stock_server import LIBRARY
 
+pytestmark = pytest.mark.process
+
 KEYS = 205
 LATER_MS = 1 << 45
 OTHER_LIBRARY = LIBRARY.replace("return 1", "return 2")

@@ -12,6 +12,8 @@ from azimuth.cluster.control.snapshots.restore import large_values, run
 from tests.control.snapshots.fake_cluster import COMMAND_BYTES_MAX, fake_launcher, use_as_cluster
 from tests.control.snapshots.stock_server import Valkey, fill_with_everything
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture
 def source(valkey: Callable[..., Valkey]) -> Valkey:

@@ -26,6 +26,8 @@ from tests.control.snapshots.stock_server import Valkey, connect, fill_with_ever
 from tests.support.importing import import_file
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.process
+
 MakeValkey = Callable[..., Valkey]
 
 

@@ -18,6 +18,8 @@ from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
 from tests.control.snapshots.sample_snapshots import make_set
 from tests.control.snapshots.stock_server import Valkey, fill_with_everything
 
+pytestmark = pytest.mark.process
+
 AT_MS = 1 << 45
 PASSING = ("soon", "set", "hash", "small")  # each engine dumps a large set or hash in another order
 

@@ -11,6 +11,8 @@ from azimuth.cluster.control.snapshots.restore import new_cluster, run
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
 from tests.rdb.samples import rdb_file, record, strings
 
+pytestmark = pytest.mark.process
+
 
 @pytest.fixture
 def seed_two_files(tmp_path, monkeypatch):
