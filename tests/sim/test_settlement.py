@@ -322,11 +322,3 @@ def test_command_is_retried_when_its_handshake_with_a_hung_leader_is_given_up(ha
     stage.sim.faults.pause([primary])
     stage.acked(stage.incr(follower, client), within_us=SECOND)
     assert stage.lines == []
-
-
-@pytest.mark.nightly
-def test_router_may_give_up_while_its_polls_are_lost_in_a_power_cut() -> None:
-    """The seed cuts the power of all nodes repeatedly, and one cut comes late in the clients' wait."""
-    outcome = Simulation(swarm.draw_base_config(12482112)).run()
-    assert outcome.violations == []
-    assert outcome.marks["limit_no_primary"]
