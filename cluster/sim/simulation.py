@@ -471,8 +471,9 @@ class Simulation(SimCluster):
         return is_right or machine not in self.machines_in_order
 
     def _settled(self) -> bool:
-        # Wait for replacements, except of a new member that refuses to start: an operator would abandon it.
-        return all(newcomer.corrupt for newcomer in self.replacing) and self._shards_settled()
+        # Wait for replacements. An operator would abandon a change in which a new member refuses to start.
+        abandoned = {newcomer.shard for newcomer in self.replacing if newcomer.corrupt}
+        return all(newcomer.shard in abandoned for newcomer in self.replacing) and self._shards_settled()
 
     def _is_settled(self, shard: ShardId) -> bool:
         """Return whether the shard has a primary, and all its usable members are at the same position."""
