@@ -133,6 +133,15 @@ async def open_transactions(server: Server) -> int:
     return await count_disconnected(await server.connect(100), queue)
 
 
+async def transactions_of_short_arguments(server: Server) -> int:
+    async def queue(client: Client) -> None:
+        client.send("MULTI")
+        client.send("EXISTS", *["ab"] * 1000, times=100)
+        await client.expect(b"+OK\r\n" + b"+QUEUED\r\n" * 100)
+
+    return await count_disconnected(await server.connect(40), queue)
+
+
 async def slow_subscribers(server: Server) -> int:
     *subscribers, publisher = await server.connect(31)
     for subscriber in subscribers:

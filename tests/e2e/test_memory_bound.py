@@ -27,7 +27,12 @@ SERVED = (  # backpressure alone must handle these
     client_loads.large_writers,
     client_loads.pipelining_writers,
 )
-EXCESSIVE = (client_loads.stalled_readers, client_loads.open_transactions, client_loads.slow_subscribers)
+EXCESSIVE = (
+    client_loads.stalled_readers,
+    client_loads.open_transactions,
+    client_loads.transactions_of_short_arguments,
+    client_loads.slow_subscribers,
+)
 
 
 @contextmanager

@@ -309,3 +309,20 @@ def test_node_pauses_beyond_the_budget_and_disconnects_only_if_that_does_not_hel
     world.run(2 * SECOND)
     assert not budget.flow.is_full and (budget.evicted == 0) == do_read
     assert bystander.call("GET", "k") == VALUE
+
+
+def test_evicted_clients_transaction_is_freed_at_once_and_cannot_run_in_part(world) -> None:
+    member = world.primary()
+    budget, client = member.node.clients.memory_budget, world.client(member)
+    client.send("MULTI")
+    client.send("SET", "first", VALUE)
+    world.run_until(lambda: client.replies == [b"OK", b"QUEUED"])
+    client.session.output.abort = lambda: None  # the native path reports the close later
+    budget.bytes_max = 100 * KB
+    budget.on_growth(client.session)
+    budget.evict_if_overrun()
+    assert budget.evicted == 1 and client.session.transactions.current.size == 0
+    client.send("SET", "second", "v")
+    client.send("EXEC")
+    world.run(50_000)
+    assert world.client(member).call("EXISTS", "second") == 0

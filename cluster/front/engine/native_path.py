@@ -22,6 +22,7 @@ from azimuth.cluster.front.engine.multiplexing import MultiplexedUpstreams
 from azimuth.cluster.front.engine.native_commands import native_commands
 from azimuth.cluster.front.engine.native_core import (
     ClientState,
+    Core,
     Kind,
     LostReplies,
     MemoryLimits,
@@ -83,10 +84,11 @@ class NativeBudget(Protocol):
     """The memory budget of the clients (node/clients/memory_budget.py)."""
 
     on_measured: Subscribers[[]]  # notified when `native_limits` may have changed other than by C's growth
-    native_pending_bytes: Callable[[], int]  # see `Core.pending_bytes`
+    native_core: Core | None  # whose `pending_bytes` count against the budget
 
     @property
     def native_limits(self) -> MemoryLimits: ...
+    def evict_if_overrun(self) -> None: ...
     def on_native_growth(self, session: object, held_bytes: int) -> None:
         """Record that the memory that C holds for `session` has grown to `held_bytes`."""
         ...
@@ -182,7 +184,7 @@ class NativePath:
         self._last_update = (0, 0, 0)  # last passed to the core: committed, end of the lease, proven
         self._settling: list[tuple[int, Receiver]] = []
         self._memory_limits: MemoryLimits | None = None  # as C has them
-        host.memory_budget.native_pending_bytes = self.core.pending_bytes
+        host.memory_budget.native_core = self.core
         host.memory_budget.on_measured.add(self._pass_memory_limits)
         self._pass_memory_limits()
         io.start(self._turn)
@@ -454,6 +456,7 @@ class NativePath:
             client = self.clients.get(number)
             if client is not None:  # an earlier event may have closed this client
                 client.on_event(unread, backpressured=backpressured, ended=ended, lost=lost)
+                self._host.memory_budget.evict_if_overrun()
         self.upstreams.handle_events()  # again, because `take_events` has reset the wakeup
         self.core.end_events()
 

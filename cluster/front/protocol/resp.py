@@ -61,7 +61,7 @@ class Command(NamedTuple):
 # One log entry must reach the other zones without delaying heartbeats for an election timeout, even on a busy
 # machine. benchmarks/large_values.py measures that.
 COMMAND_BYTES_MAX: Final = 8 << 20
-ARGUMENT_OVERHEAD_BYTES: Final = 48  # the memory of a parsed argument, besides its bytes
+ARGUMENT_OVERHEAD_BYTES: Final = 64  # the memory of a parsed argument and its reference, besides its bytes
 
 
 @dataclass(frozen=True, slots=True)

@@ -249,6 +249,8 @@ class Pipeline:
     def take_turn(self) -> None:
         self._work_in_turn = 0
         call_for(self._client, self._resume_from, Stall.TURN)
+        # The input was counted as it arrived, but a transaction keeps its arguments, which are much larger.
+        call_for(self._client, self._output.memory.add, GROWTH_BYTES_MIN)
 
     def _resume_from(self, stall: Stall) -> None:
         if self.stall is stall:

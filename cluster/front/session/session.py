@@ -15,7 +15,7 @@ from azimuth.cluster.front.commands.tracking_redirect import Relay
 from azimuth.cluster.front.engine.client_errors import call_for, contained
 from azimuth.cluster.front.engine.forwarding import LeaderFront, returned_reply
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
-from azimuth.cluster.front.engine.memory_meter import FlowControl, MemoryMeter
+from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, FlowControl, MemoryMeter
 from azimuth.cluster.front.engine.native_core import ClientProfile
 from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, greeting
 from azimuth.cluster.front.engine.pubsub import Subscriptions
@@ -422,6 +422,7 @@ class Session:
             self.watch.is_lost = watch_lost or (open_lane is None and not self.lanes.is_at_leader)
         if queued is not None:
             self.transactions.restore(queued)
+            self.memory.add(GROWTH_BYTES_MIN)  # parsed commands are much larger than in C
 
     # -- the interfaces `Client` and `Listener` ------------------------------------------------------------
 

@@ -171,6 +171,12 @@ class TransactionCommands:
         self.current = None
         self._watch.clear()
 
+    def release_queued(self) -> None:
+        """Discard the commands of the open transaction, if there is one, and make its EXEC abort."""
+        if self.current is not None:
+            self.current = Transaction(self.bytes_max)  # a new one, which no pending probe can revive
+            self.current.failed = self.current.is_invalid = True
+
     def release_answered(self) -> None:
         """Release the last EXEC and its transaction. The caller must ensure that it is not retried."""
         self._retryable = None

@@ -18,7 +18,6 @@ Only clients that hold at least `GROWTH_BYTES_MIN` are tracked, so the work does
 ordinary clients. Time is counted in sweeps and polls, so a node that was suspended disconnects nobody for it.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -29,7 +28,7 @@ from azimuth.cluster.front.engine.memory_meter import (
     WINDOW_BYTES_MAX,
     FlowControl,
 )
-from azimuth.cluster.front.engine.native_core import MemoryLimits
+from azimuth.cluster.front.engine.native_core import Core, MemoryLimits
 from azimuth.cluster.front.session.memory_usage import MemoryUsage, memory_usage
 from azimuth.cluster.front.session.pipeline import Stall
 from azimuth.cluster.front.session.session import Session
@@ -51,6 +50,7 @@ PAUSE_US_MAX: Final = 1_000_000
 PAUSE_US_PER_S: Final = 100_000  # how fast a used pause becomes available again
 POLL_US: Final = 2_000  # between measurements, while clients or lanes wait
 POLL_US_PER_ACCOUNT: Final = 100  # so that measuring takes a bounded share of the time
+TOO_MUCH_MEMORY: Final = "clients hold too much memory"
 
 
 @dataclass(slots=True)
@@ -77,7 +77,7 @@ class MemoryBudget:
         self.evicted = 0  # clients since the node started
         self.flow = FlowControl()
         self.on_measured = Subscribers[[]]()
-        self.native_pending_bytes: Callable[[], int] = lambda: 0  # set by the native path
+        self.native_core: Core | None = None  # set by the native path
         self._host = host
         self._log = log
         self._accounts: dict[Session, _Account] = {}
@@ -99,9 +99,13 @@ class MemoryBudget:
         return int(self.bytes_max * ADMITTED_FRACTION) + self._exempt_bytes - self._claimed_bytes
 
     @property
+    def _native_pending_bytes(self) -> int:
+        return 0 if self.native_core is None else self.native_core.pending_bytes()
+
+    @property
     def _room_bytes(self) -> int:
         """How much more memory large transfers may reserve."""
-        return self._unclaimed_bytes - self.native_pending_bytes()
+        return self._unclaimed_bytes - self._native_pending_bytes
 
     # -- events ------------------------------------------------------------------------------------------
 
@@ -120,6 +124,15 @@ class MemoryBudget:
         if account is None or held_bytes > account.held_bytes:
             self._record(session, held_bytes)
             self._schedule_check_if_short()
+
+    def evict_if_overrun(self) -> None:
+        """Disconnect clients now if they are far beyond the budget. The caller must call this between two
+        clients if it handles many in one iteration of the event loop."""
+        overrun_bytes = self.bytes_max * OVERRUN_FRACTION
+        if self.held_bytes > overrun_bytes:
+            self._measure(0)
+            if self.held_bytes > overrun_bytes:
+                self._evict_largest(list(self._accounts), self.bytes_max, TOO_MUCH_MEMORY)
 
     def on_closed(self, session: Session) -> None:
         session.memory.is_closed = True
@@ -222,7 +235,7 @@ class MemoryBudget:
         self._evict_largest(stalled, self.bytes_max // STALLED_SHARE, "stalled clients hold too much memory")
         can_drain = self.held_bytes <= min(self.bytes_max + unsent_bytes, self.bytes_max * OVERRUN_FRACTION)
         if not (can_drain and self._pause_left_us):
-            self._evict_largest(list(self._accounts), self.bytes_max, "clients hold too much memory")
+            self._evict_largest(list(self._accounts), self.bytes_max, TOO_MUCH_MEMORY)
         largest_bytes = max((account.held_bytes for account in self._accounts.values()), default=0)
         self._exempt_bytes = max(0, largest_bytes - self.bytes_max // LARGEST_SHARE)
         self._update_flow()
@@ -240,7 +253,7 @@ class MemoryBudget:
     def _measure(self, seconds: int) -> tuple[int, bool]:
         """Update all accounts, and end the reservations that are not in use. Returns the size of the unsent
         output, and whether any client is in a transfer whose end will free memory."""
-        unsent_bytes, is_any_active = 0, self.native_pending_bytes() > self.bytes_max // RECHECK_SHARE
+        unsent_bytes, is_any_active = 0, self._native_pending_bytes > self.bytes_max // RECHECK_SHARE
         for session, account in list(self._accounts.items()):
             usage = memory_usage(session)
             progress = usage.transferred_bytes - account.transferred_bytes
@@ -286,6 +299,7 @@ class MemoryBudget:
     def _evict(self, session: Session) -> None:
         self.evicted += 1
         self.on_closed(session)
+        session.transactions.release_queued()  # the connection is reported as closed only later
         if session.farewell and not session.output.is_backpressured:
             session.kill()  # or the node that forwards its commands would send the same reads again
         else:
