@@ -168,6 +168,13 @@ class NoChecks:
         return lambda *_: LinkObserver() if name == "observe_link" else None
 
 
+def disable_checks(sim: Simulation) -> None:
+    checks = NoChecks()
+    sim.network.on_sent, sim.network.on_delivered = checks.on_sent, checks.on_delivered
+    for machine in sim.machines.values():
+        machine.watcher = checks
+
+
 def changed_entry(rng: random.Random, original: PeerMessage) -> PeerMessage | None:
     """Return a copy of `original` in which one entry has another payload or kind, and which commits its
     entries. Returns None if `original` has no entries, or the codec refuses the result."""
@@ -204,8 +211,7 @@ def check_messages(rng: random.Random, *, changes_entries: bool = False) -> list
         sim.world.broken = True
 
     sim.on_bug = on_bug
-    for machine in sim.machines.values():
-        machine.watcher = NoChecks()
+    disable_checks(sim)
     changes_raft, receive = not rng.randrange(3), Node.on_peer_messages
 
     def receive_with_copy(node: Node, sender: NodeId, messages) -> None:

@@ -17,7 +17,7 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
 from azimuth.cluster.shard.stream import encode_effects, extend_crc
 from azimuth.cluster.sim.model.parser import pack
-from tests.fuzz.peer_port import NoChecks
+from tests.fuzz.peer_port import disable_checks
 from tests.shard.snapshot.follower import LEADER, Follower
 from tests.shard.snapshot.harness import CLUSTER
 from tests.sim.regressions.stage import SECOND, Stage
@@ -194,9 +194,9 @@ def test_engine_that_repeated_forgeries_have_stopped_serves_again_when_they_end(
 @pytest.mark.parametrize("native", [False, True])
 def test_follower_with_a_forged_entry_stops_serving_and_installs_a_new_snapshot_of_the_leader(native) -> None:
     stage = Stage("register", snapshot_bytes=1 << 30, native=native)
-    for machine in stage.sim.machines.values():
-        machine.watcher = NoChecks()
-    stage.allow(lambda violation: violation.kind == "uncommitted_reply")  # that check needs the watchers
+    disable_checks(stage.sim)
+    # These two checks need the observations of the disabled ones.
+    stage.allow(lambda violation: violation.kind in ("uncommitted_reply", "unproven_reply"))
 
     def script() -> None:
         stage.acked(stage.set())

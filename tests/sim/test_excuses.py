@@ -23,8 +23,8 @@ from azimuth.cluster.sim.subjects import azimuth as subject
 from azimuth.cluster.sim.workloads.history import LOST_WRITE, Op, Result
 from azimuth.cluster.wal.recovery import Recovery
 from tests.sim.checkers.support import story
+from tests.sim.forwarding_stage import connect_through_follower, plain_stage
 from tests.sim.regressions.stage import MS, SECOND, Stage
-from tests.sim.test_settlement import connect_through_follower, plain_stage
 
 THREE_MESSAGES = "2-3 PUBLISH a = 1\n4-5 PUBLISH b = 1\n6-7 PUBLISH c = 1"
 

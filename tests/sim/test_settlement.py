@@ -20,7 +20,8 @@ from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Result
-from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage
+from tests.sim.forwarding_stage import connect_through_follower, plain_stage
+from tests.sim.regressions.stage import MS, SECOND, SHARD
 
 pytestmark = pytest.mark.nightly
 
@@ -87,21 +88,6 @@ def test_some_seeds_interrupt_forwarded_writes_with_every_kind_of_command() -> N
         one.kind for run in runs for one in run.workloads
     }
     assert any(run.snapshot_bytes for run in runs)
-
-
-def plain_stage(kind: str = "counter", **settings) -> Stage:
-    return Stage(kind, plain=True, op_timeout_us=8 * SECOND, **settings)
-
-
-def connect_through_follower(stage: Stage) -> tuple[ScriptClient, Machine, Machine, Machine]:
-    """Return a client whose connection is bound, its node, the primary, and the third node."""
-    primary, client = stage.primary(), stage.client()
-    client.router = stage.sim.drivers[0].client.router
-    follower, other = stage.others(primary)
-    stage.go(100 * MS)
-    (kind,) = stage.sim.workloads
-    stage.acked(stage.begin(kind, stage.workload(kind).final_reads()[0], follower, client))
-    return client, follower, primary, other
 
 
 def drop_replies(primary: Machine) -> None:

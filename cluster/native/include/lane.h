@@ -116,7 +116,7 @@ struct Lane {
     /* To the engine */
     Batch gathered, last_batch; /* the next batch, and the one that was flushed last */
     uint64_t last_batch_first;  /* the number of the first reply to `last_batch` */
-    int commands_since_role;
+    size_t commands_since_role;
     size_t bytes_since_role;
     bool has_script_since_role; /* or a transaction */
     bool has_unsent_numbered;   /* `gathered` has a numbered command */

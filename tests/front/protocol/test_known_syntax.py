@@ -92,6 +92,7 @@ def documented_forms(binary):
     )
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("find_binary", [valkey_binary, conda_valkey_binary, redis8_binary])
 def test_engine_documents_no_unknown_argument(find_binary):
     if (binary := find_binary()) is None:

@@ -32,6 +32,8 @@ from azimuth.cluster.sim.scenario.schema import (
 )
 from azimuth.cluster.sim.workloads.base import Setup
 
+pytestmark = pytest.mark.nightly
+
 ROOT = Path(__file__).resolve().parents[3]
 REFERENCE = ROOT / "docs" / "reference" / "scenario-files.md"
 FOLDER = ROOT / "scenarios"
