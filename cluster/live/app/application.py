@@ -40,8 +40,10 @@ from azimuth.cluster.live.harness.result import STEP_MS, Record
 from azimuth.cluster.live.load_balancer import Address, LoadBalancer, Tls
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.runtime.security.tls import Identity
+from azimuth.cluster.sim.kernel.environment import BUG
 from azimuth.cluster.sim.result.verdict import Check, Verdict
 from azimuth.cluster.sim.scenario.schema import APP, Target
+from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.types import ShardId
 
@@ -89,6 +91,7 @@ class UserApplication:
         self._classify: Callable[[Sequence[bytes]], CommandKind] | None = None  # once the cluster runs
         self._cleanup = ExitStack()
         self._program: Program | None = None
+        self._router: TemporaryRouter | None = None
         self._early_exit: ProgramExit | None = None  # set if the program ended before the steps
 
     def prepare(self, cluster: LiveCluster) -> None:
@@ -119,7 +122,7 @@ class UserApplication:
             gather_primaries(cluster, on_phase)
         if self._has_router:
             arguments = [] if cluster.timeouts.router is None else cluster.timeouts.router.arguments()
-            router = self._cleanup.enter_context(TemporaryRouter(cluster.launcher, *arguments))
+            router = self._router = self._cleanup.enter_context(TemporaryRouter(cluster.launcher, *arguments))
             address = self._listen(lambda: [router.address])
             self._variables = variables_of(cluster, address) | {"AZIMUTH_NODES": "{}:{}".format(*address)}
         else:
@@ -169,6 +172,8 @@ class UserApplication:
             "timeline": timeline(app.traffic, Period(record.began_us, record.ended_us), STEP_MS),
             "check": self._run_check(record, on_phase),
         }
+        bugs = [] if self._router is None else self._router.bugs()
+        record.violations += [Violation(BUG, "", f"the program's router {text}") for text in bugs]
 
     def _run_check(self, record: Record, on_phase: Progress) -> dict[str, Any] | None:
         """Run the check and return its JSON. Returns None if there is none, or the program never began."""
