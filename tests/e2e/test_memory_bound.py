@@ -9,12 +9,14 @@ import psutil
 import pytest
 import redis
 
-from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.local.up import UpOptions, down
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.runtime.config import Limits
 from tests.e2e import client_loads
 from tests.e2e.client_loads import KEY, MB, VALUE, Load, Server, measure
+from tests.e2e.small_logs import NODES
+from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_in_cgroup
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S
 
@@ -54,10 +56,16 @@ def serving(place: str, *, tls: bool) -> Iterator[tuple[Server, list[psutil.Proc
         if place == "router":
             address = stack.enter_context(TemporaryRouter(launcher)).address
             processes.append(listener_at(address))
-        authority = str(launcher.config.tls_in(launcher.directory) / "ca.crt") if tls else None
-        with redis.Redis(*address, socket_timeout=DEADLINE_S, ssl=tls, ssl_ca_certs=authority) as client:
-            client.set(KEY, VALUE)
-        yield Server(address, ssl.create_default_context(cafile=authority) if tls else None), processes
+        yield prepared_server(cluster, address, tls=tls), processes
+
+
+def prepared_server(cluster: RunningCluster, address: tuple[str, int], *, tls: bool) -> Server:
+    """Store the value that the loads read, and return the server at `address`."""
+    launcher = cluster.launcher
+    authority = str(launcher.config.tls_in(launcher.directory) / "ca.crt") if tls else None
+    with redis.Redis(*address, socket_timeout=DEADLINE_S, ssl=tls, ssl_ca_certs=authority) as client:
+        client.set(KEY, VALUE)
+    return Server(address, ssl.create_default_context(cafile=authority) if tls else None)
 
 
 def listener_at(address: tuple[str, int]) -> psutil.Process:
@@ -85,6 +93,22 @@ def check(loads: tuple[Load, ...], place: str, *, tls: bool) -> None:
 @pytest.mark.feature("operate/memory")
 def test_slow_tls_readers_are_slowed_down_within_the_budget() -> None:
     check((client_loads.slow_readers,), "router", tls=True)
+
+
+@pytest.mark.skipif(parent_cgroup() is None, reason="needs a writable memory cgroup in AZIMUTH_TEST_CGROUP")
+def test_primary_with_512_mb_and_no_setting_survives_all_loads() -> None:
+    with memory_cgroups(NODES, 512 * MB) as cgroups, TemporaryClusters() as temporary:
+        launcher = temporary.launcher()
+        make_anywhere(launcher, UpOptions(shards=1, plain=True, tls=True, election_timeout_ms=(3000, 6000)))
+        down(launcher)
+        for node, cgroup in cgroups.items():
+            start_in_cgroup(launcher, node, cgroup)
+        launcher.wait_serving()
+        with closing(RunningCluster(launcher)) as cluster:
+            server = prepared_server(cluster, cluster.address(cluster.primary()), tls=True)
+            disconnected = [measure(load, server, [])[1] for load in SERVED + EXCESSIVE]
+        assert [oom_kills(cgroup) for cgroup in cgroups.values()] == [0, 0, 0]
+        assert not any(disconnected[: len(SERVED)])
 
 
 @pytest.mark.parametrize("place", ["primary", "follower", "router"])
