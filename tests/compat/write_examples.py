@@ -175,6 +175,9 @@ class Examples:
         self._rng = rng
         self._has_databases = has_databases
         self._numbers = itertools.count()
+        # With a search module, some engines stay in the destination of MOVE. The nodes refuse it on those.
+        probe = ["SET probe 1", "MOVE probe 1", "DEL probe", "SELECT 0", "FLUSHALL"]
+        self._keeps_database = stock.call([tuple(line.encode().split()) for line in probe])[2] == b":0\r\n"
 
     def of_all_templates(self) -> list[Example]:
         """Return an example of each template that the cluster's databases allow, apart from `FLUSHES`."""
@@ -186,7 +189,9 @@ class Examples:
         return [self._first_with_effect([(it, _SETUP)]) for it in templates if self._is_allowed(it.command)]
 
     def _is_allowed(self, command: str) -> bool:
-        return self._has_databases or not re.search(r"\b(MOVE|SWAPDB|DB)\b", command)
+        if re.search(r"\b(MOVE|DB)\b", command):
+            return self._has_databases and self._keeps_database
+        return self._has_databases or "SWAPDB" not in command
 
     def _draws(self, text: str) -> Iterator[tuple[Template, list[str]]]:
         """Yield instances of a template of random_writes.py, each with an instance of its setup."""

@@ -35,13 +35,13 @@ def assert_covers_the_engine(servers, calls):
     assert "get" not in commands
     covered = {name for call in calls for name in call.example.command_names()}
     with ExitStack() as stack:
-        client = servers.connect(stack, servers.forwarder_address())
+        client = servers.connect(stack, servers.own_address(servers.cluster.primary()))
         replies = {
             name: client.call([(b"MULTI",), words, (b"DISCARD",)])[1]
             for name, words in commands.items()
             if name not in covered
         }
-    refusals = (b" is refused", b"cluster support disabled")
+    refusals = (b" is refused", b" are refused", b"cluster support disabled")
     missing = {name: reply for name, reply in replies.items() if not any(it in reply for it in refusals)}
     assert missing == {}, "these commands need a template in tests/compat/write_examples.py"
 

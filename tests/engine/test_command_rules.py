@@ -34,7 +34,7 @@ from tests.support.stock_engine import redis8_binary, stock_engine, valkey_binar
 
 pytestmark = pytest.mark.process
 
-HAS_MODULES = all(Path(path).is_file() for path in (modules.JSON, modules.BLOOM))
+HAS_MODULES = all(Path(path).is_file() for path in modules.ALL)
 LIBRARY = (
     b"#!lua name=lib\nredis.register_function('f', function(_, args) return redis.pcall(unpack(args)) end)"
 )
@@ -55,7 +55,7 @@ class EntryPoints:
         self._filter = CommandFilter(scope, table, links, Mock(), publishes=False)
 
     def python(self, words):
-        command = limit_effects(Command(words, encode_command(words)))
+        command = limit_effects(Command(words, encode_command(words)), self.table)
         spec = self.table.lookup(command.args)
         if spec.disposition is Disposition.REFUSED:
             raise Err(spec.refusal)
@@ -109,8 +109,8 @@ class EntryPoints:
 
 @pytest.fixture(scope="module")
 def engines():
-    """The entry points for an engine with RedisJSON, for one with valkey-json, and for the first one with the
-    rules of Valkey 9.0.1.
+    """The entry points for an engine with RedisJSON, for one with valkey-json, for the first one with the
+    rules of Valkey 9.0.1, and for a plain cluster with a search module and the rules of Valkey 9.1.0.
 
     If valkey-json is not built, RedisJSON without JSON.NUMPOWBY gets its rules, and can run their Lua.
     """
@@ -123,11 +123,15 @@ def engines():
 
         first = start(modules.JSON, modules.BLOOM) if HAS_MODULES else start()
         second = start(modules.VALKEY_JSON) if modules.VALKEY_JSON else first
+        last = start(modules.SEARCH) if HAS_MODULES else first
         commands = [command for command in second.call(b"COMMAND") if command[0].lower() != b"json.numpowby"]
         yield [
             EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"))),
             EntryPoints(second, CommandTable.from_engine(commands)),
             EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"), version="Valkey 9.0.1")),
+            EntryPoints(
+                last, CommandTable.from_engine(last.call(b"COMMAND"), together=True, version="Valkey 9.1.0")
+            ),
         ]
 
 

@@ -88,7 +88,7 @@ def sent_by_c(front, args):
 def sent_by_python(table, args):
     """Return what Python sends the engine for `args`, or None if it does anything else first."""
     try:
-        command = limit_effects(Command(args, encode_command(args)))
+        command = limit_effects(Command(args, encode_command(args)), table)
         spec = table.lookup(command.args)
         slot = spec.slot(command.args)
     except ReplyError:

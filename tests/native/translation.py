@@ -37,7 +37,7 @@ def run_in_python(table, args):
     try:
         spec = table.lookup(args)
         slot = spec.slot(args)
-        command = limit_effects(Command(args, encode_command(args)))
+        command = limit_effects(Command(args, encode_command(args)), table)
     except ReplyError as error:
         return error
     if spec.disposition not in (Disposition.PLAIN, Disposition.BLOCKING) or slot not in (None, SERVED_SLOT):

@@ -83,6 +83,13 @@ def _logs_float_increment_as_hset(table: CommandTable) -> bool:
     return _has_field_expiry(table) and (is_affected_redis or _overwrites_expired_fields_silently(table))
 
 
+def _stays_in_destination_database(table: CommandTable) -> bool:
+    """Return whether a connection stays in the destination's database after MOVE or COPY. That happens if a
+    module gets keyspace events, as the search modules do (valkey#4024)."""
+    has_databases = "copy" in table.specs and table.specs["copy"].together
+    return has_databases and "ft.search" in table.specs and (8, 1) <= _version(table, "Valkey") < (9, 1, 1)
+
+
 def _has_redis_json(table: CommandTable) -> bool:
     return "json.numpowby" in table.specs
 
@@ -130,6 +137,16 @@ _huge_filter: Final = partial(Example, error="would allocate")
 
 # -- rules that need several rows, because C or Python recognizes their commands differently ---------------
 
+_other_database: Final = partial(
+    Refusal,
+    reason="Other clients of the connection, and the replicas, would go on in the destination's database.",
+    message="MOVE and COPY with DB are refused, because this version of Valkey mixes up databases when a "
+    "search module is loaded; upgrade it to 9.1.1 or newer",
+    exempt=_ABOUT_CALLS,
+    engine=_stays_in_destination_database,
+    applies=write_guards.names_database,
+    lua=_lua("lua/refusals/other_database.lua"),
+)
 _several_fields: Final = partial(
     Replacement,
     reason="A field that is expired but not yet removed counts on a replica. Only live fields are logged.",
@@ -173,6 +190,18 @@ RULES: Final[tuple[CommandRule, ...]] = (
         lua=_lua("lua/refusals/time_mark.lua"),
         native=Rule.SPUBLISH,
         examples=(Example(f"SPUBLISH {MARK_PREFIX}c1 1", error="reserved for the nodes"),),
+    ),
+    # -- commands that some engines execute wrongly --
+    _other_database(
+        name="MOVE beside a search module",
+        commands=("move",),
+        examples=(Example("MOVE k 1", _HASH, error="mixes up databases"),),
+    ),
+    _other_database(
+        name="COPY with DB beside a search module",
+        commands=("copy",),
+        native_options=(b"db",),
+        examples=(Example("COPY k {k}2 REPLACE DB 1", _HASH, error="mixes up databases"),),
     ),
     # -- values that the cluster must not hold --
     Refusal(

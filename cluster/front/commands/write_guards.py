@@ -101,3 +101,8 @@ def with_empty_range(args: Sequence[bytes]) -> list[bytes]:
 def with_syntax_error(args: Sequence[bytes]) -> list[bytes]:
     """Return the call with unknown options at its end. The command must end with options, not with values."""
     return [*args, b"azimuth.probe", b"azimuth.probe", b"azimuth.probe"]
+
+
+def names_database(args: Sequence[bytes]) -> bool:
+    """Return whether MOVE or COPY names a database for its destination."""
+    return args[0].lower() == b"move" or b"db" in last_options(args, 3, {b"db": 1})

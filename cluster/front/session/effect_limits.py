@@ -8,24 +8,28 @@ from typing import Final
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands import effect_guards, rule_table
 from azimuth.cluster.front.commands.rule import CommandRule, EffectLimit, EntryPoint, Refusal
+from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_command, strict_integer
 from azimuth.cluster.lua_files import load_lua
 
 _RULES: Final = {
-    name.encode(): rules
+    name.encode(): limits
     for name, rules in rule_table.by_command(CommandRule, EntryPoint.PYTHON).items()
-    if any(isinstance(rule, Refusal | EffectLimit) for rule in rules)
+    if (limits := [rule for rule in rules if isinstance(rule, Refusal | EffectLimit)])
 }
 _POP_IS_TOO_LARGE: Final = load_lua(__file__, "pop_size.lua")
 
 
-def limit_effects(command: Command) -> Command:
+def limit_effects(command: Command, table: CommandTable | None) -> Command:
     """Lower or add a command's COUNT if needed, so that its replicated writes fit into one Raft log entry.
 
     Returns the command to execute. Raises Err if a rule refuses the command, or if no COUNT can make the
-    writes fit. Invalid arguments are left for the engine to report.
+    writes fit. Invalid arguments are left for the engine to report. `table` has the engine's commands. Until
+    it is known, no command is executed, and the rules for particular engines are left out.
     """
     for rule in _RULES.get(command.args[0].lower(), ()):
+        if rule.engine is not None and (table is None or not rule.engine(table)):
+            continue
         if isinstance(rule, Refusal) and rule.applies is not None and rule.applies(command.args):
             raise Err(rule.message)
         if isinstance(rule, EffectLimit) and rule.limit is not None and (args := rule.limit(command.args)):

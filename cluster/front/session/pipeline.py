@@ -238,7 +238,7 @@ class Pipeline:
 
     def _dispatch(self, command: Command) -> None:
         try:
-            self.handler.dispatch(limit_effects(command))
+            self.handler.dispatch(limit_effects(command, self._host.table))
         except ReplyError as error:
             # A standalone client or a router sends its whole pipeline again after these errors. So the
             # commands behind this one must fail too, instead of waiting until they can run.

@@ -61,11 +61,11 @@ def pack(words: Sequence[bytes]) -> bytes:
     return raw
 
 
-def _check_limits(words: Words, raw: bytes, keys: Sequence[bytes]) -> None:
+def _check_limits(words: Words, raw: bytes, keys: Sequence[bytes], table: CommandTable) -> None:
     """Raise CannotFollow if the node would refuse the command from a client."""
     _check_value_size(words)
     try:
-        limit_effects(Command(words, raw))
+        limit_effects(Command(words, raw), table)
     except Err as error:
         raise CannotFollow(f"{describe(words[0], keys)} exceeds a limit: {error}") from None
 
@@ -140,7 +140,7 @@ class CommandFilter:
         if database:
             self._check_database(name, keys, database)
         if spec.name in _LIMITED or len(raw) > VALUE_BYTES_MAX:
-            _check_limits(words, raw, keys)
+            _check_limits(words, raw, keys, self._table)
         if spec.name in RENEWING_NAMES and records_definitions(self._table):
             return pack(command_to_reindex(spec.name, keys[0])), raw
         if spec.name in _ADAPTED or spec.family:

@@ -16,5 +16,5 @@ def publication(channel):
 def test_only_the_channel_that_marks_use_is_refused():
     channel = MarkFormat("c1").command(MarkKind.REGULAR, Archived())[3]
     with pytest.raises(Err, match="reserved for the nodes"):
-        limit_effects(publication(channel))
-    assert limit_effects(publication(b"azimuth.news")).args[1] == b"azimuth.news"
+        limit_effects(publication(channel), None)
+    assert limit_effects(publication(b"azimuth.news"), None).args[1] == b"azimuth.news"

@@ -1,6 +1,7 @@
 """Commands whose effects are much larger than the request are limited or refused."""
 
 from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +12,8 @@ from azimuth.cluster.front.engine.native_path import NATIVE_COMMAND_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_check
 
+TABLE = Mock(specs={"hexpire"})  # of an engine whose hash fields can expire
+
 
 @pytest.fixture(autouse=True)
 def limit_to_ten_entries(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -19,9 +22,9 @@ def limit_to_ten_entries(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def limited(line: str) -> str:
     args = line.encode().split()
-    command = limit_effects(Command(args, encode_command(args)))
+    command = limit_effects(Command(args, encode_command(args)), TABLE)
     assert command.raw == encode_command(command.args)
-    assert limit_effects(command) is command, "a command that waited is limited again"
+    assert limit_effects(command, TABLE) is command, "a command that waited is limited again"
     return b" ".join(command.args).decode()
 
 
