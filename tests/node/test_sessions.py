@@ -74,6 +74,17 @@ def test_tracking_that_a_busy_engine_has_refused_is_switched_on_again(
 
 
 @pytest.mark.nightly
+def test_publish_on_a_replica_is_not_in_doubt_if_only_that_replica_changes_its_role(
+    world: World, replica: Member
+) -> None:
+    client = world.client(replica)
+    client.send("PUBLISH", "news", "m")
+    world.run_until(lambda: bool(replica.node.clients.cross_shard.awaiting_primary))
+    replica.node.lose_lanes()
+    world.run_until(lambda: bool(client.replies))
+    assert client.replies == [0]
+
+
 def test_pipeline_of_publishes_on_a_replica_does_not_crash_the_node(world: World, replica: Member) -> None:
     publisher = world.client(replica)
     publisher.connection.receive(pack(("PUBLISH", "ch", "m")) * 500)

@@ -547,8 +547,7 @@ class Session:
 
         A bound connection is closed in either mode, and its forwarder settles the commands.
         """
-        self.subscriber.on_lanes_lost()
-        self.lanes.close_dedicated()
+        self.close_own_lanes()
         self.replies.lane = self.pipeline.pending_request = None
         if self.closed or not self.replies:
             return
@@ -566,6 +565,12 @@ class Session:
         else:
             self.on_replies_lost(has_write=Effect.WRITE in lost)
             self.pipeline.close_when_drained()
+
+    @contained
+    def close_own_lanes(self) -> None:
+        """Close the engine connections that only this client uses, without failing its commands."""
+        self.subscriber.on_lanes_lost()
+        self.lanes.close_dedicated()
 
     @contained
     def on_engine_lost(self, why: str) -> None:

@@ -690,7 +690,10 @@ class Clients(Part):
             # Skip sessions whose lanes go to another node, unless they also wait for the local engine.
             is_subscribed = self.forwarder is not None and self.forwarder.has_subscriptions(session)
             is_elsewhere = session.lanes.is_at_leader or (is_subscribed and not session.lanes.is_at_primary)
-            if not is_elsewhere or session.replies.waits_on_closed_lane:
+            pipeline = session.pipeline
+            if pipeline.pending_request in self.cross_shard.awaiting_primary and pipeline.binding is None:
+                session.close_own_lanes()  # its reply does not depend on the local engine
+            elif not is_elsewhere or session.replies.waits_on_closed_lane:
                 session.on_engine_lost(why)
 
     def lanes_busy(self) -> bool:
