@@ -146,6 +146,6 @@ def test_trigger_without_its_operation_is_refused():
 
 
 def test_node_detects_its_corrupted_log_and_recovers():
-    outcome = simulate(step(800, "corrupt", "primary:0001", for_ms=200), ms=2000)
+    outcome = simulate(step(800, "corrupt", "primary:0001", for_ms=200), ms=3000)  # longer than a timeout
     assert outcome.result.held
     assert outcome.marks["log_set_aside"] == 1
