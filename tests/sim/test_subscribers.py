@@ -31,7 +31,7 @@ def run(seed: int, kinds: tuple[str, ...], victim: float = 0.6, **fields) -> lis
     return [op for op in outcome.history if op.subscribed_us is not None]
 
 
-@pytest.mark.parametrize("seed", [1])
+@pytest.mark.parametrize("seed", [1, 2, 5, 6])  # about half of all runs lose an uncommitted message
 def test_subscribers_of_a_plain_cluster(seed):
     listeners = run(seed, ("transfer", "isolate", "transfer"), shards=1, plain=True)
     assert any(op.final and op.subscribed_us < 1_000_000 + listeners[0].began_us for op in listeners)
