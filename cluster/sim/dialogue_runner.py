@@ -53,7 +53,7 @@ class DialogueRunner:
 
     @property
     def is_over(self) -> bool:
-        """Whether no further dialogue begins."""
+        """Whether the run has stopped its workloads or made its faults permanent, so no dialogue begins."""
         return not self.sim.accepting or self.sim.faults_are_permanent
 
     def converse(self) -> Dialogue:

@@ -49,7 +49,7 @@ def as_described(newcomer: Machine) -> NodeSpec:
 
 
 class Replacement:
-    """One change of a shard's members, in which each spare machine in `pairs` replaces its member.
+    """A membership change of a shard, in which each spare machine in `pairs` replaces an old member.
 
     The new members stay learners for at least `learning_us`, as if their engines loaded a large data set.
     """
