@@ -218,6 +218,13 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         """Remove and return the keys of other shards that were written while a script was in flight."""
         return parse_all(take(self._front.strays.keys))
 
+    def take_long_name(self) -> bool:
+        """Return whether an effect since the last call may have given expiring fields to a hash with a long
+        name. This frequent call takes no lock, because the caller searches the data only afterwards."""
+        if has_long_name := bool(self._front.has_long_name):
+            self._front.has_long_name = False
+        return has_long_name
+
     def flushed_until(self) -> int:
         """Return the offset after the last FLUSHALL or FLUSHDB in the effects, or 0. This frequent call takes
         no lock, because a flush is recorded before it can commit."""

@@ -2,8 +2,7 @@
 
 Redis logs one HDEL with the hash's whole name for each expired field, and one cycle of its active expiry
 deletes 16,000 fields without interruption. With a long name, that exhausts the memory of every primary in
-turn. Clients cannot create such a hash (front/commands/rule_table.py), but stored data may have one. So the
-primary searches its data in short steps, and its active expiry is off meanwhile.
+turn. So the primary searches its data in short steps, and its active expiry is off meanwhile.
 
 A search begins:
 1. after each promotion. It ends at once if no hash has expiring fields.
@@ -11,8 +10,11 @@ A search begins:
    than `BACKLOG_BYTES_MAX` of effects. Active expiry is turned off shortly before.
 3. when expiry must wait for the log (expiry_pacing.py). Clients also cause that, so such searches take only a
    small share of the time, unless the last search has deleted fields.
+4. when the effects show that such a hash may have got an expiring field, as by HEXPIRE or a slot move. These
+   searches always take only that small share.
 
-Left out: Redis 7.4, which cannot show expired fields.
+If the engine is faster than a search, it may exhaust its memory once. The next primary then begins with a
+search. Left out: Redis 7.4, which cannot show expired fields (front/commands/rule_table.py).
 """
 
 import re
@@ -29,7 +31,7 @@ from azimuth.cluster.shard.expiry_pacing import BACKLOG_BYTES_MAX
 from azimuth.cluster.types import Log
 
 LEAD_MS: Final = 3_000  # longer than an idle node waits between two ticks
-SEARCH_SHARE: Final = 10  # the searches that a backlog causes take at most 1/10 of the time
+SEARCH_SHARE: Final = 10  # the searches that clients cause take at most 1/10 of the time
 _START: Final = (b"0", b"1", b"0")  # the position at which the search of a database begins
 _STEP: Final = load_lua(
     __file__,
@@ -43,6 +45,11 @@ _STEP: Final = load_lua(
 )
 _SHOW_EXPIRED: Final = (b"DEBUG", b"SET-ALLOW-ACCESS-EXPIRED")
 _DATABASE_WITH_EXPIRING_FIELDS: Final = re.compile(rb"(?m)^db(\d+):.*\bsubexpiry=[1-9]")
+# The same effects as in `may_expire_long_name` (cluster/native/c/effects.c), and rarely a value that looks so
+_LONG_NAME_EFFECT: Final = re.compile(
+    rb"(?is)\n(?:hpexpireat|hsetex|restore|(?:rename|renamenx|copy)(?:\r\n.{0,1010}?)??)\r\n\$\d{4}"
+)
+_EFFECT_START_BYTES_MAX: Final = 1040  # of a match
 
 
 class LongNameExpiry:
@@ -61,6 +68,9 @@ class LongNameExpiry:
         self._deleted_fields = 0
         self._earliest_ms: int | None = None  # of the fields in large hashes that this search has seen
         self._rests_until_ms = 0  # a backlog causes no search until then
+        self._has_new_names = False  # since the last search began
+        self._ignores_names_until_ms = 0
+        self._last_effects = b""  # in which a match of `_LONG_NAME_EFFECT` may begin
 
     def update(self) -> bool:
         """Decide `stops_active_expiry` again, and return whether it has changed."""
@@ -79,16 +89,27 @@ class LongNameExpiry:
         if self._wall_ms() >= self._rests_until_ms:
             self._due_ms = 0
 
+    def on_long_name(self) -> None:
+        """Require a search, because a hash with a long name may have got an expiring field."""
+        self._has_new_names = True
+
+    def on_effects(self, data: bytes) -> None:
+        """Look for long names in the next bytes of the effect stream. The native path does that itself."""
+        effects = self._last_effects + data
+        self._has_new_names |= _LONG_NAME_EFFECT.search(effects) is not None
+        self._last_effects = effects[-_EFFECT_START_BYTES_MAX:]
+
     def step(self) -> None:
         """Start the next step if a search is due and no step is under way. The caller must call this on
         every tick at which the primary may delete expired data."""
         if self._lane is not None:
             return
         if self._began_ms is None:
-            if self._due_ms is None or self._wall_ms() < self._due_ms:
+            is_due = self._due_ms is not None and self._wall_ms() >= self._due_ms
+            if not (is_due or (self._has_new_names and self._wall_ms() >= self._ignores_names_until_ms)):
                 return
             self._began_ms, self._databases, self._position = self._wall_ms(), None, _START
-            self._deleted_fields, self._earliest_ms = 0, None
+            self._deleted_fields, self._earliest_ms, self._has_new_names = 0, None, False
         if self._databases is None:
             self._execute([(b"INFO", b"keyspace")], self._on_keyspace)
         else:
@@ -150,7 +171,6 @@ class LongNameExpiry:
         now_ms = self._wall_ms()
         if self._deleted_fields:
             self._log.warning("long_name_fields_expired", fields=self._deleted_fields)
-        self._rests_until_ms = (
-            0 if self._deleted_fields else now_ms + (now_ms - self._began_ms) * SEARCH_SHARE
-        )
+        self._ignores_names_until_ms = now_ms + (now_ms - self._began_ms) * SEARCH_SHARE
+        self._rests_until_ms = 0 if self._deleted_fields else self._ignores_names_until_ms
         self._due_ms, self._began_ms = self._earliest_ms, None

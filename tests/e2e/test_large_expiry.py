@@ -5,6 +5,7 @@ The tests bypass the guards: they give the expiry times to the primary's engine 
 """
 
 import subprocess
+from contextlib import suppress
 
 import pytest
 import redis
@@ -12,7 +13,7 @@ import redis
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
-from tests.support.programs import AZIMUTH, json_output
+from tests.support.programs import AZIMUTH, azimuth_json, json_output
 from tests.support.releases import install_release
 from tests.support.running_cluster import NO_RETRY, RunningCluster
 from tests.support.stock_engine import redis8_binary, valkey_binary
@@ -115,20 +116,17 @@ def test_redis_does_not_log_a_long_name_for_each_expired_field(make_cluster, tri
     cluster = make_cluster(plain=True, engine=redis8_binary())
     wait_for_active_expiry(cluster)
     with client_of(cluster, 3) as client, engine_of(cluster, 3) as engine:
-        with pytest.raises(redis.ResponseError, match="use a shorter name"):
-            client.execute_command("HSETEX", name, "PX", 1, "FIELDS", 1, "field", 1)
         client.hset(name, "kept", 1)
         words = (word for field in range(fields) for word in (field, 1))
-        lifetime_ms = 8_000 if trigger == "later expiry" else 1
+        lifetime_ms = {"later expiry": 8_000, "lazy expiry": 1_500}.get(trigger, 1)
         engine.execute_command("HSETEX", name, "PX", lifetime_ms, "FIELDS", fields, *words)
         client.set("acknowledged", 1)
         if trigger == "backlog":
             engine.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 1)
         elif trigger == "lazy expiry":
-            with pytest.raises(
-                redis.ConnectionError
-            ):  # it deletes all expired fields at once, which is undone
-                client.hrandfield(name)
+            # The read precedes the node's search. It deletes all expired fields at once, which is undone.
+            with suppress(redis.ConnectionError):
+                engine.pipeline(False).execute_command("DEBUG", "SLEEP", 1.5).hrandfield(name).execute()
         else:
             if trigger == "full memory":
                 client.config_set("maxmemory", 1)
@@ -147,6 +145,31 @@ def test_redis_does_not_log_a_long_name_for_each_expired_field(make_cluster, tri
         assert logged_bytes < len(name) * fields * (0.7 if trigger == "backlog" else 0.02)
     wait_for_active_expiry(cluster)
     assert not count_in_logs(cluster, "long_name_expiry_failed")
+
+
+@pytest.mark.skipif(redis8_binary() is None, reason="needs Redis 8: `make tools` installs it")
+@pytest.mark.parametrize("native", ["1", "0"], ids=["native", "python"])
+def test_hash_with_a_long_name_is_restored_and_moved_whole_and_expires_in_groups(
+    make_cluster, monkeypatch, short_path, native
+):
+    monkeypatch.setenv("AZIMUTH_NATIVE", native)
+    cluster, store = make_cluster(shards=2, engine=redis8_binary()), short_path / "store"
+    name, fields = "{b}" + "k" * 50_000, [str(field) for field in range(3_000)]  # in slot 3300
+    with cluster.client() as client:
+        client.hset(name, mapping=dict.fromkeys([*fields, "kept"], 1))
+        client.hexpire(name, 9_000, *fields)
+        before = client.hgetall(name), client.hpexpiretime(name, *fields)
+        azimuth_json(cluster, "snapshot", "create", "long", "--store", str(store))
+        client.delete(name)
+        azimuth_json(cluster, "snapshot", "restore", "long", "--store", str(store), "--no-pause")
+        azimuth_json(cluster, "slots", "move", "3300", "--to", "0002")
+        assert (client.hgetall(name), client.hpexpiretime(name, *fields)) == before
+        client.hexpire(name, 8, *fields)
+        wait_until(lambda: client.hlen(name) == 1, "the deletion of the fields")
+    with cluster.node_client(cluster.primary("0002")) as target:
+        assert target.info("replication")["master_repl_offset"] < len(name) * len(fields) * 0.02
+    assert count_in_logs(cluster, "long_name_fields_expired")
+    cluster.assert_replicas_agree()
 
 
 def test_a_field_is_deleted_although_the_name_of_its_key_nearly_fills_an_entry(make_cluster):

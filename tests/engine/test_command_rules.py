@@ -12,8 +12,9 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.errors import Err, ReplyError
 from azimuth.cluster.front.commands.determinism import replacement_script
+from azimuth.cluster.front.commands.effect_guards import LONG_HASH_NAME
 from azimuth.cluster.front.commands.rule import EffectLimit, EntryPoint, Example, Replacement
-from azimuth.cluster.front.commands.rule_table import RULES, by_command, for_engine, logs_each_expired_field
+from azimuth.cluster.front.commands.rule_table import RULES, by_command, for_engine, limits_hash_names
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.protocol.command_table import CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import Command, encode_command
@@ -111,7 +112,7 @@ class EntryPoints:
 def engines():
     """The entry points for an engine with RedisJSON, for one with valkey-json, for the first one with the
     rules of Valkey 9.0.1, for a plain cluster with a search module and the rules of Valkey 9.1.0, and for the
-    first one with the rules of Redis.
+    first one with the rules of Redis 7.4.
 
     If valkey-json is not built, RedisJSON without JSON.NUMPOWBY gets its rules, and can run their Lua.
     """
@@ -133,7 +134,7 @@ def engines():
             EntryPoints(
                 last, CommandTable.from_engine(last.call(b"COMMAND"), together=True, version="Valkey 9.1.0")
             ),
-            EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"), version="Redis 8.8.0")),
+            EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"), version="Redis 7.4.6")),
         ]
 
 
@@ -307,8 +308,9 @@ def test_a_rule_holds_for_each_spelling_that_the_engine_accepts(each_engine, exa
 
 
 @pytest.mark.skipif(redis8_binary() is None, reason="needs Redis 8: `make tools` installs it")
-def test_redis_refuses_only_a_long_name_for_a_hash_with_expiring_fields():
-    refused = [one for rule in RULES if rule.engine is logs_each_expired_field for one in rule.examples]
+@pytest.mark.parametrize("version", ["Redis 7.4.6", "Redis 8.8.0"])
+def test_only_redis_7_refuses_a_long_name_and_only_for_a_hash_with_expiring_fields(version):
+    refused = [one for rule in RULES if rule.engine is limits_hash_names for one in rule.examples]
     longest, too_long, expiring = "<x*1024>", "<x*1025>", ("HSETEX k EX 9000 FIELDS 1 a 1",)
     accepted = [
         Example(f"HSETEX {longest} EX 9000 FIELDS 1 a 1"),
@@ -318,13 +320,14 @@ def test_redis_refuses_only_a_long_name_for_a_hash_with_expiring_fields():
         Example(f"RESTORE {too_long} 0 <dump>", ("HSET k a 1",)),
     ]
     with stock_engine(redis8_binary()) as server, server.connect() as engine:
-        table = CommandTable.from_engine(engine.call(b"COMMAND"), version="Redis 8.8.0", together=True)
+        table = CommandTable.from_engine(engine.call(b"COMMAND"), version=version, together=True)
         entry_points = EntryPoints(engine, table)
         for example, entry_point in product([*refused, *accepted], CLIENT_ENTRY_POINTS):
+            is_refused = bool(example.error) and version.startswith("Redis 7")
             for _, call in calls_of(example):
                 for _, reply, _ in results(entry_points, entry_point, example, call):
-                    assert isinstance(reply, Exception) == bool(example.error), (call, entry_point)
-                    assert example.error in str(reply), (call, entry_point)
+                    assert (LONG_HASH_NAME in str(reply)) == is_refused, (call, entry_point)
+                    assert example.error or not isinstance(reply, Exception), (call, entry_point)
 
 
 @pytest.mark.parametrize(

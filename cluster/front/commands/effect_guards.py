@@ -30,8 +30,8 @@ _NOACK_OPTIONS: Final = frozenset({b"group", b"count", b"block", b"noack", b"str
 # fraction of EFFECT_BYTES_MAX, so that all effects together fit into an entry.
 _STREAM_BYTES_DIVISOR: Final = 4
 LONG_HASH_NAME: Final = (
-    f"on Redis, the name of a hash with expiring fields may have at most {HASH_NAME_BYTES_MAX} bytes; "
-    "the command was not executed: use a shorter name"
+    f"on Redis 7.4, the name of a hash with expiring fields may have at most {HASH_NAME_BYTES_MAX} bytes; "
+    "the command was not executed: use a shorter name, or Redis 8"
 )
 
 

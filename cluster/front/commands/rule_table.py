@@ -67,13 +67,20 @@ def _version(table: CommandTable, product: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"[0-9]+", number))) if name == product else ()
 
 
-def logs_each_expired_field(table: CommandTable) -> bool:
-    """Return whether the engine logs one HDEL, with the name of the hash, for each expired field."""
-    return _has_field_expiry(table) and bool(_version(table, "Redis"))
+def needs_long_name_expiry(table: CommandTable) -> bool:
+    """Return whether the engine logs the name of the hash for each expired field, and the node can delete
+    such fields in groups instead (shard/long_name_expiry.py)."""
+    return _has_field_expiry(table) and _version(table, "Redis") >= (8,)
 
 
-def _logs_expired_fields_in_groups(table: CommandTable) -> bool:
-    return _has_field_expiry(table) and not logs_each_expired_field(table)
+def limits_hash_names(table: CommandTable) -> bool:
+    """Return whether the engine logs the name of the hash for each expired field, and cannot show those
+    fields to the node. A long name would then stop every primary."""
+    return _has_field_expiry(table) and () < _version(table, "Redis") < (8,)
+
+
+def _expires_fields_of_any_hash(table: CommandTable) -> bool:
+    return _has_field_expiry(table) and not limits_hash_names(table)
 
 
 def _overwrites_expired_fields_silently(table: CommandTable) -> bool:
@@ -126,7 +133,7 @@ _ABOUT_EXPIRED_FIELDS: Final = {
     EntryPoint.FOLLOWED_SERVER: "expired hash fields count as present while a shard follows",
 }
 _ABOUT_NEW_NAMES: Final = {
-    EntryPoint.FILE: "stored data must open, so shard/long_name_expiry.py deletes their expired fields",
+    EntryPoint.FILE: "stored data must open",
     EntryPoint.FOLLOWED_SERVER: "Redis lacks `import-mode`, so it cannot follow a server",
 }
 _ABOUT_EFFECTS: Final = {
@@ -259,10 +266,10 @@ RULES: Final[tuple[CommandRule, ...]] = (
     Refusal(
         name="long name of a hash with expiring fields",
         commands=("hexpire", "hexpireat", "hpexpire", "hpexpireat", "hgetex", "hsetex", *RESTORES),
-        reason="Redis logs the name for each expired field, and expires 16,000 fields without interruption.",
+        reason="Redis 7.4 logs the name for each of the 16,000 fields that it expires at a time.",
         message=effect_guards.LONG_HASH_NAME,
         exempt=_ABOUT_NEW_NAMES,
-        engine=logs_each_expired_field,
+        engine=limits_hash_names,
         applies=effect_guards.expires_in_long_hash,
         lua=_lua("lua/refusals/long_hash_name.lua"),
         native=Rule.NONE,
@@ -280,7 +287,7 @@ RULES: Final[tuple[CommandRule, ...]] = (
         commands=("rename", "renamenx"),
         reason="A hash with expiring fields must not get a long name, as for HEXPIRE. It is refused.",
         exempt=_ABOUT_NEW_NAMES,
-        engine=logs_each_expired_field,
+        engine=limits_hash_names,
         applies=effect_guards.has_long_destination,
         no_op=write_guards.with_same_name,
         lua=_lua("lua/rewrites/rename_hash.lua"),
@@ -394,18 +401,18 @@ RULES: Final[tuple[CommandRule, ...]] = (
         commands=("copy",),
         reason="A replica also copies expired fields. If there are any, the copy's fields are logged.",
         exempt=_ABOUT_EXPIRED_FIELDS,
-        engine=_logs_expired_fields_in_groups,
+        engine=_expires_fields_of_any_hash,
         no_op=write_guards.with_syntax_error,
         lua=_lua("lua/rewrites/copy.lua"),
         native=Rule.LUA,
         examples=(Example("COPY k {k}2", _HASH, runs="hkeys"),),
     ),
     Replacement(
-        name="COPY of a hash on Redis",
+        name="COPY of a hash on Redis 7.4",
         commands=("copy",),
         reason="The same, but a long name is also refused for a hash with expiring fields, as for RENAME.",
         exempt={**_ABOUT_EXPIRED_FIELDS, **_ABOUT_NEW_NAMES},
-        engine=logs_each_expired_field,
+        engine=limits_hash_names,
         no_op=write_guards.with_syntax_error,
         lua=_lua("lua/rewrites/copy_named_hash.lua"),
         native=Rule.LUA,

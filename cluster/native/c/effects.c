@@ -32,6 +32,17 @@ static void check_flush(Front *front, Slice name, uint64_t end) {
     flushes->last = end;
 }
 
+/* Return whether an effect may give expiring fields to a hash with a long name. */
+static bool may_expire_long_name(const Slice *args, int count) {
+    if (count < 3)
+        return false;
+    if (args[1].size > HASH_NAME_BYTES_MAX &&
+        (slice_is(args[0], "hpexpireat") || slice_is(args[0], "hsetex") || slice_is(args[0], "restore")))
+        return true;
+    return args[2].size > HASH_NAME_BYTES_MAX &&
+           (slice_is(args[0], "rename") || slice_is(args[0], "renamenx") || slice_is(args[0], "copy"));
+}
+
 /* Record the keys that an effect changes: those that it names, or all keys if that is unknown. */
 static void on_effect(Front *front, const Slice *args, int count, uint64_t end) {
     Uncommitted *uncommitted = &front->uncommitted;
@@ -42,6 +53,8 @@ static void on_effect(Front *front, const Slice *args, int count, uint64_t end) 
         uncommitted->all_until = uncommitted->tapped;
         check_flush(front, args[0], end);
     }
+    if (may_expire_long_name(args, count))
+        front->has_long_name = true;
     if (front->policy.has_other_shards && slice_is(args[0], "publish"))
         front->published_until = end;
     /* Scripts are held during a slot migration, which restores keys before this shard owns them. */

@@ -107,6 +107,7 @@ typedef struct {
     Upstreams upstreams;
     Shards shards;
     uint64_t published_until; /* the end of the last PUBLISH in the effects that other shards must get */
+    bool has_long_name;       /* set by effects.c, and reset by Python (cluster/shard/long_name_expiry.py) */
     /* The gate */
     Uncommitted uncommitted;
     StrayKeys strays;

@@ -18,7 +18,7 @@ from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.read_only import write_refused
 from azimuth.cluster.front.commands.routes import NodeReport
-from azimuth.cluster.front.commands.rule_table import logs_each_expired_field
+from azimuth.cluster.front.commands.rule_table import needs_long_name_expiry
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.engine.barrier import Carries, Settling
 from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes
@@ -595,6 +595,13 @@ class Clients(Part):
         if self.is_primary:
             self._set_active_expiry()
 
+    def on_effects(self, data: bytes) -> None:
+        """Observe the next bytes of the primary's effect stream."""
+        if self.native_path is not None:
+            self.native_path.on_effects(data)
+        elif self._long_name_expiry is not None:
+            self._long_name_expiry.on_effects(data)
+
     def pace_expiry(self) -> None:
         """Stop or resume the engine's active expiry, depending on the backlog of the log. Call this on every
         tick."""
@@ -602,6 +609,8 @@ class Clients(Part):
         backlog_bytes = replica.batcher.executed - replica.commit_offset if self.is_primary else 0
         has_changed = self._expiry_pacing.update(self.now_us(), replica.commit_offset, backlog_bytes)
         if (long_names := self._long_name_expiry) is not None and self.is_primary:
+            if self.native_path is not None and self.native_path.core.take_long_name():
+                long_names.on_long_name()
             if self._expiry_pacing.is_waiting:
                 long_names.on_backlog()
             elif not self.is_paused and replica.draining_to is None:
@@ -616,7 +625,7 @@ class Clients(Part):
         if self._long_name_expiry is not None:
             self._long_name_expiry.close()
         self._long_name_expiry, engine = None, self._context.replica.engine
-        if serving is Serving.REPLICA and engine and self.table and logs_each_expired_field(self.table):
+        if serving is Serving.REPLICA and engine and self.table and needs_long_name_expiry(self.table):
             self._long_name_expiry = LongNameExpiry(engine, self._context.wall_ms, self._context.log)
             self._set_active_expiry()
 
