@@ -11,6 +11,7 @@ from azimuth.cluster.front.session.local_commands import LOGIN_US
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.tickets import keys as ticket_keys
+from azimuth.cluster.node.tickets.revocations import SPARED_MAX
 from azimuth.cluster.node.tickets.service import CONNECTIONS_MAX, Tickets, Validity
 from azimuth.cluster.router import tickets as router_tickets
 from azimuth.cluster.shard.acl import BY_TOKEN, change
@@ -521,6 +522,29 @@ def test_kill_of_a_user_spares_the_caller_and_the_clients_that_a_filter_excludes
     world.run(2 * SECOND)
     forwarding.fail_over()
     assert [caller.call("INCR", "a"), excluded.call("INCR", "a")] == [1, 2]
+
+
+@pytest.mark.parametrize("place", ["node", "router"])
+def test_kill_of_a_user_spares_more_clients_than_a_revocation_can_name(world, keys, place):
+    router = WorldRouter(world)
+    client, admin = (
+        logged_in(world, router),
+        logged_in(world, router if place == "router" else world.primary(), "admin"),
+    )
+    world.run(SECOND)
+    spared = [*ROUTER_CLIENT_IDS[:SPARED_MAX], client.call("CLIENT", "ID")]
+    assert admin.call("CLIENT", "KILL", "USER", "app", "NOT-ID", *spared) == 0
+    world.run(3 * SECOND)
+    assert client.call("INCR", keys[0]) == 1
+
+
+def test_kill_of_a_user_at_a_router_with_many_clients_ends_those_of_other_routers(world):
+    router, ticket = WorldRouter(world), issue(world)
+    admin, *_ = logged_in(world, router, "admin"), *(RouterClient(world, router) for _ in range(SPARED_MAX))
+    world.run(SECOND)
+    admin.call("CLIENT", "KILL", "USER", "app")
+    world.run(SECOND)
+    assert not is_accepted(world, ticket)
 
 
 def test_deleted_user_revokes_nothing_at_a_node_that_is_cut_off(world):

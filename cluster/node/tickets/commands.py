@@ -14,6 +14,7 @@ from azimuth.cluster.front.protocol.command_table import unknown_command
 from azimuth.cluster.front.protocol.resp import OK, strict_integer
 from azimuth.cluster.front.session.local_commands import Answer, NodeView, WrongPass, auth
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.tickets.revocations import SPARED_MAX
 from azimuth.cluster.node.tickets.service import Tickets, Validity
 
 HOLDS_SHARED_STATE = False
@@ -122,7 +123,8 @@ class TicketCommands:
         presented = {one: ticket for one, ticket in self._tickets.presented().items() if _is_open(one)}
         reply = answer(session, args, view)
         self._tickets.revoke_clients(ticket for one, ticket in presented.items() if not _is_open(one))
-        if (selection := _whole_user(args[2:], session.client_id)) is not None:
+        selection = _whole_user(args[2:], session.client_id)
+        if selection is not None and _spared_count(args[2:], session) < SPARED_MAX:
             self._tickets.revoke_user(*selection, caller=session.user)
         return reply
 
@@ -133,6 +135,14 @@ def _unknown(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 def _is_open(session: Session) -> bool:
     return not session.closed and session.closing.reason is not CloseReason.KILLED
+
+
+def _spared_count(filters: list[bytes], session: Session) -> int:
+    """Return how many ids the client has given to NOT-ID. A forwarder appends those of its own clients, which
+    it disconnects itself, so a revocation need not spare them all."""
+    if session.farewell and b"NOT-ID" in filters:
+        filters = filters[: -1 - filters[::-1].index(b"NOT-ID")]
+    return sum(word.isdigit() for word in filters)
 
 
 def _whole_user(filters: list[bytes], caller_id: int) -> tuple[str, list[int]] | None:
