@@ -484,6 +484,17 @@ def test_script_check_ignores_comments_and_strings(script: bytes, refused: bool,
     assert (spec.disposition is Disposition.REFUSED) == refused
 
 
+def test_long_script_is_searched_only_once(table: CommandTable, monkeypatch) -> None:
+    """A forwarder would otherwise take each dispatch of a very long script for a pause, and never send it."""
+    searches, search = [], command_table._search_code
+    monkeypatch.setattr(command_table, "_search_code", lambda *args: searches.append(1) or search(*args))
+    comment = b" --" + b"x" * (100 << 10)
+    for _ in range(3):
+        assert table.lookup([b"EVAL", b"redis.call('swapdb', 0, 1)" + comment, b"0"]).refusal
+        assert not table.lookup([b"EVAL", b"return 1" + comment, b"0"]).refusal
+    assert len(searches) == 2
+
+
 def test_plain_cluster_allows_keys_of_different_slots(valkey: StockEngine) -> None:
     with valkey.connect() as connection:
         plain = CommandTable.from_engine(connection.call(b"COMMAND"), together=True)
