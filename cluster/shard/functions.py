@@ -23,8 +23,17 @@ from typing import Final, Protocol
 
 import hiredis
 
+from azimuth.cluster.errors import Err
 from azimuth.cluster.shard.routing.gossip import FunctionsChange
-from azimuth.cluster.shard.sequencer import OnReply, Sequencer, SequencerHost, Task, bulk_content, limit_size
+from azimuth.cluster.shard.sequencer import (
+    STATE_BYTES_MAX,
+    OnReply,
+    Sequencer,
+    SequencerHost,
+    Task,
+    bulk_content,
+    limit_size,
+)
 from azimuth.cluster.types import ShardId
 
 ROUND_US: Final = 60_000_000
@@ -94,10 +103,19 @@ class ClusterFunctions(Sequencer):
 
         if task.asker is None:
             self._review(task, edit, lambda: self._end_review(task))
+        elif len(self._shards) > 1 and self._bytes_after(words) > STATE_BYTES_MAX:
+            limit = f"{STATE_BYTES_MAX >> 20} MB"
+            on_reply(Err(f"The function libraries would take more than {limit}: delete some").resp())
         elif words[1].lower() == b"load":
             self._host.execute((*words[:-1], edit(words[-1])), on_executed)
         else:
             self._host.execute(words, on_executed)
+
+    def _bytes_after(self, words: Sequence[bytes]) -> int:
+        """Estimate the size of all libraries after a command that adds some. Returns 0 for any other."""
+        if words[1].lower() not in (b"load", b"restore"):
+            return 0
+        return sum(map(len, words)) + (0 if words[-1].lower() == b"flush" else self._state_bytes)
 
     def _dump(self, on_reply: OnReply) -> None:
         self._host.execute((b"FUNCTION", b"DUMP"), on_reply)

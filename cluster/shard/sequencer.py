@@ -36,6 +36,7 @@ FOLLOW_US: Final = 10_000_000  # timeout for all shards to apply a change
 REPLY_US: Final = 15_000_000  # timeout for the sequencer's reply
 PAUSE_US: Final = 2_000_000  # interval between background retries
 REMEMBERED_MAX: Final = 100
+STATE_BYTES_MAX: Final = 64 << 20  # an engine closes the connection that sends it a longer argument
 OnReply = Callable[[bytes], None]
 
 
@@ -283,10 +284,19 @@ class Sequencer(ABC):
         self._host.call_later(RESEND_US, lambda: self._propagate(task))
 
     def _send_to_missing(self) -> None:
+        if self._missing and self._state_bytes > STATE_BYTES_MAX:
+            why = f"it cannot receive more than {STATE_BYTES_MAX >> 20} MB of them, so delete some"
+            self._missing = dict.fromkeys(self._missing, why)
+            return
         for shard in self._missing or ():
             primary = self._host.primary_of(shard)
             if primary is not None:
                 self._host.send_functions(primary, self._change)
+
+    @property
+    def _state_bytes(self) -> int:
+        """The size of the state that was last sent to the other shards."""
+        return sum(map(len, self._change.words))
 
     def on_changed(self, shard: ShardId, message: FunctionsChanged) -> None:
         last = (self._change.term, self._change.number)

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from azimuth.cluster.front.protocol.resp import encode_array, encode_command
+from azimuth.cluster.shard import functions, sequencer
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.routing.gossip import (
@@ -149,6 +150,33 @@ def test_command_is_answered_after_it_reaches_all_shards() -> None:
         world.run()
         assert received == [OK]
         assert world.libraries() == [None] * 3
+
+
+@pytest.fixture
+def small_limit(monkeypatch) -> None:
+    for module in (functions, sequencer):
+        monkeypatch.setattr(module, "STATE_BYTES_MAX", 1000)
+
+
+def test_library_that_would_exceed_the_limit_is_refused(small_limit) -> None:
+    world = World()
+    first = world.nodes[SHARDS[1]].call(b"LOAD", b"a" * 600)
+    world.run()
+    second = world.nodes[SHARDS[1]].call(b"LOAD", b"REPLACE", b"b" * 600)
+    world.run()
+    assert first == [NAME] and second[0].startswith(b"-ERR The function libraries would take more")
+    assert world.libraries() == [b"a" * 600] * 3
+
+
+def test_stored_libraries_beyond_the_limit_are_not_sent_and_can_be_deleted(small_limit) -> None:
+    """The other shards' engines would close the connection that all their clients share."""
+    world = World()
+    world.nodes[SHARDS[0]].library = b"a" * 1001
+    world.run_idle(5_000_000)
+    assert [node.restored for node in world.nodes.values()] == [0, 0, 0]
+    received = world.nodes[SHARDS[1]].call(b"DELETE", b"l")
+    world.run()
+    assert received == [OK] and world.libraries() == [None] * 3
 
 
 def test_command_sent_to_every_shard_succeeds_but_a_second_round_fails() -> None:
