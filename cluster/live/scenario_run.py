@@ -267,6 +267,7 @@ class LiveScene:
                 return Applied(self._lose_disks(nodes))
             case "corrupt":
                 start = cluster.kill(nodes, lose_unsynced=False)
+                cluster.corrupted.update(nodes)
                 flipped = [corrupt_log(cluster.launcher.node_directory(node), chance) for node in nodes]
                 return Applied(start, refusal="" if any(flipped) else "its nodes had no log")
             case "engine_slow":

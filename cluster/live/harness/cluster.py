@@ -256,6 +256,7 @@ class LiveCluster:
         self.launcher = LiveLauncher(directory, argv_of=self._argv)
         self.launcher.killed = set()
         self._exits: dict[ProcessRef, tuple[NodeId, str]] = {}  # that no step caused; "" if it was no crash
+        self.corrupted: set[NodeId] = set()  # nodes whose write-ahead log a fault has damaged
         self._filled: set[NodeId] = set()  # nodes whose log may lack lines, because their disk was full
         self._supervisor = copy(self.launcher)
         self._supervisor.lock_timeout_s = 0
@@ -457,7 +458,11 @@ class LiveCluster:
     def bugs(self) -> list[tuple[NodeId, str]]:
         """Return each node that has crashed or logged a bug so far, with a description of that."""
         self.record_exits()
-        logged = [(node, text) for node in sorted(self.known) for text in logged_bugs(self._log_of(node))]
+        logged = [
+            (node, text)
+            for node in sorted(self.known)
+            for text in logged_bugs(self._log_of(node), was_corrupted=node in self.corrupted)
+        ]
         return list(dict.fromkeys([*logged, *((node, text) for node, text in self._exits.values() if text)]))
 
     def _log_of(self, node: NodeId) -> str:

@@ -29,8 +29,9 @@ def _event_of(line: str) -> dict[str, Any]:
     return fields if isinstance(fields, dict) else {}
 
 
-def logged_bugs(log: str) -> Iterator[str]:
-    """Yield a description of each bug that a node has reported in `log`."""
+def logged_bugs(log: str, *, was_corrupted: bool = False) -> Iterator[str]:
+    """Yield a description of each bug that a node has reported in `log`. A damaged write-ahead log is a bug
+    unless it `was_corrupted` by a fault. The node repairs such damage, so no later check would find it."""
     for line in log.splitlines():
         fields = _event_of(line)
         if (outcome := BUG_EVENTS.get(fields.get("event", ""))) is not None:
@@ -38,6 +39,10 @@ def logged_bugs(log: str) -> Iterator[str]:
             yield f"{outcome}: {cause.splitlines()[-1]}"
         elif fields.get("event") == "engine_died" and (crash := _ENGINE_CRASH.search(line)):
             yield f"lost its engine, which {crash[0]}"
+        elif fields.get("event") == "log_diverged":
+            yield f"had other effects than its leader before entry {fields.get('index')}"
+        elif fields.get("event") == "log_set_aside" and not was_corrupted:
+            yield f"discarded a log that no fault had corrupted: {fields.get('reason')}"
         elif line.startswith(FATAL_PREFIX):
             yield f"crashed: {line.removeprefix(FATAL_PREFIX)}"
 

@@ -2,11 +2,13 @@
 
 import json
 import os
+import random
 import signal
 from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.live.faults.lost_disk import corrupt_log
 from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.live.harness.crashes import logged_bugs, unreported_crash
 from azimuth.cluster.live.scenario_run import LiveRun
@@ -41,6 +43,13 @@ def test_an_engine_that_crashes_is_a_bug_but_one_that_a_fault_kills_is_not():
     assert list(logged_bugs(log)) == ["lost its engine, which was killed by SIGSEGV"]
 
 
+def test_a_log_that_a_node_has_repaired_is_a_bug_unless_a_fault_has_corrupted_it():
+    log = "\n".join([event("log_diverged", index=7), event("log_set_aside", reason="bad checksum")])
+    diverged = "had other effects than its leader before entry 7"
+    assert list(logged_bugs(log)) == [diverged, "discarded a log that no fault had corrupted: bad checksum"]
+    assert list(logged_bugs(log, was_corrupted=True)) == [diverged]
+
+
 @pytest.mark.parametrize(
     ("lines", "found"),
     [
@@ -70,3 +79,19 @@ def test_a_run_is_broken_by_a_crash_that_no_client_notices(monkeypatch):
         ("bug", "0001-003")
     ]
     assert {check.name: check.verdict for check in result.checks}["invariants"] is Verdict.BROKEN
+
+
+@pytest.mark.e2e
+def test_a_run_is_broken_by_a_damaged_log_that_no_step_has_corrupted(monkeypatch):
+    kill = LiveCluster.kill
+
+    def kill_and_damage(cluster, nodes, **options):
+        killed = kill(cluster, nodes, **options)
+        if "0001-003" in nodes:
+            assert corrupt_log(cluster.launcher.node_directory("0001-003"), random.Random(1))
+        return killed
+
+    monkeypatch.setattr(LiveCluster, "kill", kill_and_damage)
+    steps = step(500, "kill", "0001-003", for_ms=300), step(6000, "corrupt", "0001-002", for_ms=300)
+    result = LiveRun(scenario(*steps, ms=7000), seed=1).run().result()
+    assert [(each.kind, each.key) for each in result.violations] == [("bug", "0001-003")]
