@@ -179,6 +179,22 @@ def test_write_behind_flow_control_is_dropped_with_its_client_after_a_long_wait(
 
 
 @needs_native
+def test_credit_for_the_stream_does_not_end_the_wait_of_a_client_that_has_gone(monkeypatch):
+    pipeline = StalledPipeline("DEL", monkeypatch)
+    world, key = pipeline.world, pipeline.key
+    for lane in pipeline.router.dialed:  # each window of the stream then takes most of the allowed wait
+        lane._on_data = lambda data, put=lane._on_data: world.at(
+            world.now + WAIT_US_MAX * 3 // 4, lambda: put(data)
+        )
+    large = "x" * (2 << 20)
+    pipeline.client.send("SET", key, large)
+    world.run(10_000)
+    end_input(pipeline.client)
+    world.run(4 * SECOND)
+    assert pipeline.router.client().call("STRLEN", key) < len(large)
+
+
+@needs_native
 @both_senders
 @pytest.mark.parametrize("has_gone", [True, False])
 def test_resumed_router_sends_its_unsent_write_only_if_the_client_is_still_there(

@@ -29,21 +29,23 @@ static bool is_long_ago(int64_t progress_us) { return progress_us == 0 || now_us
 
 bool forward_has_waited(const Client *client) { return forward_is_in_flight(client) && is_long_ago(client->progress_us); }
 
-/* Return whether the upstream has unsent commands that have had to wait, and whose client has gone. */
+/* Return whether the upstream has unsent commands that have had to wait, there or before, and whose client has gone. */
 static bool has_abandoned_output(const Upstream *upstream) {
-    return upstream->client->ended && buffer_size(&upstream->lane.out) > 0 && is_long_ago(upstream->progress_us);
+    const Client *client = upstream->client;
+    return client->ended && buffer_size(&upstream->lane.out) > 0 &&
+           (is_long_ago(upstream->progress_us) || forward_has_waited(client));
 }
 
-/* Record that the leader has replied or has read commands. That does not end the wait of a client that has gone. */
+/* Record that the leader has answered a command. That does not end the wait of a client that has gone. Credit for the
+   stream and a part of a reply are no progress, because the client sees neither. */
 static void record_progress(const Front *front, Upstream *upstream) {
     Client *client = upstream->client;
     int64_t progress_us = upstream->has_ended || forward_is_paused(front) ? 0 : turn_us();
+    upstream->progress_us = has_abandoned_output(upstream) ? 0 : progress_us;
     if (client->ended && forward_has_waited(client))
         buffer_clear(&client->input);
     if (upstream->kind != UPSTREAM_SHARD || progress_us == 0) /* a shard's replies may have to wait for another's */
         client->progress_us = progress_us;
-    if (!has_abandoned_output(upstream))
-        upstream->progress_us = progress_us;
 }
 
 static void end_at_once(Front *front, Upstream *upstream) {
@@ -308,13 +310,13 @@ static void take_push(Front *front, Upstream *upstream, const Reply *reply, Slic
 
 static void take_replies(Front *front, Upstream *upstream) {
     Lane *lane = &upstream->lane;
-    record_progress(front, upstream);
     while (lane->replies.left < lane->replies.queued) {
         Reply *reply = reply_at(lane, lane->replies.left);
         Slice text = {buffer_start(&lane->received) + reply->size, buffer_size(&lane->received) - reply->size};
         if ((text.size = (size_t)reply_length(&lane->scan, text.data, text.size)) == INCOMPLETE)
             return;
         if (is_special(front, text)) {
+            record_progress(front, upstream);
             on_special_reply(front, upstream, reply, text);
             return;
         }
@@ -328,6 +330,7 @@ static void take_replies(Front *front, Upstream *upstream) {
             reply->skipped_size = reply->size;
             continue;
         }
+        record_progress(front, upstream);
         reply->position = lane->received_before;
         bool is_removed = false;
         if (!reply->is_done && upstream->kind == UPSTREAM_SHARD)
@@ -341,8 +344,10 @@ static void take_replies(Front *front, Upstream *upstream) {
     /* The rest are replies to Python's commands, or a special reply. That arrives unasked, so it is passed on only
        whole. Otherwise its end would be taken for the reply to a command that is sent in between. */
     size_t size = buffer_size(&lane->received) - incomplete_special_size(front, buffer_slice(&lane->received));
-    if (size > 0)
+    if (size > 0) {
+        record_progress(front, upstream);
         upstream_pass_to_python(front, upstream, size);
+    }
 }
 
 void forward_on_replies(Front *front, Upstream *upstream) {

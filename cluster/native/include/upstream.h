@@ -27,7 +27,7 @@ struct Upstream {
     bool has_ended;     /* nothing more is sent or received */
     bool reports_end;   /* all that was received has been passed on, and Python must close the upstream */
     bool is_noted;      /* queued in `noted` */
-    int64_t progress_us; /* since when `lane.out` has waited without news from the leader; 0 after a pause */
+    int64_t progress_us; /* since when `lane.out` has waited without a reply from the leader; 0 after a pause */
     /* See cluster/forwarder/forwarding_lane.py: */
     uint64_t next_number; /* for the next numbered command; 0 if the connection is not bound */
     uint64_t last_write;  /* a write is in flight while `lane.replies.left` is less than this */
