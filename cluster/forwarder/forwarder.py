@@ -22,7 +22,7 @@ from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.errors import ClientRefused
+from azimuth.cluster.errors import ClientRefused, ClusterDown, Loading
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane, ScriptObserver
 from azimuth.cluster.forwarder.handshake import Guest, LeaderFront, Refusal, greeting_commands, login_commands
 from azimuth.cluster.forwarder.pause_detector import PauseDetector
@@ -105,6 +105,10 @@ class ClusterView(Protocol):
 
     def farewell(self, token: bytes) -> bytes:
         """Return the special reply with which a node disconnects a client that came with `token`."""
+        ...
+
+    def has_final_farewell(self, node: NodeId) -> bool:
+        """Return whether `node` sends its farewell only if the client must go, and never for a failure."""
         ...
 
     def new_secret(self) -> bytes:
@@ -244,6 +248,7 @@ class Forwarder:
             turns=self._turns,
             returns_blocking=True,
             scripts=self.scripts,
+            outage_error=ClusterDown if session.routes_to_shards else Loading,
             has_other_shards=lambda: len(self._shards_used.get(session, ())) > 1,
         )
         if self._view.own_node is None:
@@ -289,8 +294,18 @@ class Forwarder:
             ],
             view.identity_of,
             on_refused=lambda refusal: call_for(session, self._on_refused, session, node, kind, refusal),
-            on_farewell=partial(call_for, session, session.give_up, CloseReason.KILLED),
+            on_farewell=partial(call_for, session, self._on_farewell, session, node),
         )
+
+    def _on_farewell(self, session: Session, node: NodeId) -> None:
+        """Give up on a client that `node` has disconnected. If the farewell may only mean that the node's
+        engine has failed during the client's reads, they are sent again first."""
+        lanes = [link.lane for link in self.open_links(session) if link.primary.node == node]
+        is_reading = any(
+            lane.has_only_reads and (lane.busy or self.has_commands_in_c(session)) for lane in lanes
+        )
+        may_be_failure = is_reading and not self._view.has_final_farewell(node)
+        session.give_up(CloseReason.READS_INTERRUPTED if may_be_failure else CloseReason.KILLED)
 
     def _on_refused(
         self, session: Session, node: NodeId, kind: UpstreamKind | None, refusal: Refusal

@@ -7,7 +7,7 @@ reports the loss to its session, which handles any request that is left.
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from azimuth.cluster.errors import ClientRefused
+from azimuth.cluster.errors import ClientRefused, Loading, ReplyError
 from azimuth.cluster.forwarder.connection import Connection, Sender
 from azimuth.cluster.forwarder.handshake import LeaderFront
 from azimuth.cluster.forwarder.states import Event
@@ -76,6 +76,7 @@ class ForwardingLane(PushingLane):
     * With `returns_blocking`, a blocking command that must run again is answered with `front.returned_reply`,
       so that the session dispatches it again.
     * `scripts` sees each client's request before it is queued.
+    * `outage_error` is the class of the error for a request that finds no primary.
     * `has_other_shards` returns whether the client has used another shard too.
     * `resends` is how often the requests have been sent again before they came to this lane.
     """
@@ -92,6 +93,7 @@ class ForwardingLane(PushingLane):
         turns: Turns | None = None,
         returns_blocking: bool = False,
         scripts: ScriptObserver | None = None,
+        outage_error: type[ReplyError] = Loading,
         has_other_shards: Callable[[], bool] = lambda: False,
         key: bytes | None = None,
         resends: int = 0,
@@ -102,6 +104,7 @@ class ForwardingLane(PushingLane):
         self.resends = resends
         self.client = client
         self.scripts = scripts
+        self.outage_error = outage_error
         self.has_other_shards = has_other_shards
         self.connection = Connection(
             front,
@@ -212,8 +215,7 @@ class ForwardingLane(PushingLane):
         requests = self.connection.unanswered
         are_reads = all(one.kind is RequestKind.READ and not one.blocks for one in requests)
         if not requests or (are_reads and len(requests) == len(self._pending) and not self.resends):
-            # Lost reads end the client's connection only if they have been sent too often.
-            self._report_loss(CloseReason.REPEATED_FAILURE if requests else None)
+            self._report_loss(None)
         else:
             self._settle(requests, self._answer)
 

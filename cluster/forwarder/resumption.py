@@ -5,8 +5,8 @@
 3. The others are sent again, but only if none of them may have had an effect. Otherwise they stay in doubt.
 4. If the primary refuses the client, or the client must go, they get errors instead: REFUSED, or INDOUBT for
    one that may have had an effect. So the replies to the client's other commands are not lost.
-5. For the same reason, a client that uses other shards gets errors if a write stays in doubt. Its library
-   would repeat the whole pipeline after a close, including the writes that those shards have executed.
+5. For the same reason, a client is disconnected only if a write stays in doubt, and the client uses no other
+   shard. Its library would repeat the whole pipeline after a close, including the writes that have run.
 
 The temporary connection is a `ForwardingLane` too, so its own loss is settled in the same way.
 """
@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from azimuth.cluster.errors import ClientRefused, ClusterDown, InDoubt, ReplyError, TryAgain
+from azimuth.cluster.errors import ClientRefused, InDoubt, ReplyError
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane, Loss
 from azimuth.cluster.forwarder.handshake import Guest, Refusal
 from azimuth.cluster.front.engine.close_reasons import CloseReason
@@ -32,8 +32,7 @@ _IN_DOUBT: Final = (
     "The connection to the primary was lost, and {}, so this command may or may not have been executed"
 )
 _NOT_ACCEPTED: Final = InDoubt(_IN_DOUBT.format("the client is no longer accepted there"))
-_NO_PRIMARY: Final = ClusterDown("Not executed, because the shard has no serving primary")
-_NOT_RESENT: Final = TryAgain("Not executed, because the connection to the primary was lost")
+_NO_PRIMARY: Final = "Not executed, because the shard has no serving primary"
 
 
 class Primary(NamedTuple):
@@ -116,12 +115,14 @@ class Resumption:
 
     def finish(self, reason: CloseReason) -> None:
         """End the settlement. The unanswered requests get errors if the client is refused, or must stay
-        connected for its other shards. Otherwise they stay in doubt for `reason`."""
+        connected. Otherwise they stay in doubt for `reason`."""
         if (refusal := self.refusal or self._refused_with) is not None:
             self._fail_unanswered(refusal, _NOT_ACCEPTED)
         elif reason is not CloseReason.ABANDONED and self._must_keep_client:
             self.loss.lane.client.on_commands_requeued()  # the rest of its pipeline has waited too
-            not_executed = _NO_PRIMARY if reason is CloseReason.NO_PRIMARY else _NOT_RESENT
+            not_executed: ReplyError = ClientRefused.because(reason.text)
+            if reason is CloseReason.NO_PRIMARY:
+                not_executed = self.loss.lane.outage_error(_NO_PRIMARY)
             self._fail_unanswered(not_executed, InDoubt(_IN_DOUBT.format(reason.text)))
         if not self.has_finished:
             self.cancel()
@@ -131,18 +132,26 @@ class Resumption:
 
     @property
     def _must_keep_client(self) -> bool:
-        """Whether the loss of a write would otherwise close the connection of a client of several shards. A
-        blocked worker is still disconnected, because it expects that rather than an error."""
-        writes = [one for one in self._unanswered if one.kind.is_write or one.kind is RequestKind.UNSETTLED]
-        return any(not one.blocks for one in writes) and self.loss.lane.has_other_shards()
+        """Whether the client gets errors instead of a closed connection: if no request is in doubt, or if it
+        uses other shards too. A blocked worker is disconnected, because it expects that and not an error."""
+        unanswered = self._unanswered
+        if any(one.blocks for one in unanswered):
+            return False
+        return not any(map(self._is_in_doubt, unanswered)) or self.loss.lane.has_other_shards()
+
+    def _is_in_doubt(self, request: Request) -> bool:
+        """Return whether an unanswered request may have had an effect, and has no recorded reply."""
+        if isinstance(self._outcomes.get(request.number), bytes):
+            return False
+        has_effects = request.kind.is_write or request.kind is RequestKind.UNSETTLED
+        return (self.is_resending and has_effects) or self._may_have_effects(request)
 
     def _fail_unanswered(self, not_executed: ReplyError, in_doubt: InDoubt) -> None:
         """Answer all requests that are left without sending them again."""
         for request in self._unanswered:
-            has_effects = request.kind.is_write or request.kind is RequestKind.UNSETTLED
             if isinstance(recorded := self._outcomes.get(request.number), bytes):
                 self._answer_with(request, recorded)
-            elif (self.is_resending and has_effects) or self._may_have_effects(request):
+            elif self._is_in_doubt(request):
                 self.has_reported_doubt = True
                 self._answer_with(request, in_doubt.resp())
             else:

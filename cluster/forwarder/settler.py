@@ -155,6 +155,7 @@ class Settler:
             client=resumption,
             call_soon=self._host.call_soon,
             scripts=lost.scripts,
+            outage_error=lost.outage_error,
             key=key,
             resends=lost.resends + 1,
         )

@@ -8,7 +8,6 @@ from typing import Final, Protocol
 
 from azimuth.cluster.errors import CrossSlot, Err, NoAuth, ReplyError
 from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.users import DEFAULT, OnReply
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
 from azimuth.cluster.front.protocol.resp import OK, Command
@@ -66,7 +65,7 @@ class CommandFilter:
         if isinstance(command, Answered):
             command.answer(self._session)
             return
-        if self._pipeline.refusal is not None:
+        if self._pipeline.refusal is not None or self._session.state_change.failed:
             self._dispatcher.dispatch(command)  # which rejects it
             return
         table, login = self._router.table, _login_arguments(command.args)
@@ -103,7 +102,7 @@ class CommandFilter:
         elif reply is not None:
             self.reject(_as_error(reply), command)
             if is_transient(reply):  # the commands behind it must not run as the previous user
-                self._session.give_up(CloseReason.TEMPORARY_ERROR)
+                self._session.state_change.fail(command, reply)
         elif not self._pipeline.maybe_hold_until_drained(command):
             self._pipeline.hold(command, Stall.DRAIN)
             self._router.tickets.check(
@@ -124,7 +123,7 @@ class CommandFilter:
             raise Err(f"'{name}' is refused: {_REFUSED[name]}")
         if name in ("asking", "cluster") and spec.full_name != "cluster|keyslot":
             raise Err("This instance has cluster support disabled")
-        if not (spec.together or self.reason_to_close(is_dismissed=False)):  # or the session refuses it
+        if not spec.together:
             self._check_for_shards(command, spec)
         if name != "monitor" or session.subscriber.is_restricted:
             return False

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
+from azimuth.cluster.errors import ClientRefused
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.engine.client_errors import ContainedLanes
 from azimuth.cluster.front.engine.client_state import Client
@@ -50,7 +51,10 @@ class RelayedMonitors(Monitors):
                     on_done(line)
 
         def on_closed() -> None:
-            client.give_up(CloseReason.MESSAGES_MISSED, at_once=bool(unanswered))
+            client.give_up(CloseReason.MESSAGES_MISSED)
+            if unanswered and self._lanes.get(client.id) is lanes:
+                self.remove(client)
+                on_done(ClientRefused.because(CloseReason.MESSAGES_MISSED.text).resp())
 
         for number, primary in enumerate(primaries):
             receive = partial(on_data, number, ReplySplitter())

@@ -30,6 +30,7 @@ from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ClientRefused, ReplyError
 from azimuth.cluster.forwarder.forwarder import Forwarder, Link
 from azimuth.cluster.front.engine.client_errors import call_for
+from azimuth.cluster.front.engine.close_reasons import LOST_TOO_OFTEN
 from azimuth.cluster.front.engine.forwarded import Forwarded, RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver, ReplyTo
 from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
@@ -457,10 +458,14 @@ class RoutingLane(ClientLane):
         if (link := self._links.get(shard)) is None:
             return
         lost = self._in_flight.remove_all(shard)
-        if lost and (lost[0].losses >= READ_RETRIES_MAX or any(one.kind not in _REPEATABLE for one in lost)):
+        if any(one.kind not in _REPEATABLE for one in lost):
             self._on_lost()
             return
-        if lost:
+        if lost and lost[0].losses >= READ_RETRIES_MAX:
+            for request in lost:
+                self._answer(request, LOST_TOO_OFTEN.resp())
+            self._runs_alone &= bool(self._in_flight)
+        elif lost:
             lost[0].losses += 1
             self._refused |= dict.fromkeys(lost, shard)
         self._close_link(link)

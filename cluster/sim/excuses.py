@@ -43,7 +43,6 @@ class Excuse(Enum):
         "That also holds for a command in the data thread's send buffer.",
     )
     LIMIT_FULL_NODE = _REFUSED, "The commands for a primary that has too many clients get an error."
-    LIMIT_LOST_READ = _CLOSED, "Reads without a write are not sent again after the crash of an engine."
     LIMIT_COMPACTED = _CLOSED, "A compacted log cannot prove the outcome of a command."
     LIMIT_LARGE_REPLY = _CLOSED, "A large reply is not recorded."
     LIMIT_BROKEN_LINK = (

@@ -7,6 +7,8 @@ import socket
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.forwarder.resumption import RESENDS_MAX
+from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.multiplexing import preface
 from azimuth.cluster.front.engine.node_tokens import legacy_token
 from azimuth.cluster.runtime.logs.events import CLIENT_ERRORS_VARIABLE
@@ -48,14 +50,19 @@ def test_bug_closes_one_connection_and_is_reported(make_cluster, monkeypatch, tm
     for node in (cluster.primary(), follower_of(cluster)):
         client, bystander = Connection(cluster.address(node)), Connection(cluster.address(node))
         assert client.call("SET", "k", 1) == bystander.call("SET", "k", 1) == b"OK"
-        if node != cluster.primary():  # the bug is at the primary, and a follower answers before it closes
-            assert str(client.call("ROLE")).startswith("REFUSED ")
-        with pytest.raises(InDoubtError):
-            client.call("ROLE")
+        if node == cluster.primary():
+            with pytest.raises(InDoubtError, match=r"closed|reset"):
+                client.call("ROLE")
+        else:  # the bug is at the primary, and a follower gives up the command after its last attempt
+            assert str(client.call("ROLE")).endswith(CloseReason.REPEATED_FAILURE.text)
+            assert client.call("GET", "k") == b"1"
         assert bystander.call("GET", "k") == b"1"
 
-    assert counter(cluster, "client_errors_contained") == 2
-    assert [error[-9:] for error in take_contained_errors(tmp_path / "errors.jsonl")] == ["TypeError"] * 2
+    errors = 2 + RESENDS_MAX
+    assert counter(cluster, "client_errors_contained") == errors
+    assert [error[-9:] for error in take_contained_errors(tmp_path / "errors.jsonl")] == [
+        "TypeError"
+    ] * errors
 
 
 def test_info_shows_a_script_error_that_is_not_text(cluster):

@@ -81,8 +81,8 @@ MUTANTS = (
     Mutant(
         why="a pop that stays in doubt is sent again",
         file=LANE,
-        old=" or any(one.kind not in _REPEATABLE for one in lost))",
-        new=")",
+        old="if any(one.kind not in _REPEATABLE for one in lost):",
+        new="if False:",
         test="tests/router/test_outage_wait.py::test_worker_whose_pop_is_in_doubt_is_disconnected",
     ),
     Mutant(

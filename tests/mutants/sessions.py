@@ -9,8 +9,8 @@ MUTANTS = (
     Mutant(
         why="MULTI can time out, and the queued commands run one by one",
         file=DISPATCHER,
-        old='if name == "multi" and is_bare and transaction is None:',
-        new="if False:",
+        old="if _takes_effect_anyway(command, transaction):",
+        new='if name != "multi" and _takes_effect_anyway(command, transaction):',
         test=TESTS + "test_multi_takes_effect_before_the_engine_boots",
     ),
     Mutant(

@@ -44,8 +44,8 @@ MUTANTS = (
     Mutant(
         why="MULTI times out, and the queued commands run one by one",
         file="cluster/front/session/dispatcher.py",
-        old='if name == "multi" and is_bare and transaction is None:',
-        new="if False:",
+        old="if _takes_effect_anyway(command, transaction):",
+        new='if name != "multi" and _takes_effect_anyway(command, transaction):',
         test=regression(43),
     ),
     Mutant(

@@ -27,7 +27,7 @@ from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.nightly
 
-DEFINITE = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT", "REFUSED")
+DEFINITE = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT")
 CLIENTS = 6
 FAULTS = 14
 
@@ -212,7 +212,7 @@ class Chaos:
         reply = op.reply
         failed = isinstance(reply, hiredis.ReplyError)
         assert not failed or code(reply) in (*DEFINITE, "INDOUBT"), f"{op.kind}: {reply}"
-        if op.kind == "ping" and not (failed and code(reply) == "REFUSED"):  # the client must go
+        if op.kind == "ping":
             assert reply == op.value.encode(), f"replies out of order: {reply!r} for {op}"
         elif failed:
             assert code(reply) != "INDOUBT" or op.kind not in ("get", "replica"), op

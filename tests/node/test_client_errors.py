@@ -8,6 +8,7 @@ from typing import NoReturn
 import pytest
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.forwarder.resumption import RESENDS_MAX
 from azimuth.cluster.front.commands import config, info
 from azimuth.cluster.front.engine import pubsub
 from azimuth.cluster.front.engine.client_errors import EVENT, ClientErrors, declared_sharing
@@ -85,12 +86,11 @@ def test_bug_closes_only_the_connection_of_its_client(
     after.send("INCR", "n")
     world.run(2 * SECOND)
 
-    assert client.closed and [text_code(reply) for reply in client.replies] in (
-        [],
-        ["REFUSED"] * is_forwarded,
-    )
+    is_repeated = is_forwarded and place in ("input", "reply")  # the bug then occurs at the primary
+    assert client.closed != is_repeated
+    assert [text_code(reply) for reply in client.replies] == ["REFUSED"] * is_forwarded
     assert sorted(one.replies[1] for one in (before, after)) == [1, 2]
-    assert sum(errors_of(one).count for one in world.members.values()) == 1
+    assert sum(errors_of(one).count for one in world.members.values()) == 1 + RESENDS_MAX * is_repeated
     client.hang_up()
     assert before.call("INCR", "n") == 3
 

@@ -127,7 +127,7 @@ def test_read_that_ends_each_leader_is_not_retried_forever(world: PlainWorld, cl
         world.run_until(lambda: bool(client.session.replies))
         assert not client.closed
         client.session.lanes_lost()
-    assert client.closed and client.replies == []
+    assert [text_code(reply) for reply in client.replies] == ["REFUSED"] and not client.closed
 
 
 def test_read_only_transaction_is_retried_at_the_new_leader(

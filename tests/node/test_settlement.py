@@ -291,7 +291,8 @@ def test_write_that_ends_each_engine_is_not_sent_forever():
     client.call("GET", "n")
     client.send("INCR", "n")
     world.run(10 * SECOND)
-    assert client.closed and len(executions) == 1 + RESENDS_MAX
+    assert text_code(client.replies[-1]) == "REFUSED" and not client.closed
+    assert len(executions) == 1 + RESENDS_MAX
 
 
 def test_pop_that_has_waited_longer_than_the_search_reaches_is_settled(monkeypatch):

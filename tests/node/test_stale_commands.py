@@ -1,9 +1,10 @@
-"""A plain cluster forwards neither abandoned commands nor those that may have crashed an engine."""
+"""A plain cluster forwards no abandoned command, and only a few times one that crashes each engine."""
 
 import pytest
 
+from azimuth.cluster.front.session.session import READ_RETRIES_MAX
 from azimuth.cluster.sim.model.engine import ModelEngine
-from tests.support.node_world import Client, Member, World
+from tests.support.node_world import Client, Member, World, text_code
 
 pytestmark = pytest.mark.nightly
 
@@ -121,7 +122,7 @@ READS = {
 
 @pytest.mark.parametrize("is_connected", [False, True])
 @pytest.mark.parametrize("kind", READS)
-def test_read_is_not_repeated_after_the_leaders_engine_has_crashed(
+def test_read_that_crashes_each_engine_is_given_up(
     world: World, monkeypatch: pytest.MonkeyPatch, kind: str, is_connected: bool
 ) -> None:
     member = followers_of(world)[0]
@@ -130,12 +131,11 @@ def test_read_is_not_repeated_after_the_leaders_engine_has_crashed(
     for command in READS[kind]:
         client.send(*command)
     world.run(3 * SECOND)
-    assert client.closed and len(crashes) == 1
+    assert client.closed or text_code(client.replies[-1]) in ("REFUSED", "LOADING")
+    assert 1 < len(crashes) <= 1 + READ_RETRIES_MAX + World.native  # C leaves the retries to Python
 
 
-def test_read_is_not_repeated_if_it_was_forwarded_twice(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_read_that_was_forwarded_twice_is_given_up_too(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = followers_of(world)
     client, tokens = world.client(second), first.node.clients.tokens
     second.node.clients.tokens.on_hello(first.id, tokens.own)
@@ -143,5 +143,5 @@ def test_read_is_not_repeated_if_it_was_forwarded_twice(
     crashes = crash_engines_on_get(monkeypatch)
     client.send("GET", "k")
     world.run(3 * SECOND)
-    assert client.closed and len(crashes) == 1
-    assert client.raw.endswith(tokens.farewell(tokens.own)), "the first node must not send it again either"
+    assert client.closed or text_code(client.replies[-1]) in ("REFUSED", "LOADING")
+    assert len(crashes) <= 1 + READ_RETRIES_MAX

@@ -9,8 +9,11 @@ from redis._parsers import BaseParser
 
 from azimuth.cluster.errors import Err, NoPermission
 from azimuth.cluster.front.engine.close_reasons import CloseReason, Manner
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.clients.follower_view import FollowerView
+from azimuth.cluster.router.cluster_view import RouterView
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
-from tests.router.forwarders import PATHS, Forwarding, every_forwarder
+from tests.router.forwarders import PATHS, Forwarding, every_forwarder, every_router
 from tests.router.router_world import MOMENT, SECOND, RouterClient, WorldRouter
 from tests.support.node_world import World, text_code, transport_of
 
@@ -148,3 +151,86 @@ def test_write_whose_settlement_is_refused_is_answered_as_in_doubt(kind, monkeyp
     links_at(primary)[0].abort()
     world.run_until(lambda: len(client.replies) == 2 or client.closed, 30 * SECOND)
     assert codes(client.replies) == ["INDOUBT", "REFUSED"] and not client.closed
+
+
+def on_next_reads(monkeypatch, member, key, action, times):
+    """Call `action` instead of executing the next `times` commands that reach `member` with `key`."""
+    open_lane, left = member.engine.open_lane, [times]
+
+    def open_watched_lane(*args, **options):
+        lane = open_lane(*args, **options)
+        write = lane.write
+
+        def write_or_act(data):
+            if key.encode() not in data or not left[0]:
+                return write(data)
+            left[0] -= 1
+            return member.host.call_soon(action)
+
+        lane.write = write_or_act
+        return lane
+
+    monkeypatch.setattr(member.engine, "open_lane", open_watched_lane)
+    member.node.lose_lanes()
+
+
+@every_forwarder
+@pytest.mark.parametrize("is_old", [False, True], ids=["current", "old_primary"])
+def test_reads_are_repeated_at_the_next_primary_after_an_engine_crash(kind, is_old, monkeypatch):
+    cluster = Forwarding(kind, monkeypatch)
+    world, primary, key = cluster.world, cluster.world.primary(), cluster.key
+    if is_old:  # as in release 0.5.0
+        monkeypatch.setattr(Session, "on_replies_lost", Session._send_farewell)
+        for view in (FollowerView, RouterView):
+            monkeypatch.setattr(view, "has_final_farewell", lambda self, node: False)
+    on_next_reads(monkeypatch, primary, key + "read", lambda: primary.node.on_died("crashed"), times=1)
+    world.run(MOMENT)
+    client = cluster.client()
+    assert client.call("SET", key, 1) == b"OK"
+    assert client.pipeline(("GET", key + "read"), ("GET", key)) == [None, b"1"]
+    world.run(MOMENT)
+    assert client.closed == is_old
+
+
+@every_forwarder
+def test_read_that_loses_each_connection_gets_an_error_behind_the_reply_to_a_write(kind, monkeypatch):
+    cluster = Forwarding(kind, monkeypatch)
+    primary, key = cluster.world.primary(), cluster.key
+
+    def break_links():
+        for link in links_at(primary):
+            link.abort()
+
+    def deliver_unless_read(session, data, count, deliver=Session.deliver):
+        if session.farewell and b"lost" in data:
+            break_links()
+        else:
+            deliver(session, data, count)
+
+    monkeypatch.setattr(Session, "can_use_native_path", property(lambda session: False))
+    client = cluster.client()
+    assert client.call("SET", key + "read", "lost") == b"OK"
+    monkeypatch.setattr(Session, "deliver", deliver_unless_read)
+    assert client.call("INCR", key) == 1
+    assert codes(client.pipeline(("GET", key + "read"), ("GET", key + "read"))) == ["REFUSED"] * 2
+    assert client.call("INCR", key) == 2
+
+
+@every_forwarder
+def test_refused_subscription_of_a_transaction_leaves_no_command_unanswered(kind, monkeypatch):
+    cluster = Forwarding(kind, monkeypatch)
+    world, client, key = cluster.world, cluster.client(), cluster.key
+    refuse_clients(monkeypatch, world.primary())
+    transaction = ("MULTI",), ("INCR", key), ("SUBSCRIBE", "news"), ("SUBSCRIBE", "more"), ("EXEC",)
+    *_, executed, last = client.pipeline(*transaction, ("INCR", key))
+    assert codes(executed) == [1, "REFUSED", "REFUSED"] and text_code(last) == "REFUSED"
+    world.run(MOMENT)
+    assert client.closed
+
+
+@every_router
+def test_refused_monitor_leaves_no_command_unanswered(kind, monkeypatch):
+    cluster = Forwarding(kind, monkeypatch)
+    client, key = cluster.client(), cluster.key
+    refuse_clients(monkeypatch, cluster.world.primary())
+    assert codes(client.pipeline(("INCR", key), ("MONITOR",), ("INCR", key))) == [1, "REFUSED", "REFUSED"]

@@ -4,6 +4,9 @@ docs/reference/exactly-once.md lists them for users, and the simulator verifies 
 """
 
 from enum import Enum, auto, unique
+from typing import Final
+
+from azimuth.cluster.errors import ClientRefused
 
 HOLDS_SHARED_STATE = False
 
@@ -30,6 +33,7 @@ class CloseReason(Enum):
 
     # The client must go, but nothing is in doubt.
     LOGIN_REFUSED = Manner.SERVE_REST, "a primary has refused the client's login or database"
+    READS_INTERRUPTED = Manner.SERVE_REST, "a primary has ended this connection, or has lost its engine"
     KILLED = Manner.REFUSE_REST, "CLIENT KILL or a node has ended this connection"
     ACCESS_ENDED = Manner.REFUSE_REST, "the login or the network of this connection is no longer allowed"
     MESSAGES_MISSED = Manner.REFUSE_REST, "this connection would miss messages or invalidations"
@@ -45,3 +49,6 @@ class CloseReason(Enum):
     def __init__(self, manner: Manner, text: str) -> None:
         self.manner = manner
         self.text = text
+
+
+LOST_TOO_OFTEN: Final = ClientRefused.because(CloseReason.REPEATED_FAILURE.text)  # if nothing is in doubt

@@ -5,8 +5,8 @@ gets a session as if it had connected directly. So the state that a session carr
 next (WATCH, subscriptions, tracking, its user) is also carried from one leader to the next.
 
 Reads are sent again if their connection is lost, and writes are settled (front/settlement/). To prevent that,
-the leader sends a special reply, the farewell, before it closes the connection: after CLIENT KILL, a bug, or
-a failure of its engine that has cost only reads.
+the leader sends a special reply, the farewell, before it closes the connection of a client that must go, as
+after CLIENT KILL. Releases up to 0.5.0 also send it after a failure of their engine that has cost only reads.
 
 Until all members can settle writes, a node that no longer leads forwards commands to its successor, except
 blocking ones: these would keep a chain of connections open, and count twice against the connection limit. It

@@ -104,6 +104,12 @@ class Dispatcher:
         self._confirmation = Confirmation(client, host, pipeline)
         self._restores: RestoreConverter | None = None  # most clients never need one
 
+    @property
+    def last_may_block(self) -> bool:
+        """Whether the client's last command is one that may wait for others, such as BLPOP."""
+        spec = None if self._host.table is None else self._host.table.specs.get(self.last_command)
+        return spec is not None and _waits_for_others(spec)
+
     # -- CommandHandler ------------------------------------------------------------------------------------
 
     def on_parsed(self, command: Command) -> None:
@@ -164,12 +170,11 @@ class Dispatcher:
         self._replies.add_reply(error.resp())
 
     def on_wait_timeout(self, command: Command) -> None:
+        transaction = self._transactions.current
         # Only at EXEC: the commands after an earlier one still belong to the transaction.
-        if self._transactions.current is not None and command.args[0].lower() == b"exec":
+        if transaction is not None and command.args[0].lower() == b"exec":
             self._transactions.discard()
-        # These commands take effect anyway (`_recover`), and the connection is closed only after an error.
-        is_answered = command_name(command.args) in ("multi", "unwatch", "discard")
-        if self._host.server_state.is_unavailable() and not is_answered:
+        if self._host.server_state.is_unavailable() and not _takes_effect_anyway(command, transaction):
             self._state_change.fail(command)  # closes the connection, so that the client finds another node
 
     def reason_to_close(self, *, is_dismissed: bool) -> CloseReason | None:
@@ -357,14 +362,14 @@ class Dispatcher:
 
         Returns True if the command has been answered, and False if the caller must still send the error.
         """
-        name, is_bare = command_name(command.args), len(command.args) == 1
+        name = command_name(command.args)
         self._pipeline.end_wait()
-        if name == "multi" and is_bare and transaction is None:
-            self._transactions.begin()
-            return True
-        if is_bare and name == ("unwatch" if transaction is None else "discard"):
-            self._transactions.discard()
-            self._replies.add_reply(OK)
+        if _takes_effect_anyway(command, transaction):
+            if name == "multi":
+                self._transactions.begin()
+            else:
+                self._transactions.discard()
+                self._replies.add_reply(OK)
             return True
         if transaction is not None and name not in command_sets.LEAVING:
             transaction.changes_state |= name in STATE_COMMANDS
@@ -419,6 +424,13 @@ class Dispatcher:
         assert self._host.table is not None, "the permission was checked"
         self._lanes.close_dedicated()
         return self._node_commands.reply_to(command, self._host.table.lookup(command.args))
+
+
+def _takes_effect_anyway(command: Command, transaction: Transaction | None) -> bool:
+    """Return whether the node applies `command` itself after a transient error, and answers it with OK.
+    `transaction` is the one that was open when the command was dispatched."""
+    names = ("multi", "unwatch") if transaction is None else ("discard",)
+    return len(command.args) == 1 and command_name(command.args) in names
 
 
 def _is_control_request(word: bytes) -> bool:

@@ -247,7 +247,7 @@ class ThreadClient(SocketTransport):
     def on_replies_lost(self) -> None:
         """Disconnect the client, because it cannot be told that the replies to its commands in C are lost."""
         if self.session is not None:
-            self.session.on_replies_lost(has_write=self._core.has_lost_write(self._number))
+            self.session.on_replies_lost()
             self.session.give_up(CloseReason.OWN_ENGINE_LOST)
         else:
             self.close()

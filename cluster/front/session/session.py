@@ -16,7 +16,7 @@ from azimuth.cluster.errors import ClientRefused
 from azimuth.cluster.front.commands.tracking_redirect import Relay
 from azimuth.cluster.front.engine.client_errors import call_for, contained
 from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.close_reasons import CloseReason
+from azimuth.cluster.front.engine.close_reasons import LOST_TOO_OFTEN, CloseReason
 from azimuth.cluster.front.engine.forwarding import OtherNode, returned_reply
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, FlowControl, MemoryMeter
@@ -35,7 +35,7 @@ from azimuth.cluster.front.session.native_link import NativeLink, Usage
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.output import Output
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
-from azimuth.cluster.front.session.reply_queue import Effect, InFlight, ReplyQueue, lost_reply
+from azimuth.cluster.front.session.reply_queue import Effect, ReplyQueue, lost_reply
 from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import StateChange
 from azimuth.cluster.front.session.subscriber import Subscriber
@@ -123,7 +123,7 @@ class Session:
             self, host, self.pipeline, self.lanes, self.native, send_farewell=self._send_farewell
         )
         self._timeouts = Timeouts()
-        self._state_change = StateChange()
+        self.state_change = StateChange()
         self._blocking_timeout = BlockingTimeout(host.now_us, self.native.take_blocked_us)
         sender = Sender(self, host, self.pipeline, self.lanes, self.tracking, self._blocking_timeout)
         self.node_commands = NodeCommands(
@@ -134,7 +134,7 @@ class Session:
             sender=sender,
             tracking=self.tracking,
             subscriber=self.subscriber,
-            state_change=self._state_change,
+            state_change=self.state_change,
             answer=partial(host.answer, self),
             cache_reply=self._cache_reply,
         )
@@ -148,7 +148,7 @@ class Session:
             watch=self.watch,
             tracking=self.tracking,
             subscriber=self.subscriber,
-            state_change=self._state_change,
+            state_change=self.state_change,
             bytes_max=command_bytes_max,
         )
         self.pipeline.handler = self._dispatcher = Dispatcher(
@@ -161,7 +161,7 @@ class Session:
             transactions=self.transactions,
             watch=self.watch,
             subscriber=self.subscriber,
-            state_change=self._state_change,
+            state_change=self.state_change,
         )
 
     # -- the record ----------------------------------------------------------------------------------------
@@ -245,6 +245,11 @@ class Session:
         return self.lanes.leader
 
     @property
+    def routes_to_shards(self) -> bool:
+        """Whether the client is connected to a router in front of a sharded cluster."""
+        return self._host.server_state.routes_to_shards()
+
+    @property
     def can_use_native_path(self) -> bool:
         """Whether the native path can handle this client's next commands. That requires no command in flight,
         and no special session state such as an open transaction."""
@@ -254,7 +259,7 @@ class Session:
             and not (self.replies.mode.is_off or self.replies.mode.skips_next)
             and not (self.output.is_backpressured or self.input.has_ended or self.closed)
             and self.user != ""
-            and not (self._state_change.failed or self.closing.reason)
+            and not (self.state_change.failed or self.closing.reason)
             and not (self.pipeline.binding is not None and self.pipeline.binding.next_number)
             and (not self.lanes.has_settings or (self.native.adopts_lanes and self.lanes.can_detach))
         )
@@ -594,9 +599,10 @@ class Session:
         mode disabled, the first of these rules applies:
 
         1. If all commands are reads that were forwarded to the leader, they are retried, up to
-           `READ_RETRIES_MAX` times. A leader whose engine has failed prevents that (`on_replies_lost`).
+           `READ_RETRIES_MAX` times.
         2. If the client has declared support for INDOUBT, the commands fail as in cluster mode.
-        3. The client is disconnected. That is the only way to report an unknown outcome to it.
+        3. Reads that have been retried too often get REFUSED.
+        4. The client is disconnected. That is the only way to report an unknown outcome to it.
 
         A bound connection is closed in either mode, and its forwarder settles the commands.
         """
@@ -610,16 +616,18 @@ class Session:
         lost = self.replies.entries
         self.replies.clear()
         retryable = [entry for entry in lost if isinstance(entry, Command)]
-        may_retry = len(retryable) == len(lost) and self._read_retries < READ_RETRIES_MAX
-        if not self._host.cluster_enabled and may_retry:
+        are_forwarded_reads = len(retryable) == len(lost) and not self._host.cluster_enabled
+        if are_forwarded_reads and self._read_retries < READ_RETRIES_MAX:
             self._read_retries += 1
             self.replies.flush_pushes()  # or later messages would overtake them
             self.input.retry_first(retryable)
             self._resume()
         elif (self._host.cluster_enabled or self.accepts_indoubt) and self.pipeline.binding is None:
-            self._fail(lost, why)
+            self._fail(b"".join(lost_reply(entry, why) for entry in lost))
+        elif are_forwarded_reads:
+            self._fail(LOST_TOO_OFTEN.resp() * len(lost))
         else:
-            self.on_replies_lost(has_write=Effect.WRITE in lost)
+            self.on_replies_lost()
             explains_loss = self.closing.reason not in (None, CloseReason.TEMPORARY_ERROR)
             if self.pipeline.stall is Stall.CLOSING and explains_loss:
                 self.output.close()
@@ -643,18 +651,10 @@ class Session:
             self.output.write(returned_reply(self.farewell))
             self.disconnect()
 
-    def on_replies_lost(self, *, has_write: bool) -> None:
-        """Prepare to close the connection because replies were lost, possibly that to a write.
-
-        If this node still leads, they were lost with the engine, which one of the commands may have crashed.
-        The client's forwarder must then not send them again, unless it has a write to settle.
-        """
-        binding = self.pipeline.binding
-        if binding is not None:
+    def on_replies_lost(self) -> None:
+        """Record that replies were lost, so that the client's forwarder has to settle their commands."""
+        if (binding := self.pipeline.binding) is not None:
             binding.has_lost_replies = True
-        node = self._host.engine_host
-        if node is not None and node.is_leader and not (binding is not None and has_write):
-            self._send_farewell()
 
     def _resume(self) -> None:
         if self.pipeline.stall is None:
@@ -662,11 +662,11 @@ class Session:
         else:
             self.pipeline.on_drained()
 
-    def _fail(self, lost: list[InFlight], why: str) -> None:
-        """Answer commands whose replies were lost with INDOUBT or TRYAGAIN."""
+    def _fail(self, errors: bytes) -> None:
+        """Send the client `errors` in place of the replies that were lost."""
         self._read_retries = 0
         self._dispatcher.on_replies_lost()
-        self.replies.write(b"".join(lost_reply(entry, why) for entry in lost))
+        self.replies.write(errors)
         self.replies.flush_pushes()
         if self.pipeline.stall is not None:
             self.pipeline.on_drained()
@@ -771,7 +771,9 @@ class Session:
         if self.closed:
             return
         self.pipeline.stall, self.pipeline.pending_request = Stall.CLOSING, None
-        self._send_farewell()
+        # A forwarder would repeat subscriptions and blocking commands, and so the error, without a limit.
+        if self.pipeline.binding is None or self._dispatcher.last_may_block:
+            self._send_farewell()
         self.connection_lost()
         if self.farewell:
             self.output.close()

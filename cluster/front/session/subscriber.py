@@ -173,7 +173,8 @@ class Subscriber:
                 raise TryAgain("The connection for subscriptions is being restored")
             self._send(command, on_done)
         except ReplyError as error:
-            self._client.give_up(CloseReason.TEMPORARY_ERROR)
+            is_forwarded = self._host.is_forwarding  # then the later commands are answered too
+            self._client.give_up(CloseReason.MESSAGES_MISSED if is_forwarded else CloseReason.TEMPORARY_ERROR)
             on_done(error.resp())
 
     def resume_for_forwarder(self, command: Command) -> None:
@@ -317,24 +318,47 @@ class Subscriber:
             self.subscriptions = None  # nothing was subscribed; the next command opens a connection
         elif not (self._client.closed or self._is_forwarder):
             self._host.renew_subscriptions(self._client)
+        if self._in_flight and self._host.is_forwarding and not self._can_send_again:
+            self._refuse_unconfirmed()
+            return
+        can_send_again = self._can_send_again
         in_flight, self._in_flight = self._in_flight, deque()
         if in_flight and in_flight[0].for_exec is not None:
             self._client.give_up(CloseReason.CANNOT_SETTLE)
             self._on_confirmation_lost()
         elif in_flight and self._replies:
-            self._send_again([one.command for one in in_flight])
+            self._replies.clear()
+            self._replies.flush_pushes()
+            if can_send_again:
+                self._send_again([one.command for one in in_flight])
+            else:
+                self._client.give_up(CloseReason.REPEATED_FAILURE)
         if self._is_forwarder:
             self._pipeline.close_when_drained()
 
+    @property
+    def _can_send_again(self) -> bool:
+        """Whether the commands in flight may be sent on a new connection. They may not if they belong to a
+        transaction, if they have been lost for too long, or if a later command's error waits behind them."""
+        if any(one.for_exec is not None for one in self._in_flight) or self._pipeline.stall is Stall.CLOSING:
+            return False
+        return len(self._replies) == len(self._in_flight) and self._host.now_us() < (
+            self._retry_until_us or 0
+        )
+
+    def _refuse_unconfirmed(self) -> None:
+        """Answer a forwarded client's commands in flight with REFUSED, and give up on the client. A closed
+        connection alone would make its library repeat the writes of the same pipeline or transaction."""
+        error = ClientRefused.because(CloseReason.MESSAGES_MISSED.text).resp()
+        self._client.give_up(CloseReason.MESSAGES_MISSED)
+        if self._pipeline.is_finished:  # it is another forwarder's connection, which is closed at once
+            self._in_flight, self._answered = deque(), []
+        while self._in_flight:
+            self.on_reply(error)
+        self.on_idle()
+
     def _send_again(self, commands: list[Command]) -> None:
-        """Hold commands whose confirmations were lost until the next tick. Closes the connection instead if
-        they have been lost for too long, or if the error of a later command waits behind them."""
-        can_wait = len(self._replies) == len(commands) and self._host.now_us() < (self._retry_until_us or 0)
-        self._replies.clear()
-        self._replies.flush_pushes()
-        if self._pipeline.stall is Stall.CLOSING or not can_wait:
-            self._client.give_up(CloseReason.REPEATED_FAILURE)
-            return
+        """Hold commands whose confirmations were lost until the next tick."""
         if self._replies.mode.skips_current:
             self._replies.mode.postpone_skip()
         self._pipeline.commands.retry_first(commands[1:])
@@ -343,6 +367,10 @@ class Subscriber:
 
     def on_refused(self) -> None:
         awaits_confirmation = bool(self._in_flight or self._answered)
+        if awaits_confirmation and self._host.is_forwarding:
+            self._refuse_unconfirmed()
+            self.close()
+            return
         self.close()
         self._client.give_up(CloseReason.MESSAGES_MISSED, at_once=awaits_confirmation)
 
@@ -363,9 +391,9 @@ class Subscriber:
         self.reconnect()
 
     def on_lanes_lost(self) -> None:
-        """Reconnect, because the session has lost all its connections. The session itself then fails a
-        transaction that waits for a confirmation."""
-        if self._in_flight and self._in_flight[0].for_exec is not None:
+        """Reconnect, because the session has lost all its connections. Unless it forwards, the session
+        itself then fails a transaction that waits for a confirmation."""
+        if self._in_flight and self._in_flight[0].for_exec is not None and not self._host.is_forwarding:
             self._in_flight.clear()
             self._client.give_up(CloseReason.CANNOT_SETTLE)
         self.reconnect()

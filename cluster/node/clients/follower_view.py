@@ -6,6 +6,7 @@ from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.front.engine.forwarding import Connect
 from azimuth.cluster.front.engine.node_tokens import NodeTokens
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.tickets.service import Tickets
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId, ShardId
@@ -55,6 +56,9 @@ class FollowerView:
 
     def token_for(self, node: NodeId | None) -> bytes:
         return self._tokens.own if node is None else self._tokens.to_present(node)
+
+    def has_final_farewell(self, node: NodeId) -> bool:
+        return self._context.features.has(node, Feature.FINAL_FAREWELL)
 
     def new_secret(self) -> bytes:
         return self._tokens.own  # a plain cluster has one shard

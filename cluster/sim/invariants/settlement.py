@@ -10,7 +10,6 @@ are the primaries' answers, and `settlement_resent` is the writes that were sent
 A sweep reports `forwarder_failure_excused` beside `command_forwarded`.
 """
 
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
@@ -34,7 +33,6 @@ from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess
 from azimuth.cluster.sim.machine.router import ROUTER
 from azimuth.cluster.sim.model.parser import CommandReader
-from azimuth.cluster.sim.subjects import SubjectNode
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.sim.workloads.pipelines import PIPELINE
@@ -50,9 +48,8 @@ STALL_US_MIN: Final = 200_000  # without a commit, after which a primary does no
 IN_TRANSIT_US_MAX: Final = 1_000_000  # from a cause at another node until its effect
 WAIT_US_MIN: Final = 1_000_000  # a shorter wait for a primary can end during a slow handshake
 REPLY_US_MAX: Final = 5_000_000  # while a primary is reachable
-_FAREWELL: Final = re.compile(rb"-[0-9a-f]{64}\r\n")
-_FAREWELL_BYTES: Final = 67
 _REFUSALS: Final = (b"-MOVED ", b"-CLUSTERDOWN ", lost_replies()[1])  # a router sends the command again
+_REFUSAL_BYTES_MAX: Final = max(map(len, _REFUSALS))
 _ANY_CLIENT: Final = ""
 _ENCODING_BYTES: Final = 32  # at least what RESP adds to a value
 _READS_OF_VALUES: Final = (b"GET", b"LRANGE", b"SMEMBERS", b"BLPOP")
@@ -68,7 +65,8 @@ _EVIDENCE: Final = {
     ),
     CloseReason.CANNOT_SETTLE: (Excuse.LIMIT_UNBOUND, Excuse.LIMIT_UNBOUND_BUFFER),
     CloseReason.OWN_ENGINE_LOST: (Excuse.LIMIT_OWN_ENGINE,),
-    CloseReason.KILLED: (Excuse.LIMIT_LOST_READ, Excuse.LIMIT_UNBOUND),  # a former leader passes it on
+    CloseReason.KILLED: (Excuse.LIMIT_UNBOUND,),  # a former leader passes it on
+    CloseReason.READS_INTERRUPTED: (Excuse.LIMIT_UNBOUND,),  # the same, from a node of an older release
     CloseReason.MESSAGES_MISSED: (Excuse.LIMIT_FULL_NODE,),  # for a client with CLIENT TRACKING … BCAST
     CloseReason.DISMISSED: (Excuse.LIMIT_NO_PRIMARY,),  # a router that needs a new login for its polls
 }
@@ -76,6 +74,8 @@ _EVIDENCE: Final = {
 _UNSTATED: Final = (CloseReason.OWN_ENGINE_LOST, CloseReason.TEMPORARY_ERROR)
 _NOT_FORWARDING: Final = (Excuse.LIMIT_REMOVED, Excuse.LIMIT_NEW_NODE, Excuse.LIMIT_OWN_PRIMARY)
 _REFUSING: Final = (Excuse.LIMIT_FULL_NODE, *_EVIDENCE[CloseReason.KILLED])
+# A lost command that is not sent again gets REFUSED if the client is not disconnected for it.
+_NOT_RESENT: Final = (Excuse.LIMIT_RESENDS, *_EVIDENCE[CloseReason.OUTCOME_UNKNOWN])
 # The marks whose names are composed while a run counts them, so that a search of the source cannot find them
 COMPOSED_MARKS: Final = tuple(f"settlement_{name.lower()}" for name in ("recorded", *NoReply.__members__))
 
@@ -234,9 +234,8 @@ class SettlementCheck:
             # A client that must go may send further commands until its connection is closed.
             stated = self._stated.get((node, address), ()) if code == "REFUSED" else ()
             since_us = min([op.began_us, *(at_us - IN_TRANSIT_US_MAX for at_us, _ in stated)])
-            if not self._maybe_excuse(
-                node, address, op, since_us, _REFUSING if code == "REFUSED" else Excuse
-            ):
+            limits = (*_REFUSING, *_NOT_RESENT) if code == "REFUSED" else Excuse
+            if not self._maybe_excuse(node, address, op, since_us, limits):
                 self._report(node, op, f"answered {code} to {address}")
 
     def on_timeout(self, node: NodeId, address: str, op: Op) -> None:
@@ -423,12 +422,9 @@ class _ObservedLink(LinkObserver):
         self._awaited.append(self._on_bound if name == SESSION else None)
 
     def on_reply(self, data: bytes) -> None:
-        node = self._leader.node
         self._bytes_before_c += len(data)
-        recent = self._reply_tail + data  # a farewell may be sent in pieces
-        self._reply_tail = recent[1 - _FAREWELL_BYTES :]
-        if _FAREWELL.search(recent) and node is not None and self._has_lost_engine(node):
-            self._on_ending(Excuse.LIMIT_LOST_READ)
+        recent = self._reply_tail + data  # a refusal may be sent in pieces
+        self._reply_tail = recent[1 - _REFUSAL_BYTES_MAX :]
         if not self._check.sim.config.plain and any(refusal in recent for refusal in _REFUSALS):
             self._check.on_refused(self._forwarder, self._address)
         # A refusal may begin before the connection's first command, or before a settlement's query.
@@ -437,11 +433,6 @@ class _ObservedLink(LinkObserver):
             while self._awaited and (reply := self._replies.gets()) is not False:
                 if (on_reply := self._awaited.pop(0)) is not None:
                     on_reply(reply)
-
-    def _has_lost_engine(self, node: SubjectNode) -> bool:
-        """Return whether the leader's engine has failed. The node may already have stepped down for that."""
-        since_us = self._world.now - IN_TRANSIT_US_MAX
-        return not node.serves and (node.leads or self._check.has_stopped_serving(self._leader.id, since_us))
 
     def _on_ending(self, limit: Excuse) -> None:
         self._ending = limit
