@@ -134,6 +134,18 @@ def test_read_does_not_show_an_uncommitted_write(read, write):
     assert text_code(reader.replies[-1]) == "TRYAGAIN"
 
 
+@pytest.mark.parametrize("write", ["DEL {k}other k", "DEL {k}other k {k}last", "MSET {k}other 1 k 2"])
+def test_read_does_not_show_an_uncommitted_change_of_a_later_key_of_a_command(write):
+    node = Node()
+    writer, reader = node.client(), node.client()
+    node.world.isolate(node.member.id)
+    node.send(writer, write)
+    node.world.run(2_000)
+    node.send(reader, "LLEN k")
+    node.world.run_until(lambda: reader.replies)
+    assert text_code(reader.replies[0]) == "TRYAGAIN"
+
+
 def test_blocked_client_does_not_get_an_uncommitted_element():
     node = Node()
     worker = node.client()
