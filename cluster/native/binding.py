@@ -13,6 +13,7 @@ import struct
 import sys
 from collections import deque
 
+from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
 from azimuth.cluster.front.engine.native_core import (
     ClientEvent,
     ClientMemory,
@@ -333,8 +334,11 @@ class Front(HandoffLog, LaneCalls, TableCalls):
 
     @locked
     def measure_memory(self, number: int) -> ClientMemory:
-        """Measure the client. `take_grown` returns it again once it has grown beyond this measurement."""
+        """Measure the client. `take_grown` returns it again once it has grown beyond this measurement.
+        Its unused capacity is freed if it holds much less than before, because that is no longer counted."""
         client = self._clients[number]
+        if 2 * lib.client_memory(client) < client.reported_bytes - GROWTH_BYTES_MIN:
+            lib.client_shrink_buffers(client)
         client.reported_bytes = size = lib.client_memory(client)
         awaits_replies = client.inflight > 0 and not client.blocking.waits
         return ClientMemory(size - size_of(client.out), client.bytes_in, awaits_replies)

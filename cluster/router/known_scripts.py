@@ -34,8 +34,11 @@ class KnownScripts:
     """The texts of the scripts, in a cache of bounded size. It sees the requests on all lanes to primaries
     (`ScriptObserver`)."""
 
-    def __init__(self, now_us: Callable[[], int], table: Callable[[], CommandTable]) -> None:
-        self._cache = ScriptCache(now_us)
+    def __init__(
+        self, now_us: Callable[[], int], table: Callable[[], CommandTable], budget_bytes: Callable[[], int]
+    ) -> None:
+        self._cache = ScriptCache(now_us, budget_bytes)
+        self.text_bytes = self._cache.text_bytes
         # Notified with a call by digest that needs no SCRIPT LOAD at that primary
         self.on_ready = Subscribers[[Primary, str, bytes]]()
         self.on_outdated = self._cache.on_outdated

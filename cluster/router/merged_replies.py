@@ -2,12 +2,15 @@
 
 import re
 import zlib
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from hashlib import blake2b
 from typing import Final
 
 from azimuth.cluster.errors import InDoubt
 from azimuth.cluster.front.commands.info import FORWARDER_PREFIX
+from azimuth.cluster.front.engine.memory_meter import MemoryMeter
 from azimuth.cluster.front.engine.reply_rewriting import change_text
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import encode_integer, reply_end
@@ -16,6 +19,7 @@ HOLDS_SHARED_STATE = False
 
 ELEMENTS_PER_TURN_MAX: Final = 2_000
 ELEMENT_WORK: Final = 2  # see front/engine/work_budget.py
+DIGEST_BYTES: Final = 14  # two of a billion elements have the same digest with a probability below 2^-50
 _NOTHING_TO_KILL: Final = (b"-NOTBUSY ", b"-ERR No such client")
 _IN_DOUBT: Final = b"-%b " % InDoubt.code.encode()
 # The fields of INFO that are added up. The others are shown only if all shards agree.
@@ -72,12 +76,18 @@ def _combine_integers(replies: Sequence[bytes], combine: Callable[[Iterable[int]
 
 
 class Union:
-    """The distinct elements of several arrays. It reads a large array in several turns of the event loop."""
+    """The distinct elements of several arrays. It reads a large array in several turns of the event loop.
 
-    def __init__(self, turns: Turns) -> None:
+    It keeps only a digest of each element, because a set of short elements takes five times their size.
+    """
+
+    def __init__(self, turns: Turns, memory: MemoryMeter) -> None:
+        """Start without elements. `memory` is the meter of the client that gets the result."""
         self._turns = turns
-        self._seen: set[bytes] = set()
-        self._pieces: list[bytes] = []
+        self._memory = memory
+        self._digests = defaultdict[int, bytearray](bytearray)  # by their first 12 bits
+        self._count = 0
+        self._pieces: list[memoryview | bytes] = []
         self._position = 0  # in the array that is being read
         self._resume: Callable[[], None] | None = None  # set until the next turn
 
@@ -86,12 +96,15 @@ class Union:
         must call this method again with the same reply."""
         if self._resume is not None or reply[:1] != b"*":
             return self._resume is None
-        position, found = self._position or reply.index(b"\r\n") + 2, list[bytes]()
+        position = begin = self._position or reply.index(b"\r\n") + 2
+        found: list[bytes] = []
         while position < len(reply) and len(found) < ELEMENTS_PER_TURN_MAX:
             start, position = position, reply_end(reply, position)
             found.append(reply[start:position])
-        self._pieces.append(b"".join([element for element in found if element not in self._seen]))
-        self._seen.update(found)
+        new = [element for element in found if self._maybe_record(element)]
+        self._pieces.append(memoryview(reply)[begin:position] if len(new) == len(found) else b"".join(new))
+        self._count += len(new)
+        self._memory.add_arriving_reply(DIGEST_BYTES * len(new))
         self._turns.spend(ELEMENT_WORK * len(found))
         if position == len(reply):
             self._position = 0
@@ -100,14 +113,25 @@ class Union:
         self._turns.wait(self)
         return False
 
+    def _maybe_record(self, element: bytes) -> bool:
+        """Record `element`, and return whether it is new."""
+        digest = blake2b(element, digest_size=DIGEST_BYTES).digest()
+        similar = self._digests[digest[0] << 4 | digest[1] >> 4]
+        if is_new := digest not in similar:
+            similar += digest
+        return is_new
+
     def take_turn(self) -> None:
         resume, self._resume = self._resume, None
         assert resume is not None, "each wait gets one turn"
         resume()
 
     def merge(self, replies: Sequence[bytes]) -> bytes:
-        """Return the union of `replies`, which must all have been added. None may repeat an element."""
-        return b"".join([b"*%d\r\n" % len(self._seen), *self._pieces])
+        """Return the union of `replies`, which must all have been added. This ends the use of the object."""
+        self._digests.clear()
+        self._memory.on_replies_delivered(DIGEST_BYTES * self._count)
+        pieces, self._pieces = self._pieces, []
+        return b"".join([b"*%d\r\n" % self._count, *pieces])
 
 
 def elements(reply: bytes) -> list[bytes]:

@@ -105,6 +105,7 @@ class _Merger:
         if len(self._replies) == self._count:
             merged = self._merge(self._replies)
             self._memory.on_replies_delivered(max(0, sum(map(len, self._replies)) - len(merged)))
+            self._replies.clear()  # before the output makes another copy
             self.receiver.deliver(merged, 1)
 
 
@@ -236,7 +237,7 @@ class RequestPlanner:
                 request.receiver = Rewritten(receiver, merged_replies.as_standalone)
             return [request]
         if request.name in LISTING_ALL_SHARDS:
-            request.union = merged_replies.Union(self._turns)
+            request.union = merged_replies.Union(self._turns, session.memory)
         merge = partial(
             merged_replies.merge,
             merge_successes=ON_ALL_SHARDS[request.name] if request.union is None else request.union.merge,

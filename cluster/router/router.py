@@ -10,6 +10,7 @@ from azimuth.cluster.errors import ClusterDown, Err, Loading, ReplyError
 from azimuth.cluster.forwarder.forwarder import Forwarder
 from azimuth.cluster.forwarder.open_sessions import OpenSessions
 from azimuth.cluster.forwarder.resumption import Primary
+from azimuth.cluster.front.clients.memory_budget import MemoryBudget
 from azimuth.cluster.front.clients.wait_queue import HeldClients
 from azimuth.cluster.front.commands.client_counts import OWN_FIELD, ClientCounts, forwarder_field
 from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes, call_for
@@ -103,7 +104,9 @@ class Router:
         self.lanes = self
         view = RouterView(host, routes, settings.primary_wait_us, rng, self._ticket_for)
         self.forwarder = Forwarder(clock, view, self.sessions, self.turns, host)
-        self.forwarder.scripts = scripts = KnownScripts(host.now_us, lambda: cast(CommandTable, self.table))
+        self.forwarder.scripts = scripts = KnownScripts(
+            host.now_us, lambda: cast(CommandTable, self.table), lambda: self.memory_budget.bytes_max
+        )
         scripts.on_ready.add(self._learn_native_digest)
         scripts.on_outdated.add(self._forget_native_scripts)
         self.open_sessions = OpenSessions(
@@ -116,7 +119,8 @@ class Router:
             memory_bytes_max=settings.memory_budget_bytes(),
             lost_tracking=settings.lost_tracking,
         )
-        self.memory_budget = self.open_sessions.memory_budget
+        self.memory_budget: MemoryBudget = self.open_sessions.memory_budget
+        self.memory_budget.cached_bytes = scripts.text_bytes
         self.connection_limit = self.open_sessions.connection_limit
         self.poller = Poller(clock, settings, routes, self.logins, log, self._on_report, self._ticket_command)
         self.login_checker = self.poller.login_checker
@@ -335,6 +339,7 @@ class Router:
         enforces its own size limits in any case."""
         if (node := self.routes.first_primary) is not None:
             self._idle_timeout_s = self.routes.reports[node].idle_timeout_s
+        self.memory_budget.flow.links_max = max(1, len(self.routes.shards))
         reports = self.routes.reports.values()
         memory_bytes_max = max((one.client_memory_bytes_max or 0 for one in reports), default=0)
         if memory_bytes_max:

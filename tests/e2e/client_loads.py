@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import cycle
 from typing import NamedTuple
 
 import hiredis
@@ -37,6 +38,10 @@ class Server:
     address: tuple[str, int]
     context: ssl.SSLContext | None
     clients: list[Client] = field(default_factory=list)
+    load_factor: float = 1  # below 1 for a short form of the loads
+
+    def scaled(self, count: int) -> int:
+        return round(count * self.load_factor)
 
     async def connect(self, count: int) -> list[Client]:
         """Open connections whose sockets hold little, so that the server must keep what they do not read."""
@@ -70,14 +75,14 @@ async def count_disconnected(clients: list[Client], act: Callable[[Client], Awai
 
 
 async def idle_after_large_replies(server: Server) -> int:
-    for client in await server.connect(200):
+    for client in await server.connect(server.scaled(200)):
         client.send("GET", KEY)
         await client.expect(REPLY)
     return 0
 
 
 async def idle_after_large_requests(server: Server) -> int:
-    for client in await server.connect(200):
+    for client in await server.connect(server.scaled(200)):
         client.send("EXISTS", VALUE)
         await client.expect(b":0\r\n")
     return 0
@@ -103,7 +108,7 @@ async def stalled_readers(server: Server) -> int:
         await asyncio.sleep(3)
         await client.expect(REPLY)
 
-    return await count_disconnected(await server.connect(100), read)
+    return await count_disconnected(await server.connect(server.scaled(100)), read)
 
 
 async def huge_first_replies(server: Server) -> int:
@@ -121,7 +126,7 @@ async def large_writers(server: Server) -> int:
         client.send("SET", "written", VALUE)
         await client.expect(b"+OK\r\n")
 
-    return await count_disconnected(await server.connect(150), write)
+    return await count_disconnected(await server.connect(server.scaled(150)), write)
 
 
 async def pipelining_writers(server: Server) -> int:
@@ -165,6 +170,57 @@ async def slow_subscribers(server: Server) -> int:
         await subscriber.reader.readexactly(100 * 100 * KB)
 
     return await count_disconnected(subscribers, read)
+
+
+async def long_channel_names(server: Server) -> int:
+    async def subscribe(client: Client) -> None:
+        client.send("SUBSCRIBE", VALUE)
+        await client.expect(b"*3\r\n$9\r\nsubscribe\r\n" + REPLY + b":1\r\n")
+
+    return await count_disconnected(await server.connect(server.scaled(150)), subscribe)
+
+
+async def long_names_in_other_state(server: Server) -> int:
+    """Let each client leave one long name in its record, under WATCH or in a blocking command."""
+    commands = cycle(
+        [
+            ("BLPOP", VALUE, 1),
+            ("CLIENT", "SETNAME", b"n" * MB),
+            ("BLPOP", VALUE[: 900 * KB], 0.001),
+            ("WATCH", VALUE),
+            ("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", VALUE),
+        ]
+    )
+
+    async def leave(client: Client) -> None:
+        client.send(*next(commands))
+        await client.reader.readuntil()
+
+    return await count_disconnected(await server.connect(server.scaled(150)), leave)
+
+
+async def large_scripts(server: Server) -> int:
+    """Fill both pools of the script cache, which keeps the scripts after their client has gone."""
+    [client] = await server.connect(1)
+    for number in range(server.scaled(34)):
+        client.send("EVAL", b"return 1 --%d" % number + b"x" * MB, 0)
+        await client.expect(b":1\r\n")
+        client.send("SCRIPT", "LOAD", b"return 2 --%d" % number + b"x" * MB)
+        await client.expect(b"$40\r\n")
+        await client.reader.readuntil()
+    return 0
+
+
+async def listing_of_short_keys(server: Server) -> int:
+    """Request a KEYS whose reply of 11 MB comes from two shards, if there are several."""
+    [client], keys = await server.connect(1), 200_000
+    for prefix in ("{a}user:session:", "{b}user:session:"):
+        client.send("EVAL", f"for i = 1, {keys} do redis.call('set', KEYS[1] .. i, 1) end", 1, prefix)
+        await client.expect(b"$-1\r\n")
+    client.send("KEYS", "*session*")
+    await client.expect(b"*%d\r\n" % (2 * keys))
+    await client.reader.readexactly(11_000_000)
+    return 0
 
 
 Load = Callable[[Server], Awaitable[int]]

@@ -40,6 +40,15 @@ EXCESSIVE = (
     client_loads.open_transactions,
     client_loads.transactions_of_short_arguments,
     client_loads.slow_subscribers,
+    client_loads.long_channel_names,
+    client_loads.long_names_in_other_state,
+    client_loads.large_scripts,  # last, because the cached scripts stay
+)
+MAIN_LOADS = (
+    client_loads.idle_after_large_replies,
+    client_loads.large_writers,
+    client_loads.stalled_readers,
+    client_loads.long_channel_names,
 )
 
 
@@ -86,10 +95,13 @@ def listener_at(address: tuple[str, int]) -> psutil.Process:
     raise AssertionError(f"no router listens at {address}")
 
 
-def check(loads: tuple[Load, ...], place: str, *, tls: bool, small: bool = False) -> None:
+def check(
+    loads: tuple[Load, ...], place: str, *, tls: bool, small: bool = False, load_factor: float = 1
+) -> None:
     """Run the loads one after another. Growth counts from the start, so memory that stays is noticed."""
     problems = []
     with serving(place, tls=tls, small=small) as (server, budgets):
+        server.load_factor = load_factor
         at_start = [process.memory_info().rss for process in budgets]
         for load in loads:
             peaks, disconnected = measure(load, server, list(budgets))
@@ -105,6 +117,16 @@ def check(loads: tuple[Load, ...], place: str, *, tls: bool, small: bool = False
 @pytest.mark.feature("operate/memory")
 def test_slow_tls_readers_are_slowed_down_within_the_budget() -> None:
     check((client_loads.slow_readers,), "router", tls=True)
+
+
+@pytest.mark.feature("operate/memory")
+@pytest.mark.parametrize("place", ["primary", "router"])
+def test_short_form_of_the_main_loads_stays_within_twice_the_smallest_budget(place) -> None:
+    check(MAIN_LOADS, place, tls=True, small=True, load_factor=0.45)
+
+
+def test_router_merges_a_large_listing_within_twice_its_budget() -> None:
+    check((client_loads.listing_of_short_keys,), "sharded router", tls=True, small=True)
 
 
 @pytest.mark.skipif(parent_cgroup() is None, reason="needs a writable memory cgroup in AZIMUTH_TEST_CGROUP")

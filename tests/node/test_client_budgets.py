@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.clients.memory_budget import STALL_S
-from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX
+from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, GROWTH_BYTES_MIN
 from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.front.session.output import SendProgress
 from azimuth.cluster.front.session.read_window import INFLIGHT_MAX, next_window
@@ -162,6 +162,41 @@ def test_input_and_state_count_against_the_budget(world, held) -> None:
     assert any(client.closed or client.session.pipeline.awaits_memory for client in clients)
     assert not all(client.closed for client in clients)
     assert 0 < budget.held_bytes <= budget.bytes_max
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("BLPOP", VALUE, 0),
+        ("CLIENT", "SETNAME", VALUE),
+        ("CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", VALUE),
+    ],
+    ids=["blocking command", "name", "prefix"],
+)
+def test_state_that_is_kept_twice_is_counted_twice(plain_world, words) -> None:
+    member = follower_of(plain_world)
+    plain_world.client(member).send(*words)
+    plain_world.run(2 * SECOND)
+    assert 2 * len(VALUE) <= member.node.clients.memory_budget.held_bytes < 3 * len(VALUE)
+
+
+def test_many_short_watched_keys_are_counted_although_their_input_is_small(world) -> None:
+    member = world.primary()
+    client = world.client(member)
+    client.call("WATCH", *(b"{a}%d" % number for number in range(1000)))
+    counted_bytes = member.node.clients.memory_budget.held_bytes
+    assert memory_usage(client.session).held_bytes < counted_bytes + GROWTH_BYTES_MIN
+
+
+def test_cached_scripts_leave_less_of_the_budget_to_clients(world) -> None:
+    member = world.primary()
+    request_values(reader := SlowReader(world, member), 8)
+    world.run(SECOND)
+    assert not reader.closed
+    for number in range(4):
+        member.node.script_cache.add(b"%d" % number + VALUE, is_loaded=True)
+    world.run(2 * SECOND)
+    assert reader.closed
 
 
 def test_clients_that_wait_for_the_node_are_not_stalled(world) -> None:

@@ -14,10 +14,13 @@ Stalled clients together may hold only a quarter of the budget. A client is stal
 than 1 % of what it holds in `STALL_S` seconds, and does not wait for the node. So a client that reads a huge
 reply never causes the disconnection of smaller clients that pause.
 
+Cached scripts outlive their clients. They take their part of the budget first, up to a half.
+
 Only clients that hold at least `GROWTH_BYTES_MIN` are tracked, so the work does not grow with the number of
 ordinary clients. Time is counted in sweeps and polls, so a node that was suspended disconnects nobody for it.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -82,6 +85,7 @@ class MemoryBudget:
         self.flow = FlowControl()
         self.on_measured = Subscribers[[]]()
         self.native_core: Core | None = None  # set by the native path
+        self.cached_bytes: Callable[[], int] = lambda: 0  # set by the owner of the script cache
         self._host = host
         self._log = log
         self._accounts: dict[Session, _Account] = {}
@@ -97,15 +101,20 @@ class MemoryBudget:
     def native_limits(self) -> MemoryLimits:
         return MemoryLimits(
             admitted_bytes=self._unclaimed_bytes,
-            readable_bytes=self.bytes_max - self.held_bytes,
+            readable_bytes=self._held_bytes_max - self.held_bytes,
             window_bytes=self.flow.window_bytes,
             extra_reads=self.flow.extra_reads_max,
             spare_bytes=spare_bytes(self.bytes_max),
         )
 
     @property
+    def _held_bytes_max(self) -> int:
+        """The part of the budget that the cached scripts leave to the accounts."""
+        return max(self.bytes_max - self.cached_bytes(), self.bytes_max // 2)
+
+    @property
     def _unclaimed_bytes(self) -> int:
-        return int(self.bytes_max * ADMITTED_FRACTION) + self._exempt_bytes - self._claimed_bytes
+        return int(self._held_bytes_max * ADMITTED_FRACTION) + self._exempt_bytes - self._claimed_bytes
 
     @property
     def _native_pending_bytes(self) -> int:
@@ -137,11 +146,11 @@ class MemoryBudget:
     def evict_if_overrun(self) -> None:
         """Disconnect clients now if they are far beyond the budget. The caller must call this between two
         clients if it handles many in one iteration of the event loop."""
-        overrun_bytes = self.bytes_max * OVERRUN_FRACTION
+        overrun_bytes = self._held_bytes_max * OVERRUN_FRACTION
         if self.held_bytes > overrun_bytes:
             self._measure(0)
             if self.held_bytes > overrun_bytes:
-                self._evict_largest(list(self._accounts), self.bytes_max, TOO_MUCH_MEMORY)
+                self._evict_largest(list(self._accounts), self._held_bytes_max, TOO_MUCH_MEMORY)
 
     def on_closed(self, session: Session) -> None:
         session.memory.is_closed = True
@@ -243,9 +252,10 @@ class MemoryBudget:
         unsent_bytes, is_any_active = self._measure(seconds)
         stalled = [session for session, account in self._accounts.items() if account.stalled_s >= STALL_S]
         self._evict_largest(stalled, self.bytes_max // STALLED_SHARE, "stalled clients hold too much memory")
-        can_drain = self.held_bytes <= min(self.bytes_max + unsent_bytes, self.bytes_max * OVERRUN_FRACTION)
+        bytes_max = self._held_bytes_max
+        can_drain = self.held_bytes <= min(bytes_max + unsent_bytes, bytes_max * OVERRUN_FRACTION)
         if not (can_drain and self._pause_left_us):
-            self._evict_largest(list(self._accounts), self.bytes_max, TOO_MUCH_MEMORY)
+            self._evict_largest(list(self._accounts), self._held_bytes_max, TOO_MUCH_MEMORY)
         largest_bytes = max((account.held_bytes for account in self._accounts.values()), default=0)
         self._exempt_bytes = max(0, largest_bytes - self.bytes_max // LARGEST_SHARE)
         self._update_flow()
@@ -265,6 +275,7 @@ class MemoryBudget:
         output, and whether any client is in a transfer whose end will free memory."""
         unsent_bytes, is_any_active = 0, self._native_pending_bytes > self.bytes_max // RECHECK_SHARE
         for session, account in list(self._accounts.items()):
+            session.release_answered()
             usage = memory_usage(session)
             progress = usage.transferred_bytes - account.transferred_bytes
             if usage.waits_for_node or progress * PROGRESS_SHARE >= usage.held_bytes:
@@ -279,8 +290,9 @@ class MemoryBudget:
         return unsent_bytes, is_any_active
 
     def _update_flow(self) -> None:
-        self.flow.is_short, self.flow.is_full = self._room_bytes < 0, self.held_bytes > self.bytes_max
-        self.flow.is_nearly_full = self.held_bytes > self.bytes_max - 2 * spare_bytes(self.bytes_max)
+        free_bytes = self._held_bytes_max - self.held_bytes
+        self.flow.is_short, self.flow.is_full = self._room_bytes < 0, free_bytes < 0
+        self.flow.is_nearly_full = free_bytes < 2 * spare_bytes(self.bytes_max)
         window_bytes = self.bytes_max // WINDOWS_SHARE // max(WINDOWS_MIN, len(self._accounts))
         self.flow.window_bytes = max(GROWTH_BYTES_MIN, min(WINDOW_BYTES_MAX, window_bytes))
         self.flow.extra_reads_max = min(EXTRA_READS_MAX, self.bytes_max // BYTES_PER_EXTRA_READ)

@@ -9,6 +9,7 @@ exchange them (node/script_replication.py), and the engine gets one when it is n
    the scripts that are not newer, in whichever order the two arrive.
 2. Memory is bounded: each of two pools evicts its oldest scripts. As in Valkey, EVAL never evicts a script of
    SCRIPT LOAD. A peer cannot bring an evicted script back, so the exchange ends.
+3. A pool takes at most a quarter of the budget for the memory of clients, or one script.
 """
 
 import hashlib
@@ -16,9 +17,11 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import Final, NamedTuple
 
+from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from azimuth.cluster.types import Subscribers
 
 POOL_BYTES_MAX: Final = 32 << 20
+BUDGET_SHARE: Final = 4  # a pool gets at most 1/4 of the budget
 LOADED_MAX: Final = 8192
 EVALUATED_MAX: Final = 1024  # Valkey keeps 500, and a script that is in use stays in the newer half
 _RECHECK_BYTES: Final = POOL_BYTES_MAX // 4
@@ -33,6 +36,7 @@ class Script(NamedTuple):
 class _Entry(NamedTuple):
     position: int  # orders the changes of this cache
     script: Script
+    weight: int  # its part of `POOL_BYTES_MAX`
 
 
 class _Pool:
@@ -41,15 +45,18 @@ class _Pool:
     def __init__(self, count_max: int) -> None:
         self.entries: dict[bytes, _Entry] = {}
         self.evicted_up_to = 0  # a timestamp
+        self.text_bytes = 0
         self._weight_min = POOL_BYTES_MAX // count_max
         self._weight = 0
 
-    def weight_of(self, script: Script) -> int:
-        return max(len(script.text), self._weight_min)
+    def weight_of(self, script: Script, bytes_max: int) -> int:
+        """Return the weight with which a full pool has at most `bytes_max` bytes, or only `script`."""
+        return min(max(len(script.text) * POOL_BYTES_MAX // bytes_max, self._weight_min), POOL_BYTES_MAX)
 
     def add(self, digest: bytes, entry: _Entry) -> None:
         self.entries[digest] = entry
-        self._weight += self.weight_of(entry.script)
+        self._weight += entry.weight
+        self.text_bytes += len(entry.script.text)
         while self._weight > POOL_BYTES_MAX:
             oldest = next(iter(self.entries))
             self.evicted_up_to = max(self.evicted_up_to, self.entries[oldest].script.timestamp)
@@ -57,12 +64,17 @@ class _Pool:
 
     def remove(self, digest: bytes) -> None:
         if (entry := self.entries.pop(digest, None)) is not None:
-            self._weight -= self.weight_of(entry.script)
+            self._weight -= entry.weight
+            self.text_bytes -= len(entry.script.text)
 
 
 class ScriptCache:
-    def __init__(self, wall_us: Callable[[], int]) -> None:
-        """Create an empty cache. `wall_us` returns the Unix time for the timestamps of changes."""
+    def __init__(
+        self, wall_us: Callable[[], int], budget_bytes: Callable[[], int] = lambda: CLIENT_MEMORY_BYTES_MAX
+    ) -> None:
+        """Create an empty cache. `wall_us` returns the Unix time for the timestamps of changes, and
+        `budget_bytes` the budget for the memory of clients."""
+        self._budget_bytes = budget_bytes
         self.flushed = 0  # the timestamp of the last SCRIPT FLUSH
         self.position = 0  # of the last change; it grows by the weight of each script
         self._wall_us = wall_us
@@ -76,6 +88,10 @@ class ScriptCache:
 
     def __len__(self) -> int:
         return len(self._loaded.entries) + len(self._evaluated.entries)
+
+    def text_bytes(self) -> int:
+        """Return the size of all cached scripts."""
+        return self._loaded.text_bytes + self._evaluated.text_bytes
 
     def find(self, digest: bytes) -> Script | None:
         entry = self._entry(digest)
@@ -189,11 +205,12 @@ class ScriptCache:
         self._loaded.remove(digest)
         self._evaluated.remove(digest)
         pool = self._pool(script.is_loaded)
-        before, self.position = self.position, self.position + pool.weight_of(script)
+        weight = pool.weight_of(script, min(POOL_BYTES_MAX, self._budget_bytes() // BUDGET_SHARE))
+        before, self.position = self.position, self.position + weight
         if before // _RECHECK_BYTES != self.position // _RECHECK_BYTES:
             self.on_outdated.notify()
         self._newest = max(self._newest, script.timestamp)
-        pool.add(digest, _Entry(self.position, script))
+        pool.add(digest, _Entry(self.position, script, weight))
 
 
 def digest_of(text: bytes) -> bytes:

@@ -68,6 +68,10 @@ class SubscriptionOwner(Protocol):
         """Observe a batch, after its messages and confirmations have been passed on."""
         ...
 
+    def on_growth(self, size: int) -> None:
+        """Record that `size` more bytes may be held for the client."""
+        ...
+
     def on_messages(self, data: bytes) -> None: ...
     def on_reply(self, data: bytes) -> None:
         """Handle a confirmation, or an error that replaces all confirmations of a command. The client's next
@@ -283,6 +287,8 @@ class Subscriptions:
                 self._note(kind, reply)
                 self._owner.on_reply(reply)
                 self._owner.on_idle()
+        if self._splitter.buffered:
+            self._owner.on_growth(len(data))
 
     def _on_own_reply(self, reply: bytes) -> None:
         self._own_replies_due -= 1

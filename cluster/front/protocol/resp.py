@@ -57,6 +57,11 @@ class Command(NamedTuple):
     args: list[bytes]  # at least one
     raw: bytes  # `args`, encoded as a strict RESP2 array of bulk strings
 
+    @property
+    def parsed_bytes(self) -> int:
+        """An estimate of the memory of `args`."""
+        return len(self.raw) + ARGUMENT_OVERHEAD_BYTES * len(self.args)
+
 
 # One log entry must reach the other zones without delaying heartbeats for an election timeout, even on a busy
 # machine. benchmarks/large_values.py measures that.

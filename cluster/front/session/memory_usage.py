@@ -49,12 +49,13 @@ def memory_usage(session: Session) -> MemoryUsage:
 
 
 def _state_bytes(session: Session) -> int:
-    """Return the size of the client's names, watched keys, tracking state, subscriptions and
-    transaction."""
-    texts = session.name, *session.library.values(), *(session.credentials or ())
-    size = sum(map(len, texts)) + session.watch.memory_bytes + session.tracking.memory_bytes
-    if session.subscriptions is not None:
-        size += session.subscriptions.memory_bytes
+    """Return the size of the client's record, watched and tracked keys, subscriptions, blocking command and
+    transaction. The record is also counted for each link, because all links may need it at once."""
+    texts = session.name, *session.library.values(), *(session.credentials or ()), *session.tracking.commands
+    size = sum(map(len, texts)) * (1 + session.memory.flow.links_max)
+    size += session.watch.memory_bytes + session.tracking.memory_bytes + session.subscriber.memory_bytes
+    if (blocking := session.replies.blocking) is not None:
+        size += blocking.command.parsed_bytes
     if (transaction := session.transactions.current) is not None:
         size += 2 * transaction.size  # each command is kept encoded, and as arguments
         size += QUEUED_OVERHEAD_BYTES * len(transaction.queued)

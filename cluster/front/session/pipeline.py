@@ -230,8 +230,6 @@ class Pipeline:
         self._work_in_turn += work
         turns.spend(work)
         self.replies.command_bytes += len(command.raw)
-        if self.replies.command_bytes >= GROWTH_BYTES_MIN:
-            self._output.memory.add(len(command.raw))
         if not mode.skips_next:
             self._dispatch(command)
             if expected_bytes and self.replies.lane is not None:
@@ -257,6 +255,8 @@ class Pipeline:
             repeats_pipeline = is_plain or self.binding is not None
             self._has_input_timed_out |= repeats_pipeline and isinstance(error, ClusterDown | Loading)
             self.handler.reject(error, command)
+        # A measurement before the dispatch would find the command neither in the input nor in flight.
+        self._output.memory.add(command.parsed_bytes)
 
     def take_turn(self) -> None:
         self._work_in_turn = 0

@@ -391,7 +391,14 @@ class Session:
         self.transactions.forget()
         self._dispatcher.release_answered()
         self._blocking_timeout.continue_with(None)
-        self.record = replace(self.record, name=b"", library={}, tracking=())
+        self.record = replace(self.record, credentials=None, name=b"", library={}, tracking=())
+
+    def release_answered(self) -> None:
+        """Discard the commands that were kept for a retry, if all have been answered. The memory budget does
+        not count them any longer."""
+        if not (self.replies or self.input.has_deferred):
+            self._dispatcher.release_answered()
+            self._blocking_timeout.continue_with(None)
 
     @contained
     def sweep(self) -> None:
@@ -399,9 +406,7 @@ class Session:
         that exceeds one is disconnected. The caller must call this once a second."""
         self.lanes.sweep()
         self.closing.sweep()
-        if not (self.replies or self.input.has_deferred):
-            self._dispatcher.release_answered()  # the memory budget does not count these
-            self._blocking_timeout.continue_with(None)
+        self.release_answered()
         if self.pipeline.is_finished:
             if self._timeouts.count_closing_second(self.output.send_progress().sent):
                 self.output.abort()

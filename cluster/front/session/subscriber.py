@@ -106,6 +106,13 @@ class Subscriber:
         return bool(self._in_flight)
 
     @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory of the subscriptions, and of the arguments and confirmations of the
+        commands in flight."""
+        size = 2 * sum(one.command.parsed_bytes for one in self._in_flight)
+        return size + (0 if self.subscriptions is None else self.subscriptions.memory_bytes)
+
+    @property
     def _has_paused(self) -> bool:
         """Whether this node or router has paused the subscriptions. A forwarder ends its own pause."""
         return self.subscriptions is not None and self.subscriptions.is_paused and not self._is_forwarder
@@ -257,7 +264,7 @@ class Subscriber:
         assert subscriptions is not None
         receiver = BatchReceiver(
             on_batch=lambda batch: call_for(self._client, subscriptions.on_batch, batch),
-            on_growth=self._output.memory.add,
+            on_growth=self.on_growth,
             on_closed=partial(call_for, self._client, subscriptions.on_closed),
             on_refused=partial(call_for, self._client, subscriptions.refuse),
         )
@@ -266,6 +273,9 @@ class Subscriber:
     def on_batch(self, batch: Batch) -> None:
         if self._is_forwarder:
             self._write_push(batch.encode())
+
+    def on_growth(self, size: int) -> None:
+        self._output.memory.add(size)
 
     def on_messages(self, data: bytes) -> None:
         if self._is_forwarder:

@@ -91,9 +91,9 @@ class Tracking:
 
     @property
     def memory_bytes(self) -> int:
-        """The size of the commands in effect, and of the keys that a forwarder keeps for the client."""
+        """The size of the keys that a forwarder keeps for the client."""
         caches = self._host.server_state.caches
-        return sum(map(len, self.commands)) + (0 if caches is None else caches.bytes_of(self._client))
+        return 0 if caches is None else caches.bytes_of(self._client)
 
     @property
     def redirects_to(self) -> int:

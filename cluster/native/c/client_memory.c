@@ -26,7 +26,8 @@ static size_t upstream_memory(const Upstream *upstream) {
     if (upstream == NULL)
         return 0;
     const Lane *lane = &upstream->lane;
-    return buffer_size(&lane->out) + buffer_size(&lane->received) + buffer_size(&lane->gathered.commands) +
+    /* The part of the output that was sent stays in memory until the buffer shrinks. */
+    return lane->out.end + buffer_size(&lane->received) + buffer_size(&lane->gathered.commands) +
            buffer_size(&upstream->for_python) + wire_memory(&lane->wire);
 }
 

@@ -172,6 +172,7 @@ class Clients(Part):
             own_log=changes,
         )
         self.memory_budget = self.open_sessions.memory_budget
+        self.memory_budget.cached_bytes = context.script_cache.text_bytes
         self.connection_limit = self.open_sessions.connection_limit
         self.info = Facts(context, sessions, self._pause, lanes, self.memory_budget, process_facts)
         self.errors = self.info.errors

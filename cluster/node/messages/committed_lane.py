@@ -145,7 +145,7 @@ class CommittedLane:
     def hold(self, size: int) -> None:
         """Count `size` more bytes against the node's limit on client memory, which may close the lane."""
         self.held_bytes += size
-        self._receiver.on_growth(size)
+        self._receiver.on_growth(max(0, size))
 
     def on_replayed(self, end: Offset, messages: list[bytes], last_end: Offset) -> None:
         """Release the missed `messages` before `end`. The log has none for this lane after `last_end`."""
@@ -159,7 +159,7 @@ class CommittedLane:
             self._lane.write(_ROLE)
 
     def _on_data(self, data: bytes) -> None:
-        size = 0
+        size = -self._splitter.buffered
         for reply in self._splitter.feed(data):
             if self.is_closed:
                 return
@@ -181,6 +181,7 @@ class CommittedLane:
                 self.lose()  # so that the command is sent again
             else:
                 size += self._add_reply(reply)  # an error
+        size += self._splitter.buffered  # one large message can arrive for many subscribers at once
         if size and not self.is_closed:
             self.hold(size)
         if self._items or self._messages:

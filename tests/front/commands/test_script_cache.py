@@ -41,6 +41,18 @@ def test_count_and_bytes_of_loaded_scripts_are_bounded() -> None:
     assert len(cache) == 2
 
 
+def test_small_budget_limits_the_bytes_of_each_pool_but_not_their_count() -> None:
+    cache, budget = ScriptCache(lambda: 0, lambda: budget), 16 << 20
+    for number in range(LOADED_MAX):
+        cache.add(b"%d" % number, is_loaded=True)
+    assert len(cache) == LOADED_MAX
+    for letter in b"abcdefghijkl":
+        cache.add(bytes([letter]) * (1 << 20), is_loaded=letter % 2 == 0)
+    assert cache.text_bytes() == budget // 2 == sum(map(len, cache.texts()))
+    cache.add(largest := bytes(budget // 2), is_loaded=True)
+    assert has(cache, largest) and cache.text_bytes() == len(largest) + budget // 4
+
+
 def test_peer_cannot_bring_back_an_evicted_script() -> None:
     cache, peer = ScriptCache(lambda: 0), ScriptCache(lambda: 0)
     cache.add(b"old", is_loaded=False)
