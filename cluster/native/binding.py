@@ -93,7 +93,6 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         """Create the C state of one node. `command_bytes_max` limits a command, and also a transaction."""
         super().__init__()
         self._front.command_bytes_max = min(command_bytes_max, NATIVE_COMMAND_BYTES_MAX)
-        self._front.transaction_bytes_max = min(command_bytes_max, lib.TRANSACTION_BYTES_MAX)
         self.set_policy(Policy())
         self.set_memory_limits(MemoryLimits())
         self._has_threads = False
@@ -249,9 +248,9 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         return int(self._front.received_bytes)
 
     def held_bytes(self) -> int:
-        """Return how many bytes of engine replies and effects C has buffered. Copying large buffers to Python
-        can delay Raft heartbeats. Takes no lock."""
-        return self.waiting_bytes() + size_of(self._log.effects)
+        """Return how many bytes of large requests, engine replies and effects C has buffered. Copying large
+        buffers can delay Raft heartbeats. Takes no lock."""
+        return int(self._front.large_request_bytes) + self.waiting_bytes() + size_of(self._log.effects)
 
     def counters(self) -> tuple[int, int, int]:
         """Return the totals of accepted commands, of replies that waited at the gate, and of their waits in
@@ -526,7 +525,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         enforces the timeout for incomplete commands. Also frees the unused capacity of clients' buffers."""
         self._shrink_buffers()
         for client in self._clients.values():
-            if client.input.end:  # checked without the lock: there may be thousands of clients
+            if client.input.end or client.large.bytes:  # without the lock: there may be thousands of clients
                 self._hand_off_if_idle(client)
 
     @locked
@@ -535,7 +534,8 @@ class Front(HandoffLog, LaneCalls, TableCalls):
 
     @locked
     def _hand_off_if_idle(self, client: Pointer) -> None:
-        if size_of(client.input) and client.holder == lib.HERE and not client.inflight:
+        is_stalled = (size_of(client.input) or client.large.bytes) and not lib.large_request_sweep(client)
+        if is_stalled and client.holder == lib.HERE and not client.inflight:
             lib.client_hand_off(self._front, client, lib.REASON_PROTOCOL)
             lib.thread_wake(self._thread)
 

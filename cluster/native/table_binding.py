@@ -59,7 +59,7 @@ class TableCalls(Guarded):
         """Add a script to the table, unless it is there or is too long for C. A full table is emptied."""
         front, name = self._front, script.command.encode()
         spec = lib.table_find(ffi.addressof(front, "table"), [as_slice(name)], 1)
-        if not spec or len(script.given) > front.command_bytes_max:
+        if not spec or len(script.given) > lib.LARGE_REQUEST_BYTES:
             return
         if len(self._scripts) >= lib.SCRIPTS_MAX // 2 or self._script_bytes > SCRIPT_BYTES_MAX:
             self.forget_scripts()

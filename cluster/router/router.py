@@ -424,6 +424,7 @@ class Router:
                 is_unavailable=self._is_unavailable(),
                 checks_slots=not self._is_plain,
                 reads_ahead=self._may_read_ahead(),
+                command_bytes_max=self._command_bytes_max,
             )
         )
         route = NativeRoute.LEADER if self._is_plain else NativeRoute.SHARDS

@@ -89,7 +89,6 @@ static void start_front(size_t command_bytes_max, bool has_all_kinds) {
     front.route = ROUTE_PRIMARY;
     front.upstreams.forwards_until_us = INT64_MAX;
     front.command_bytes_max = command_bytes_max;
-    front.transaction_bytes_max = 4 * command_bytes_max;
 }
 
 /* Free what `front` owns, so that LeakSanitizer finds the rest. Its clients must be closed. */

@@ -196,12 +196,12 @@ def test_transaction_whose_slot_is_no_longer_served_is_left_to_python(front):
     assert front.unread[client] == encode("EXEC") and not front.sent(front.shared)
 
 
-def test_large_transaction_moves_to_python_before_it_reaches_the_limit_on_commands(front):
+def test_transaction_moves_to_python_at_the_limit_on_commands(front):
     client = front.client()
-    front.send(client, encode("MULTI") + encode("TIME") * (1 << 16))
+    front.send(client, encode("MULTI") + encode("TIME") * ((1 << 16) + 1))
     assert front.core.take_handoff_reason(client) == "size"
-    queued = len(front.core.take_state(client).queued)
-    assert front.unread[client] == encode("TIME") * ((1 << 16) - queued)
+    assert len(front.core.take_state(client).queued) == 1 << 16
+    assert front.unread[client] == encode("TIME")
 
 
 def test_watched_read_is_released_before_another_keys_commit(front):

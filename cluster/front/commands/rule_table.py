@@ -237,7 +237,7 @@ RULES: Final[tuple[CommandRule, ...]] = (
         engine=_has_field_expiry,
         applies=effect_guards.expires_long_field,
         lua=_lua("lua/refusals/long_field.lua"),
-        native=Rule.NONE,  # C takes no command that is long enough to have such a name
+        native=Rule.NONE,  # C leaves any command with so long a word after FIELDS to Python
         examples=(
             _long_field(f"HEXPIRE|HPEXPIRE k 9000000 FIELDS 1 {_LONG_FIELD}"),
             _long_field(f"HEXPIREAT|HPEXPIREAT k <9*13> NX FIELDS 2 a {_LONG_FIELD}"),

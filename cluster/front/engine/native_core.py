@@ -95,6 +95,7 @@ class Policy(NamedTuple):
     reads_ahead: bool = False  # the memory budget has room for input that cannot be handled yet
     slow_us: int = 1 << 62  # a batch that takes this long is reported for SLOWLOG
     cursor_mark: int = 0  # front/engine/cursors.py
+    command_bytes_max: int = 0  # at a router: the limit of the nodes, which may be lower than its own
 
 
 class MemoryLimits(NamedTuple):

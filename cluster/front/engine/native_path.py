@@ -40,7 +40,9 @@ from azimuth.cluster.types import SLOT_COUNT, Offset, Slot, Subscribers
 
 HOLDS_SHARED_STATE = True
 
-NATIVE_COMMAND_BYTES_MAX = 64 << 10  # larger commands are handled in Python
+# Python handles larger commands and transactions, because the data thread serves nobody while it copies one.
+NATIVE_COMMAND_BYTES_MAX = 8 << 20
+RESTORED_COMMAND_BYTES = 128  # restoring one queued command takes as long as copying this many bytes
 RECONNECT_US = 100_000
 LEASE_STEP_US = 20_000  # smaller extensions of the lease are not passed to the core
 CONNECTION_CLOSING = "This connection is being closed; the write may or may not have happened"
@@ -465,6 +467,7 @@ class NativePath:
         session."""
         state = self.core.take_state(client)
         if state is not None:
+            self.before_events.notify(RESTORED_COMMAND_BYTES * len(state.queued or ()))
             self._report_lost_settings()
             connection = self.io.to_lane(state.socket) if state.lane else None
             self._host.restore_client(self._session_of(client), state, connection)

@@ -90,6 +90,22 @@ long command_length(const char *data, size_t size, Slice *args, int args_max, in
     return at - data;
 }
 
+bool command_is_incomplete(CommandScan *scan, const char *data, size_t size) {
+    const char *at = data + scan->position, *end = data + size;
+    if (scan->position == 0 && (scan->args_left = read_length('*', &at, end)) < 1)
+        return scan->args_left == HALF_A_NUMBER;
+    for (scan->position = (size_t)(at - data); scan->args_left > 0; scan->args_left--) {
+        long length = read_length('$', &at, end);
+        if (length < 0 || end - at < length + 2)
+            return length != NO_NUMBER;
+        at += length + 2;
+        if (memcmp(at - 2, "\r\n", 2) != 0)
+            break;
+        scan->position = (size_t)(at - data);
+    }
+    return false;
+}
+
 /* Parse the signed length in a reply's header line, which ends at `line`. */
 static long header_length(const char *data, const char *line) {
     bool negative = data < line && *data == '-';

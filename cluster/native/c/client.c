@@ -61,6 +61,7 @@ void client_answer(Front *front, Client *client, const char *data, size_t size) 
 
 void client_close(Front *front, Client *client) {
     client->gone = true;
+    large_request_count(front, client);
     if (client->dedicated != NULL)
         lane_abandon(front, client->dedicated, NULL);
     sharding_drop_commands(front, client);

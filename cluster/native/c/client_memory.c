@@ -10,7 +10,6 @@ enum {
     GROWTH_BYTES_MIN = 16 << 10, /* as in cluster/front/engine/memory_meter.py */
     NEW_CLIENT_WINDOW = 8,       /* as in cluster/front/session/read_window.py, like the next */
     NEW_CLIENT_REPLY_BYTES = 128 << 10,
-    WRITE_COPIES = 8, /* as in cluster/front/engine/memory_meter.py */
     REUSED_BYTES_MAX = 16 << 20,
     COMPACTED_BYTES_MIN = 128 << 10,
     CAPACITY_KEPT = 16 << 10,

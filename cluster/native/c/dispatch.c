@@ -35,6 +35,8 @@ HandoffReason classify_request(Front *front, const Client *client, Request *requ
         return REASON_COMMAND;
     if ((spec->arity > 0 ? count != spec->arity : count < -spec->arity) || has_python_option(request))
         return REASON_ARGUMENTS;
+    if (large_request_needs_check(request))
+        return REASON_SIZE;
     request->writes = spec->flags & COMMAND_MAY_WRITE;
     request->blocks = spec->flags & COMMAND_BLOCKS ||
                       (spec->flags & COMMAND_BLOCKS_WITH_OPTION && find_word(request->args, count, 1, "block") > 0);
@@ -113,14 +115,14 @@ static HandoffReason dispatch(Front *front, Client *client, const Request *reque
 /* Parse the first command in the client's input, as `command_length` does. On a bound connection, AZIMUTH.NEXT and the
    command that it numbers are accepted together or not at all; `request->bytes` then starts at the second. */
 static long parse_command(Front *front, Client *client, Request *request) {
-    long length = command_length(request->bytes.data, request->bytes.size, front->args, ARGS_MAX, &request->count);
+    long length = request_parse_input(front, client, request);
     bool has_number = client->is_bound && length > 0 && request->count == 2 && slice_is(front->args[0], "azimuth.next");
     int64_t number = has_number ? slice_number(front->args[1]) : 0;
     client->id_of_command.number = number > 0 ? (uint64_t)number : 0;
     if (number <= 0)
         return length;
     request->bytes = (Slice){request->bytes.data + length, request->bytes.size - (size_t)length};
-    return command_length(request->bytes.data, request->bytes.size, front->args, ARGS_MAX, &request->count);
+    return request_parse_input(front, client, request);
 }
 
 /* Accept the first command in the client's input, or hand the client off. Returns whether it was accepted. */
@@ -133,7 +135,7 @@ static bool take_command(Front *front, Client *client) {
         request.bytes.size = (size_t)length;
     if (length == NOT_RESP)
         reason = REASON_PROTOCOL;
-    else if (request.bytes.size > front->command_bytes_max || request.count > ARGS_MAX)
+    else if (request_is_oversized(front, &request))
         reason = REASON_SIZE;
     else if (length == INCOMPLETE && request.bytes.size >= LARGE_REPLY_BYTES && memory_is_short(front))
         reason = REASON_BACKLOG;
@@ -145,10 +147,13 @@ static bool take_command(Front *front, Client *client) {
         if (must_wait(front, client, &request))
             return false;
         uint32_t inflight = client->inflight;
+        size_t queued = buffer_size(&client->transaction.commands);
         bool needs_admission = client->large_reply_bytes > 0 && !request.writes && memory_is_short(front);
         reason = needs_admission ? REASON_BACKLOG : dispatch(front, client, &request);
         if (client->inflight > inflight)
             client_count_command(front, client, &request);
+        if (client->inflight > inflight && queued > LARGE_REQUEST_BYTES)
+            large_request_count_sent(front, client, queued);
     } else if (reason == REASON_COMMAND && maybe_answer_from_cache(front, client, &request))
         reason = REASON_NONE;
     if (reason != REASON_NONE) {
@@ -176,5 +181,7 @@ void front_take_commands(Front *front, Client *client) {
         continue;
     if (client->inflight == 0)
         send_acknowledgements(front, client, &client->transaction.owed);
+    large_request_count(front, client);
+    front_free_large_scratch(front);
     client_report_growth(front, client);
 }

@@ -176,7 +176,7 @@ static HandoffReason forward_exec(Front *front, Client *client) {
 
 static HandoffReason forward_watch(Front *front, Client *client, const Request *request) {
     Buffer *watched = &client->watch.commands;
-    if (buffer_size(watched) + request->bytes.size > TRANSACTION_BYTES_MAX)
+    if (buffer_size(watched) + request->bytes.size > WATCH_BYTES_MAX)
         return REASON_SIZE;
     append_slice(watched, request->bytes);
     Reply reply = {.kind = REPLY_WATCH, .client = client, .writes = true, .request = REQUEST_WATCH};

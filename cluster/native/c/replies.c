@@ -30,12 +30,18 @@ static void note_if_slow(Front *front, Lane *lane, int64_t now_us) {
     lane->works_since_us = now_us;
     for (; is_slow && number < replies->answered && buffer_size(&front->slow) < SLOW_BYTES_MAX; number++) {
         const Reply *reply = reply_at(lane, number);
-        if (reply->is_done || reply->command_size > SLOW_BYTES_MAX)
+        if (reply->is_done)
             continue;
-        uint64_t head[] = {reply->client->id, reply->command_size};
-        const char *command = buffer_start(&lane->last_batch.commands) + reply->command_start;
+        Slice command = {buffer_start(&lane->last_batch.commands) + reply->command_start, reply->command_size};
+        Buffer shortened = {0};
+        if (command.size > SLOW_BYTES_MAX) {
+            append_shortened(&shortened, command);
+            command = buffer_slice(&shortened);
+        }
+        uint64_t head[] = {reply->client->id, command.size};
         buffer_append(&front->slow, head, sizeof head);
-        buffer_append(&front->slow, command, reply->command_size);
+        append_slice(&front->slow, command);
+        buffer_free(&shortened);
     }
 }
 

@@ -89,7 +89,8 @@ static bool may_read(const DataThread *thread, const Client *client) {
     bytes_max = thread->front.policy.reads_ahead && !is_short ? SIZE_MAX : bytes_max;
     if (client->holder == HANDED_OFF)
         return !client->python_notified && buffer_size(&client->input) < (is_short ? READ_BYTES_MAX : UNTAKEN_BYTES_MAX);
-    return buffer_size(&client->input) < bytes_max;
+    size_t size = buffer_size(&client->input), scanned = client->large.input_bytes; /* of a large incomplete command */
+    return size <= scanned || size - scanned < bytes_max;
 }
 
 static bool has_unsent(const Client *client) { return wire_has_unsent(&client->wire, &client->out); }
@@ -132,7 +133,7 @@ static void send_replies(DataThread *thread, Client *client) {
 
 static void receive(DataThread *thread, Client *client) {
     size_t before = buffer_size(&client->input);
-    WireState state = wire_receive(&client->wire, &client->input, READ_BYTES_MAX);
+    WireState state = wire_receive(&client->wire, &client->input, client->large.input_bytes > 0 ? LARGE_REQUEST_BYTES : READ_BYTES_MAX);
     client->bytes_in += buffer_size(&client->input) - before;
     client->received_us = turn_us();
     client->ended = state == WIRE_ENDED;

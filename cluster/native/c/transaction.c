@@ -6,7 +6,8 @@
 
 #include "front.h"
 
-enum { TRANSLATED_BYTES_MAX = 8 << 20 }; /* edited scripts can be much longer than the commands that they replace */
+enum { TRANSLATED_BYTES_MAX = 16 << 20 }; /* edited scripts can be much longer than the commands that they replace */
+enum { TRANSACTION_COMMANDS_MAX = 1 << 16, PROBED_COMMANDS = 100 }; /* as in cluster/front/session/ */
 
 static const char MULTI[] = "*1\r\n$5\r\nMULTI\r\n";
 
@@ -32,9 +33,10 @@ void transaction_clear(Client *client) {
 }
 
 /* Return whether the engine might refuse the command when it is queued. Python then asks the engine, so that the client
-   gets the error as early as from Valkey. A client that pipelines gets an out-of-memory error at EXEC on both paths. */
+   gets the error as early as from Valkey. A client that pipelines gets an out-of-memory error at EXEC on both paths.
+   A long transaction counts as pipelined, because some of its reads end between two commands by chance. */
 static bool may_be_refused(const Front *front, const Client *client, const Request *request) {
-    bool is_pipelined = buffer_size(&client->input) > request->bytes.size;
+    bool is_pipelined = buffer_size(&client->input) > request->bytes.size || client->transaction.count >= PROBED_COMMANDS;
     bool needs_memory = front->policy.has_memory_limit && request->spec->flags & COMMAND_NEEDS_MEMORY;
     return front->policy.may_be_busy || (needs_memory && !is_pipelined);
 }
@@ -45,8 +47,14 @@ static HandoffReason queue_command(Front *front, Client *client, const Request *
     if (rule == RULE_SCAN || rule == RULE_KEY_SCAN || (rule != RULE_HDEL && is_replaced_with_lua(request)) ||
         may_be_refused(front, client, request))
         return REASON_TRANSACTION;
-    if (buffer_size(&transaction->commands) + request->bytes.size > front->transaction_bytes_max)
+    size_t size = buffer_size(&transaction->commands) + request->bytes.size;
+    if (size > request_bytes_max(front) || transaction->count >= TRANSACTION_COMMANDS_MAX)
         return REASON_SIZE;
+    if (size > LARGE_REQUEST_BYTES) {
+        large_request_count(front, client);
+        if (memory_is_short(front))
+            return REASON_BACKLOG;
+    }
     append_slice(&transaction->commands, request->bytes);
     transaction->count++;
     transaction->owed.queued++;
@@ -66,8 +74,8 @@ static void append_probe(Buffer *probes, Slice key) {
 static HandoffReason translate_queued(Front *front, const Client *client, Reply *reply, Buffer *probes) {
     int slot = NO_SLOT;
     for (Slice rest = buffer_slice(&client->transaction.commands); rest.size > 0;) {
-        Request request = {.args = front->args};
-        size_t size = (size_t)command_length(rest.data, rest.size, front->args, ARGS_MAX, &request.count);
+        Request request = {.bytes = rest};
+        size_t size = (size_t)request_parse(front, &request);
         request.bytes = (Slice){rest.data, size};
         rest = (Slice){rest.data + size, rest.size - size};
         HandoffReason reason = classify_request(front, client, &request);
@@ -111,7 +119,7 @@ static HandoffReason exec(Front *front, Client *client, const Request *request) 
 
 static HandoffReason watch(Front *front, Client *client, const Request *request) {
     Buffer *commands = &client->watch.commands;
-    if (buffer_size(commands) + request->bytes.size > TRANSACTION_BYTES_MAX)
+    if (buffer_size(commands) + request->bytes.size > WATCH_BYTES_MAX)
         return REASON_SIZE;
     Lane *lane = dedicated_lane(front, client);
     append_slice(commands, request->bytes);

@@ -43,6 +43,15 @@ enum {
    `args`, and the number of all arguments in `count`. */
 long command_length(const char *data, size_t size, Slice *args, int args_max, int *count);
 
+/* The progress of `command_is_incomplete`. Start with zeros. */
+typedef struct {
+    size_t position; /* offset of the next argument; 0 before the header is read */
+    long args_left;
+} CommandScan;
+/* Return whether `command_length` would return INCOMPLETE. If so, call again with the same command and more data
+   appended; each argument is scanned only once. */
+bool command_is_incomplete(CommandScan *scan, const char *data, size_t size);
+
 /* The state of `reply_length`, which finds the end of a RESP2 or RESP3 reply and scans each element only once. Start
    with zeros. After INCOMPLETE, call again with the same reply and more data appended. */
 typedef struct {

@@ -14,7 +14,9 @@
 #include "tls.h"
 
 enum {
-    TRANSACTION_BYTES_MAX = 512 << 10, /* of queued commands, and likewise of WATCH commands; more go to Python */
+    LARGE_REQUEST_BYTES = 64 << 10, /* see large_requests.c */
+    WATCH_BYTES_MAX = 512 << 10,    /* of a client's WATCH commands; more go to Python */
+    WRITE_COPIES = 8,               /* as in cluster/front/engine/memory_meter.py */
 };
 
 typedef enum {
@@ -62,6 +64,16 @@ typedef struct {
     Buffer commands; /* the WATCH commands since the last EXEC or UNWATCH */
     bool is_lost;    /* the engine no longer detects changes of these keys */
 } Watch;
+
+/* A large command or transaction that is arriving (large_requests.c). */
+typedef struct {
+    size_t input_bytes; /* of the incomplete command, when it was last scanned; 0 if there is none */
+    uint64_t number;    /* the client's `commands` at that time */
+    size_t start;       /* the command's position in `input` */
+    CommandScan scan;
+    size_t bytes;       /* of the command and the transaction, as counted in the front's totals */
+    size_t swept_bytes; /* `bytes` at the last sweep */
+} LargeRequest;
 
 /* A blocking command stays at the start of `input` until it is answered, so that it can be run again. */
 typedef struct {
@@ -113,6 +125,7 @@ typedef struct {
     Transaction transaction;
     Watch watch;
     Blocking blocking;
+    LargeRequest large;
     /* See reply_cache.c: */
     Buffer cached_replies; /* those that wait for the replies to commands in flight */
     Buffer name_commands;  /* CLIENT SETNAME and SETINFO that are answered, until Python applies them */

@@ -8,7 +8,7 @@
 enum {
     COMMAND_NAME_MAX = 32,
     COMMANDS_MAX = 2048,
-    ARGS_MAX = 11000, /* more than a command of 64 kB can have */
+    ARGS_MAX = 11000, /* that fit into a front's scratch space */
     KEY_SPECS_MAX = 2,
     KEY_RANGES_MAX = 4,
     PYTHON_OPTIONS_MAX = 2,

@@ -39,6 +39,7 @@ typedef struct {
     bool holds_commands, holds_scripts, holds_publishers, may_be_busy, has_memory_limit, checks_slots, has_other_shards;
     bool holds_writes, has_clients, is_unavailable, reads_ahead;
     int64_t slow_us;
+    size_t command_bytes_max;
     char cursor_mark[CURSOR_MARK_DIGITS + 1];
 } Policy;
 
@@ -79,7 +80,7 @@ typedef struct {
     MemoryUse memory_use;
     Route route;
     uint8_t served[SLOT_BITMAP_BYTES], owned[SLOT_BITMAP_BYTES]; /* a slot that is being migrated is only owned */
-    size_t command_bytes_max, transaction_bytes_max;             /* larger ones go to Python */
+    size_t command_bytes_max; /* a larger command or transaction goes to Python */
     bool broken; /* a shared lane has failed: Python must close all lanes */
     /* Clients and lanes are indexed by the low 32 bits of their id. The high bits differ each time an index is used. */
     Client **clients;
@@ -103,6 +104,7 @@ typedef struct {
     uint64_t submitted, pending, scripts_pending; /* `Reply` records ever queued, and those still queued */
     uint64_t writes_submitted, writes_executed;   /* the log's next entry waits briefly for the difference */
     size_t gathered_bytes, received_bytes;
+    size_t large_request_bytes; /* the sum of `large.bytes` over all clients */
     int64_t silent_since_us; /* since when a shared lane has waited for the engine; 0 if none waits */
     Upstreams upstreams;
     Shards shards;
@@ -123,6 +125,7 @@ typedef struct {
     uint64_t commands, waited, waited_us; /* totals since start */
     /* Scratch space for one command, transaction or effect */
     Slice args[ARGS_MAX];
+    Buffer many_args; /* replaces `args` for a command with more arguments */
     Batch translated;
 } Front;
 
@@ -180,6 +183,22 @@ void front_shrink_buffers(Front *front); /* frees the unused capacity of all cli
 void front_take_commands(Front *front, Client *client); /* accepts the commands in the client's `input` */
 /* Fill in a request whose `bytes`, `args` and `count` are set. Returns why it needs Python, or REASON_NONE. */
 HandoffReason classify_request(Front *front, const Client *client, Request *request);
+
+/* -- large_requests.c -- */
+/* Parse the command at the start of `request->bytes` as `command_length` does, and set `args` and `count`. */
+long request_parse(Front *front, Request *request);
+/* Do so for a command in the client's input. A large one is not scanned again while it is incomplete. */
+long request_parse_input(Front *front, Client *client, Request *request);
+size_t request_bytes_max(const Front *front); /* returns C's limit for a command or a transaction */
+bool request_is_oversized(const Front *front, const Request *request); /* then its `args` may be incomplete */
+/* Return whether Python must check the request for a long name of a field that expires. */
+bool large_request_needs_check(const Request *request);
+void append_shortened(Buffer *out, Slice commands); /* appends as much of the first command as SLOWLOG shows */
+void large_request_count(Front *front, Client *client); /* updates the memory that is expected for the request */
+/* Count a transaction with `queued` bytes of commands as a write in flight. */
+void large_request_count_sent(Front *front, Client *client, size_t queued);
+bool large_request_sweep(Client *client); /* returns whether the client has one that has grown since the last call */
+void front_free_large_scratch(Front *front);
 
 /* -- route.c -- */
 /* Return why this node cannot run the request in C now, or REASON_NONE. */

@@ -8,7 +8,6 @@ import pytest
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands import effect_guards
 from azimuth.cluster.front.commands.effect_guards import CLAIM_BYTES
-from azimuth.cluster.front.engine.native_path import NATIVE_COMMAND_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_check
 
@@ -101,9 +100,6 @@ def test_a_command_that_cannot_be_limited_is_refused(line: str) -> None:
     ],
 )
 def test_a_field_with_a_long_name_gets_no_expiry_time(line: str, is_refused: bool) -> None:
-    assert effect_guards.EXPIRING_FIELD_BYTES_MAX >= NATIVE_COMMAND_BYTES_MAX, (
-        "the C core would have to check too"
-    )
     line = line.replace("LONG", "x" * (effect_guards.EXPIRING_FIELD_BYTES_MAX + 1))
     with pytest.raises(Err, match="not executed") if is_refused else nullcontext():
         assert limited(line) == line
