@@ -60,6 +60,7 @@ def test_replies_of_a_disconnected_client_are_discarded_as_they_arrive(front, se
     assert front.replies(other) == b"$2\r\nok\r\n"
 
 
+@pytest.mark.usefixtures("without_bulk_lane")
 def test_reads_wait_for_their_window_and_writes_do_not(front):
     reader = front.client()
     front.send(reader, encode("GET k") * 200)
@@ -85,6 +86,7 @@ def test_unused_capacity_is_freed_by_a_sweep_or_at_once_if_it_is_large(front, si
     assert out.capacity == 0
 
 
+@pytest.mark.usefixtures("without_bulk_lane")
 def test_new_clients_share_one_allowance_of_extra_reads_and_return_it(front):
     first, second = front.client(), front.client()
     front.core.receive(first, encode("GET k") * WINDOW_FIRST)

@@ -1,4 +1,4 @@
-"""Large commands and transactions stay in C, unless they stall, memory is short, or Python must check them."""
+"""Large requests stay in C, unless they stall, memory is short, or Python must check them."""
 
 import random
 

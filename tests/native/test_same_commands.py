@@ -19,6 +19,7 @@ from tests.native.scripted_front import MARK, ScriptedFront, encode, real_table,
 from tests.support.seeds import seeds
 
 pytestmark = [
+    pytest.mark.usefixtures("without_bulk_lane"),
     pytest.mark.quick,  # all tests share one engine
     pytest.mark.skipif(native.core is None, reason="the native path is not built"),
 ]

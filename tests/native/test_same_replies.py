@@ -123,6 +123,7 @@ def test_both_paths_give_the_same_replies(seed: int, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.usefixtures("without_bulk_lane")  # reads that wait to change lanes are not lost
 def test_both_paths_give_the_same_errors_when_the_engine_dies(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

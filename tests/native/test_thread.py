@@ -29,6 +29,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = [
     pytest.mark.skipif(native.core is None, reason="the native path is not built"),
     pytest.mark.skipif(sys.platform != "linux", reason="there is no epoll"),
+    pytest.mark.usefixtures("without_bulk_lane"),
 ]
 
 FOR_EVER_US = 1 << 60

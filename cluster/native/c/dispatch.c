@@ -66,6 +66,8 @@ static bool must_wait(const Front *front, const Client *client, const Request *r
         return true;
     if (!request->writes && kind == KIND_DATA && !client->transaction.is_open && !client_may_send_read(front, client))
         return true;
+    if (!is_forwarder(front) && bulk_reads_must_wait(client, request))
+        return true;
     if (client->lane == client->dedicated && client->lane->state != LANE_READY)
         return true; /* if the lane cannot be opened, only WATCH fails, and Python makes EXEC return null */
     bool needs_dedicated = kind == KIND_WATCH || (is_watching(client) && (kind == KIND_EXEC || kind == KIND_UNWATCH));
@@ -107,6 +109,7 @@ static HandoffReason dispatch(Front *front, Client *client, const Request *reque
         return sharding_dispatch(front, client, request);
     if (front->route == ROUTE_LEADER)
         return forward_dispatch(front, client, request);
+    bulk_reads_count(client, request);
     if (client->transaction.is_open || request->spec->kind != KIND_DATA)
         return transaction_dispatch(front, client, request);
     return request->blocks ? blocking_dispatch(front, client, request) : submit_command(front, client, request);

@@ -20,12 +20,14 @@ static void note_flush_caller(Flushes *flushes, const Lane *lane, const Reply *r
     append_slice(&flushes->callers, buffer_slice(&lane->greeting));
 }
 
-static void release_in_order(Front *front, Lane *lane, bool leased, int64_t now_us) {
+static bool has_released_enough(size_t released_bytes) { return released_bytes >= buffer_limits.released_bytes_max; }
+
+static void release_in_order(Front *front, Lane *lane, bool leased, int64_t now_us, size_t *released_bytes) {
     Replies *replies = &lane->replies;
     INVARIANT(replies->left <= replies->stamped && replies->stamped <= replies->answered &&
                   replies->answered <= replies->sent && replies->sent <= replies->queued,
               "a command is queued, sent, answered, stamped and released in that order");
-    while (replies->left < replies->stamped) {
+    while (replies->left < replies->stamped && !has_released_enough(*released_bytes)) {
         Reply *reply = reply_at(lane, replies->left);
         bool is_removed = false;
         if (lane_has_pushes_before(lane, replies->left)) {
@@ -43,6 +45,7 @@ static void release_in_order(Front *front, Lane *lane, bool leased, int64_t now_
                 front->waited++;
                 front->waited_us += (uint64_t)(now_us - reply->stamped_us);
             }
+            *released_bytes += reply->size;
             is_removed = reply_deliver(front, lane, reply);
         }
         if (reply->runs_script)
@@ -64,30 +67,34 @@ static bool shows_committed(const Front *front, const Reply *reply) {
 
 /* Release single-key reads out of order if the key has no uncommitted change, the lease is valid, and the client has
    all its earlier replies. Each reply is checked once, as soon as all effects before it have arrived. */
-static void release_reads(Front *front, Lane *lane, bool leased) {
+static void release_reads(Front *front, Lane *lane, bool leased, size_t *released_bytes) {
     Replies *replies = &lane->replies;
     if (replies->checked < replies->left)
         replies->checked = replies->left;
-    for (; replies->checked < replies->stamped; replies->checked++) {
+    for (; replies->checked < replies->stamped && !has_released_enough(*released_bytes); replies->checked++) {
         Reply *reply = reply_at(lane, replies->checked);
         if (reply->offset > front->uncommitted.tapped)
             return;
-        if (!reply->is_done && leased && reply->sequence == reply->client->answered && shows_committed(front, reply))
+        if (!reply->is_done && leased && reply->sequence == reply->client->answered && shows_committed(front, reply)) {
+            *released_bytes += reply->size;
             reply_deliver_copy(front, lane, reply);
+        }
     }
 }
 
-void front_release(Front *front, int64_t now_us) {
-    bool leased = now_us < front->lease_until_us;
+bool front_release(Front *front, int64_t now_us) {
+    bool leased = now_us < front->lease_until_us, has_more = false;
     front->release_us = now_us;
     for (size_t count = buffer_size(&front->at_gate) / sizeof(uint64_t); count > 0; count--) {
         Lane *lane = lane_find(front, *(uint64_t *)buffer_start(&front->at_gate));
         buffer_take(&front->at_gate, sizeof(uint64_t));
         if (lane == NULL)
             continue;
-        release_in_order(front, lane, leased, now_us);
+        size_t released_bytes = 0;
+        release_in_order(front, lane, leased, now_us, &released_bytes);
         if (buffer_size(&lane->pushes) == 0) /* a reply must not overtake an invalidation */
-            release_reads(front, lane, leased);
+            release_reads(front, lane, leased, &released_bytes);
+        has_more = has_more || has_released_enough(released_bytes);
         lane_count_bytes(front, lane);
         lane->is_at_gate = false;
         if (lane->replies.left < lane->replies.stamped)
@@ -95,4 +102,5 @@ void front_release(Front *front, int64_t now_us) {
         else if (lane->is_dedicated && lane->owner == NULL && lane->replies.left == lane->replies.queued)
             lane_close(front, lane, NULL); /* it was abandoned, and its scripts have been checked */
     }
+    return has_more;
 }

@@ -81,15 +81,19 @@ static Lane *open_lane(Front *front, Slice greeting, Client *owner) {
     return lane;
 }
 
-Lane *shared_lane(Front *front, Slice greeting) {
+static Lane *shared_lane_of_kind(Front *front, Slice greeting, bool is_bulk) {
     for (size_t i = 0; i < count_in(&front->shared); i++) {
         Lane *lane = lanes_in(&front->shared)[i];
         Slice its = buffer_slice(&lane->greeting);
-        if (its.size == greeting.size && memcmp(its.data, greeting.data, its.size) == 0)
+        if (lane->is_bulk == is_bulk && its.size == greeting.size && memcmp(its.data, greeting.data, its.size) == 0)
             return lane;
     }
-    return open_lane(front, greeting, NULL);
+    Lane *lane = open_lane(front, greeting, NULL);
+    lane->is_bulk = is_bulk;
+    return lane;
 }
+
+Lane *shared_lane(Front *front, Slice greeting) { return shared_lane_of_kind(front, greeting, false); }
 
 Lane *dedicated_lane(Front *front, Client *client) {
     if (client->dedicated == NULL)
@@ -112,8 +116,8 @@ Lane *usual_lane(Front *front, Client *client) {
     if (client->inflight > 0)
         return client->lane;
     Lane *lane = lane_find(front, client->shared_lane);
-    if (lane == NULL)
-        lane = shared_lane(front, buffer_slice(&client->greeting));
+    if (lane == NULL || lane->is_bulk != client->reads.is_bulk)
+        lane = shared_lane_of_kind(front, buffer_slice(&client->greeting), client->reads.is_bulk);
     client->shared_lane = lane->id;
     return lane;
 }
@@ -237,7 +241,7 @@ void front_close_idle_lanes(Front *front, int sweeps_max) {
         if (lane == NULL || lane->replies.left < lane->replies.queued)
             continue;
         /* The shared lane without a greeting is the node's own. It is kept to detect the loss of the engine. */
-        bool is_nodes_own = !lane->is_dedicated && buffer_size(&lane->greeting) == 0;
+        bool is_nodes_own = !lane->is_dedicated && !lane->is_bulk && buffer_size(&lane->greeting) == 0;
         bool is_needed = lane->owner != NULL ? is_watching(lane->owner) || lane->has_settings : is_nodes_own;
         if (!is_needed && ++lane->idle_sweeps > sweeps_max)
             lane_close(front, lane, NULL);

@@ -392,7 +392,8 @@ static void end_turn(DataThread *thread) {
         turn_log(thread);
     else if (has_log)
         wake_python(thread); /* the log stopped on an incoming message, and a vote or takeover may be waiting */
-    front_release(front, now_us()); /* read the clock after the replies, to prove the lease (gate.py) */
+    if (front_release(front, now_us())) /* read the clock after the replies, to prove the lease (gate.py) */
+        thread_wake(thread);
     for (Client *client; (client = front_next_event(front)) != NULL;)
         serve_client(thread, client);
     write_lanes(thread);

@@ -65,6 +65,14 @@ typedef struct {
     bool is_lost;    /* the engine no longer detects changes of these keys */
 } Watch;
 
+/* The counts that decide which shared lane a client uses (bulk_reads.c). */
+typedef struct {
+    size_t in_round;       /* reads since the client had nothing in flight */
+    size_t in_transaction; /* reads since MULTI */
+    uint32_t bulk_rounds;  /* for how many more rounds its pipelines use the bulk lane */
+    bool is_bulk;          /* this round uses it */
+} Reads;
+
 /* A large command or transaction that is arriving (large_requests.c). */
 typedef struct {
     size_t input_bytes; /* of the incomplete command, when it was last scanned; 0 if there is none */
@@ -122,6 +130,7 @@ typedef struct {
     Lane *lane;           /* valid only while `inflight` > 0 */
     Lane *dedicated;      /* for WATCH and blocking commands; NULL if there is none */
     uint64_t shared_lane; /* the id of the shared lane that the client used last */
+    Reads reads;
     Transaction transaction;
     Watch watch;
     Blocking blocking;

@@ -261,6 +261,11 @@ bool lane_is_idle(const Lane *lane); /* whether the engine has answered everythi
 bool front_has_settled(const Front *front, uint64_t submitted);
 void lane_count_bytes(Front *front, Lane *lane); /* updates the front's totals of buffered bytes */
 
+/* -- bulk_reads.c -- */
+void bulk_reads_count(Client *client, const Request *request); /* call before the request is dispatched */
+/* Return whether the request must wait until the client's commands in flight are answered, to change lanes. */
+bool bulk_reads_must_wait(const Client *client, const Request *request);
+
 /* -- batch.c -- */
 /* Queue a client's command or transaction. `commands` and `digests` are copied into the lane's next batch. */
 void lane_submit(Front *front, Lane *lane, Reply reply, Slice commands, Slice digests);
@@ -304,8 +309,9 @@ void lane_release_pushes(Front *front, Lane *lane); /* sends the client those th
 void front_effects(Front *front, const char *data, size_t size); /* takes the next bytes of the effect stream */
 
 /* -- gate.c -- */
-/* Release the replies that the gate allows. `now_us` must have been read after those replies arrived. */
-void front_release(Front *front, int64_t now_us);
+/* Release the replies that the gate allows. `now_us` must have been read after those replies arrived. Returns
+   true if it has left some for the next turn, because copying them all would delay other clients. */
+bool front_release(Front *front, int64_t now_us);
 
 /* -- delivery.c -- */
 /* Convert the engine's reply to the form that the client expects: append its new beginning, if any, to `out`, and

@@ -105,6 +105,7 @@ struct Lane {
     LaneState state;
     bool is_gated;
     bool is_dedicated;
+    bool is_bulk;  /* the second shared lane for its greeting (bulk_reads.c) */
     Client *owner; /* of a dedicated lane that is neither closed nor abandoned */
     bool has_settings; /* a dedicated lane from Python with CLIENT TRACKING or NO-TOUCH, which may carry pushes */
     Buffer greeting;
