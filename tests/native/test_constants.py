@@ -41,6 +41,7 @@ UNRELATED = {
     "node.migration.applier:LARGE_BATCH_BYTES",
     "node.publication_queue:WAITING_BYTES_MAX",
     "node.script_replication:BATCH_BYTES_MAX",
+    "router.merged_replies:DIGEST_BYTES",
     "shard.slot_moves.manager:HOLD_US",
 }
 
