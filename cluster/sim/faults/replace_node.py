@@ -40,13 +40,9 @@ def can_serve(machine: Machine) -> bool:
     return node is not None and node.replica.serving in roles  # type: ignore[attr-defined]  # Azimuth only
 
 
-def as_described(newcomer: Machine, *, is_alone: bool = True) -> NodeSpec:
-    """Return the `NodeSpec` to put in a newly added node's own configuration.
-
-    The spec has `joining` set, as by the CLI, if the run simulates cluster bootstrap or several nodes are
-    added. Those would otherwise count each other as voters. A single one is harmless without the flag.
-    """
-    return replace(newcomer.spec, joining=newcomer.history_store is not None or not is_alone)
+def as_described(newcomer: Machine) -> NodeSpec:
+    """Return the `NodeSpec` to put in a newly added node's own configuration, as the CLI does."""
+    return replace(newcomer.spec, joining=True)
 
 
 class Replacement:
@@ -69,8 +65,7 @@ class Replacement:
     def begin(self, *, lost: Machine | None = None) -> None:
         """Start the new members. The old member `lost` first fails permanently."""
         sim = self._sim
-        new = [as_described(comes, is_alone=len(self._pairs) == 1) for comes in self._pairs]
-        joining = [*sim.topology.shard(self._shard).nodes, *new]
+        joining = [*sim.topology.shard(self._shard).nodes, *map(as_described, self._pairs)]
         for comes, goes in self._pairs.items():
             sim.trace.fault(f"{comes.id} replaces {goes.id}{', which is lost' if goes is lost else ''}")
             if goes is lost:
