@@ -5,7 +5,8 @@ Every command here has at most one key spec, which follows from first, last and 
 abbreviate `request_policy:` and `response_policy:`. Subcommands have their full name (`client|id`).
 
 `COMMAND_TABLE` is the long form, as hiredis parses the real reply (lists, bytes, ints).
-tests/sim/model/test_engine.py compares it with Valkey's, entry by entry.
+tests/sim/model/test_engine.py compares it with Valkey's, entry by entry. `NEWER_COMMAND_TABLE` also has the
+command that only the model's newer version propagates.
 """
 
 _ROWS = """
@@ -130,6 +131,13 @@ zrem; -3; write fast; 1 1 1; @write @sortedset @fast; ; RW delete
 zscore; 3; readonly fast; 1 1 1; @read @sortedset @fast; ; RO access
 """
 
+_NEWER_ROW = (
+    "msetex; -4; write denyoom movablekeys; 0 0 0; @write @string @slow; req:multi_shard,resp:all_ok;"
+    " OW update"
+)
+
+# The commands whose keys follow their number, each with the position of that number and the keys' distance.
+_COUNTED_KEYS = {b"eval": (2, 1), b"evalsha": (2, 1), b"msetex": (1, 2)}
 # The key specs that have notes.
 _NOTES = {
     b"eval": b"We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
@@ -145,8 +153,9 @@ def _key_specs(name: bytes, first: int, last: int, step: int, flags: str) -> lis
     find = [b"lastkey", last - first if last >= 0 else last, b"keystep", step, b"limit", 0]
     spec += [b"flags", flags.encode().split()]
     kind = b"range"
-    if name in (b"eval", b"evalsha"):  # the number of keys precedes them
-        first, kind, find = 2, b"keynum", [b"keynumidx", 0, b"firstkey", 1, b"keystep", 1]
+    if name in _COUNTED_KEYS:
+        first, step = _COUNTED_KEYS[name]
+        kind, find = b"keynum", [b"keynumidx", 0, b"firstkey", 1, b"keystep", step]
     spec += [b"begin_search", [b"type", b"index", b"spec", [b"index", first]]]
     spec += [b"find_keys", [b"type", kind, b"spec", find]]
     return [spec]
@@ -195,3 +204,4 @@ def _table() -> list[list[object]]:
 
 
 COMMAND_TABLE: list[list[object]] = _table()
+NEWER_COMMAND_TABLE: list[list[object]] = [*COMMAND_TABLE, _entry(_NEWER_ROW)]

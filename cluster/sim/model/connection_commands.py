@@ -4,7 +4,6 @@ import hashlib
 from collections.abc import Callable, Sequence
 
 from azimuth.cluster.engine.protocol import DATABASES
-from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.keyspace import integer
 from azimuth.cluster.sim.model.lane import LaneHost, ModelLane, full_name
 from azimuth.cluster.sim.model.replies import NULL_ARRAY, OK, Push, Refused, Reply, Status, wrong_arity
@@ -70,8 +69,8 @@ def _hello(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
 
 def _command(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     if len(argv) > 1:
-        return len(COMMAND_TABLE)
-    return [_as_reply(entry) for entry in COMMAND_TABLE]
+        return len(engine.command_table)
+    return [_as_reply(entry) for entry in engine.command_table]
 
 
 def _as_reply(entry: Sequence[object]) -> Reply:

@@ -44,7 +44,7 @@ from azimuth.cluster.sim.model import connection_commands, data
 from azimuth.cluster.sim.model import move as model_move
 from azimuth.cluster.sim.model import snapshot as model_snapshot
 from azimuth.cluster.sim.model.acl import Users
-from azimuth.cluster.sim.model.commands import COMMAND_TABLE
+from azimuth.cluster.sim.model.commands import COMMAND_TABLE, NEWER_COMMAND_TABLE
 from azimuth.cluster.sim.model.effects import as_stream
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.model.lane import ModelLane
@@ -161,7 +161,12 @@ class ModelEngine:
     def _on_started(self) -> None:
         self._state = _State.REPLICA
         self._connect_feed()
-        self.events.on_booted(self._version, COMMAND_TABLE)
+        self.events.on_booted(self._version, self.command_table)
+
+    @property
+    def command_table(self) -> list[list[object]]:
+        """The reply of this version of the engine to COMMAND."""
+        return NEWER_COMMAND_TABLE if self._is_newer else COMMAND_TABLE
 
     def kill(self) -> None:
         self._incarnation += 1
