@@ -12,10 +12,10 @@ from azimuth.cluster.front.engine.close_reasons import CloseReason, Manner
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.follower_view import FollowerView
 from azimuth.cluster.router.cluster_view import RouterView
-from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
+from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
 from tests.router.forwarders import PATHS, Forwarding, every_forwarder, every_router
 from tests.router.router_world import MOMENT, SECOND, RouterClient, WorldRouter
-from tests.support.node_world import World, text_code, transport_of
+from tests.support.node_world import FrontLane, World, text_code, transport_of
 
 FULL = Err("max number of clients reached")
 
@@ -73,6 +73,27 @@ def test_full_shard_fails_only_its_own_commands(sharded, monkeypatch):
         assert type(BaseParser.parse_error(str(replies[1]))) is redis.ResponseError
         assert codes(client.pipeline(("MSET", first, 9, second, 9), ("GET", first))) == ["REFUSED", b"2"]
     assert client.call("INCR", second) == 1
+
+
+def test_refusal_does_not_apply_to_a_later_command_that_is_redirected(sharded, monkeypatch):
+    world, client, first, second = sharded
+    with monkeypatch.context() as patch:
+        refuse_clients(patch, world.primary(SECOND_SHARD))
+        assert codes([client.call("INCR", second)]) == ["REFUSED"]
+    client.replies.clear()
+    write, in_transit = FrontLane.write, []
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            FrontLane,
+            "write",
+            lambda lane, data: in_transit.append((lane, data)) if b"INCR" in data else write(lane, data),
+        )
+        client.send("INCR", first)
+        world.run_until(lambda: in_transit)
+    move(world, first, FIRST, SECOND_SHARD)
+    write(*in_transit[0])
+    world.run_until(lambda: client.replies)
+    assert codes(client.replies) == [1]
 
 
 def test_refused_login_closes_the_connection_after_all_replies(sharded, monkeypatch):
