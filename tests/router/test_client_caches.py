@@ -1,6 +1,6 @@
 """A client-side cache that ignores null invalidations does not stay stale behind a forwarder."""
 
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import hiredis
 import pytest
@@ -11,6 +11,7 @@ from azimuth.cluster.front.protocol import command_table
 from azimuth.cluster.front.session.lane_selector import COMMANDS_BETWEEN_MOVES
 from azimuth.cluster.node.clients import key_search
 from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.sim.model import engine
 from azimuth.cluster.sim.model.replies import Refused
 from azimuth.cluster.sim.model.tracking import Tracking
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move
@@ -258,6 +259,29 @@ def test_newest_changes_are_named_if_there_are_too_many(monkeypatch):
         lose_invalidations(setup, f"{{k}}{number}")
     setup.fail_over()
     assert named(client) == ["{k}9", "{k}8", "{k}7"]
+
+
+def test_keys_that_a_newer_engine_has_logged_in_its_own_form_are_named(monkeypatch):
+    monkeypatch.setattr(engine, "NEWER_VERSION", engine.MODEL_VERSION)
+    setup = Forwarding(PLAIN, monkeypatch)
+    client = tracking_client(setup, *BCAST)
+    lose_invalidations(setup, setup.key)
+    assert setup.world.primary().engine.command_table[-1][0] == b"msetex"
+    setup.fail_over()
+    assert named(client) == [setup.key]
+
+
+@pytest.mark.parametrize(("command", "is_reported"), [(("FLUSHALL",), True), (("DEL", "{k}"), False)])
+def test_command_that_does_not_name_its_keys_is_logged(command, is_reported, monkeypatch):
+    setup = Forwarding(PLAIN, monkeypatch)
+    client, log = tracking_client(setup, *BCAST), Mock()
+    lose_invalidations(setup, "{before}", setup.key)
+    RouterClient(setup.world, setup.world.primary()).call(*command)
+    monkeypatch.setattr(setup.successor.node, "log", log)
+    setup.fail_over()
+    assert set(named(client)) == {"{before}", setup.key}
+    warning = call("changed_keys_unknown", clients=1, command=command[0])
+    assert log.warning.call_args_list == [warning] * is_reported
 
 
 def test_node_without_the_command_is_asked_once_and_its_client_gets_a_null(monkeypatch):

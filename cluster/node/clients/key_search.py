@@ -7,6 +7,8 @@
 3. All clients ask after a failover, so those that are waiting share one pass. It reads the newest entry
    first, so that a client whose position is too old harms no other, and still gets the latest changes.
 4. A client can ask for any part of the log, so it gets only the names that match its user's key patterns.
+5. The node logs a warning if an answer may lack keys: because the search has reached a limit, or because a
+   command such as FLUSHALL does not name the keys that it changes.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -30,6 +32,8 @@ FOUND_BYTES_MAX: Final = 8 << 20  # of the invalidations that one pass can cause
 FRAME_BYTES: Final = 32  # of an invalidation, besides its key
 STEP_WORK: Final = 1_000  # commands between two turns of the event loop
 ENTRY_WORK: Final = 10  # an entry may have to be read from the disk
+# These change no key, although the channel of the first counts as one, and the second is a write.
+_WITHOUT_KEYS: Final = (b"SPUBLISH", b"FUNCTION")
 _ROLE: Final = encode_command([b"ROLE"])
 
 
@@ -122,6 +126,7 @@ class KeySearch:
         prefixes = tuple({prefix for query in queries for prefix in query.prefixes})
         index = context.replica.stream.index
         read_bytes = found_bytes = work = 0
+        has_unknown_keys = False
         while queries:
             if index <= queries[-1].since or queries[-1].lane.closed:
                 yield from queries.pop().answer(keys)
@@ -132,8 +137,12 @@ class KeySearch:
             if entry.kind is EntryKind.LOAD:
                 break
             for effect in commands_in(entry.payload) if entry.kind is EntryKind.EFFECTS else ():
-                is_message = effect[0].upper() == b"SPUBLISH"  # its channel counts as a key
-                for key in () if is_message else self._keys_of(effect) or ():
+                changed = () if effect[0].upper() in _WITHOUT_KEYS else self._keys_of(effect)
+                if changed is None and not has_unknown_keys:
+                    has_unknown_keys = True
+                    command = effect[0].decode(errors="replace").upper()
+                    context.log.warning("changed_keys_unknown", clients=len(queries), command=command)
+                for key in changed or ():
                     if key.startswith(prefixes) and key not in keys and found_bytes <= FOUND_BYTES_MAX:
                         keys[key] = None
                         found_bytes += len(key) + FRAME_BYTES
