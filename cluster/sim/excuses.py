@@ -2,8 +2,8 @@
 and reports nothing.
 
 Each excuse names the section of the manual that allows it, and is no wider than that section. A check counts
-each use as a mark of the run, and `azimuth sim sweep` reports the totals. An excuse that no seed uses hides
-bugs for no reason, and is removed.
+each use as a mark of the run, and `azimuth sim sweep` reports the totals. An excuse that no run uses hides
+bugs for no reason, and fails tests/sim/test_excuse_uses.py.
 """
 
 from collections import Counter
@@ -130,7 +130,6 @@ class Excuse(Enum):
         "reference/router.md#the-order-of-a-pipeline",
         "A redirected command can run after a later command for another slot.",
     )
-    LATE_WRITE_IN_DOUBT = _IN_DOUBT, "A write in doubt may run later, and overwrite newer writes."
     WRITE_WITHOUT_NUMBER = (
         _UPGRADE_FROM_0_3,
         "A write needs no completion record while writes are not settled.",

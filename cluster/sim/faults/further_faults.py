@@ -74,13 +74,6 @@ def add_router_faults(rng: random.Random, config: SimConfig) -> SimConfig:
     return _with(config, _in_sequence(rng, config, kinds, ROUTER_FAULT_US_MAX))
 
 
-def add_forgotten_vote(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with the loss of the disk of a node that has voted for the loser of an election."""
-    if config.plot in EXACT_PROFILES or config.leaves_no_doubt:
-        return config
-    return _with(config, [PlannedFault(0, "forget_lost_vote", rng.random(), config.duration_us)])
-
-
 def add_final_engine_crashes(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` with a crash of all engines at the end of its faults, if its elections are faster
     than the restart of an engine. The end of a slow engine could be reported after the last fault."""

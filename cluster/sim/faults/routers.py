@@ -23,7 +23,6 @@ DURATION_US: Final = 2_000_000
 PLAIN_SHARE: Final = 0.25  # the profile "forwarded writes" also has plain clusters with a router
 OP_TIMEOUTS_US: Final = (300_000, 8_000_000, 8_000_000)  # the first ends during most failovers
 CHECKS_PER_RUN: Final = 3
-RECOVERY_US: Final = 300_000  # a router forwards again this soon after a pause
 _LEADER_FAULTS: Final = (
     "kill", "power_cut", "pause", "isolate", "engine_kill", "transfer", "reset_links", "power_cut_all",
 )  # fmt: skip
@@ -85,11 +84,8 @@ def add_router(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def add_caches(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with a client-side cache of each kind, if its router has other checks.
-
-    An upgraded model engine logs a command that its own table lacks, so its key could not be named.
-    """
-    if not (config.router and config.forwarder_checks) or any(one.kind == "upgrade" for one in config.faults):
+    """Return `config` with a client-side cache of each kind, if its router has other checks."""
+    if not (config.router and config.forwarder_checks):
         return config
     return replace(config, forwarder_checks=(*config.forwarder_checks, *get_args(CacheCheckName)))
 
@@ -120,19 +116,6 @@ def add_long_outage(rng: random.Random, config: SimConfig) -> SimConfig:
         faults=tuple(sorted((*config.faults, outage), key=lambda fault: fault.at_us)),
         forwarder_checks=(*config.forwarder_checks, "outage"),
     )
-
-
-def add_long_starvation(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with a router that is starved or paused for longer than its timeouts, while the cluster
-    is healthy. The other faults follow afterwards."""
-    if config.plot != PLOT:
-        return config
-    kind = rng.choice(("starve_router", "starve_router", "starve_router", "pause_router"))
-    duration_us = config.primary_wait_us + rng.randint(400_000, 700_000)
-    first = PlannedFault(rng.randint(400_000, 600_000), kind, 0.0, duration_us, rng.random())
-    delay_us = first.at_us + duration_us + RECOVERY_US
-    later = [replace(fault, at_us=fault.at_us + delay_us) for fault in config.faults]
-    return replace(config, duration_us=config.duration_us + delay_us, faults=(first, *later))
 
 
 def _draw_failovers(rng: random.Random) -> list[PlannedFault]:

@@ -15,6 +15,7 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import (
     disk_calls,
     full_nodes,
+    handshakes,
     late_answers,
     passwords,
     profiles,
@@ -464,6 +465,8 @@ FAULTS |= {
     "late_replies": (_az_or_one, late_answers.delay_replies),
     "change_passwords": (_all, passwords.change_repeatedly),
     "full_nodes": (_leader, full_nodes.refuse_forwarders),
+    "reset_after_handshake": (_all, handshakes.reset_after_handshake),
+    "pause_in_handshake": (_all, handshakes.pause_in_handshake),
     "pause_router": (_router, router_process.pause),
     "starve_router": (_router, router_process.starve),
     "restart_router": (_router, router_process.restart),

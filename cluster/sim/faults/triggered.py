@@ -6,6 +6,7 @@ faults. Only fault profiles and variations use them (profiles.py, further_faults
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from azimuth.cluster.shard.replica_host import Serving
@@ -24,6 +25,7 @@ from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import Offset
 
 POLL_US = 300
+SLOW_POLL_US = 20_000
 OFF_US = 10_000  # how long a machine stays off after a power cut
 STARTUP_SYNCS = 8  # about as many as a start needs to replace a corrupt log
 BUSY = b"-BUSY Valkey is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.\r\n"
@@ -307,19 +309,46 @@ def _replaced(
     return lambda: _undo_all(undo)
 
 
-def _undo_all(undo: Sequence[Undo]) -> None:
-    for each in undo:
-        each()
+def _undo_all(undo: list[Undo]) -> None:
+    """Run and remove the functions in `undo`, so that each runs only once."""
+    while undo:
+        undo.pop(0)()
 
 
 def forget_lost_vote(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Wipe the disk of the first of `machines` that has voted for the loser of its current term."""
+    """Let the first of `machines` vote for the loser of an election, and then wipe its disk.
 
-    def outvoted() -> list[Machine]:
-        return [one for one in machines if sim.safety is not None and sim.safety.has_voted_for_loser(one)]
+    The primary hands over to a member that is cut off together with the voter as soon as it is a candidate.
+    The primary then hands over to another member, which wins the same term. That needs five voters.
+    """
+    lost, safety = machines[0], sim.safety
+    primary = sim.primary_of(lost.shard)
+    if safety is None or primary is None or primary is lost or not lost.keeps_snapshots:
+        return nothing
+    process, node = primary.process, primary.node
+    others = [sim.machines[one] for one in sim.serving_nodes[lost.shard] if one not in (lost.id, primary.id)]
+    if process is None or not isinstance(node, AzimuthNode) or len(others) < 2:
+        return nothing
+    loser, winner, term = others[0], others[1], node.raft.term
+    undo: list[Undo] = []
 
-    when(sim, fault, lambda: bool(outvoted()), lambda: _lose_disk(sim, outvoted()[0]), poll_us=20_000)
-    return nothing
+    def has_campaigned() -> bool:
+        return isinstance(loser.node, AzimuthNode) and loser.node.raft.term > term
+
+    def isolate() -> None:
+        undo.append(sim.faults.isolate([loser, lost]))
+        hand_over = partial(process.guarded, partial(node.transfer, winner.id))
+        when(sim, fault, lambda: node.replica.draining_to is None, hand_over, SLOW_POLL_US)
+        when(sim, fault, lambda: safety.has_voted_for_loser(lost), lose, SLOW_POLL_US)
+
+    def lose() -> None:
+        _lose_disk(sim, lost)
+        _undo_all(undo)
+
+    process.guarded(partial(node.transfer, loser.id))
+    handover = replace(fault, duration_us=sim.config.raft.election_timeout_max_ms * 1000)
+    when(sim, handover, has_campaigned, isolate, sim.config.sync_min_us)  # before its request is sent
+    return lambda: _undo_all(undo)
 
 
 def crash_engines(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from azimuth.cluster.sim.faults import further_faults, inputs, routers
+from azimuth.cluster.sim.faults import further_faults, inputs, prologues, routers
 from azimuth.cluster.sim.kernel.config import SimConfig
 
 
@@ -34,7 +34,6 @@ VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("late answers", 0.2, further_faults.add_late_answers),
     Variation("router faults", 0.6, further_faults.add_router_faults),
     Variation("full nodes", 0.3, further_faults.add_full_nodes),
-    Variation("forgotten vote", 0.5, further_faults.add_forgotten_vote),
     Variation("final crash loop", 0.5, further_faults.add_final_engine_crashes),
     Variation("password changes", 0.8, further_faults.add_password_changes),
     Variation("bursts", 0.5, inputs.add_bursts),
@@ -43,7 +42,13 @@ VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("caches", 0.8, routers.add_caches),
     Variation("client lists", 0.5, routers.add_client_lists),
     Variation("state changes", 0.6, routers.add_state_changes),
-    Variation("long starvation", 0.3, routers.add_long_starvation),  # late, because it delays all faults
+    # These are late, because they delay all earlier faults.
+    Variation("forgotten vote", 0.3, prologues.add_forgotten_vote),
+    Variation("paused handshake", 0.25, prologues.add_paused_handshake),
+    Variation("reset handshakes", 0.6, prologues.add_reset_handshakes),
+    Variation("late closes", 0.12, prologues.add_late_closes),
+    Variation("ordered moves", 0.25, prologues.add_ordered_moves),
+    Variation("long starvation", 0.3, prologues.add_long_starvation),
     Variation("long outage", 0.6, routers.add_long_outage),
 )
 

@@ -6,6 +6,7 @@ run's `marks` count the checked results.
 | check | promise |
 |---|---|
 | `abandoned` | a command that had to wait is not sent after its client has gone |
+| `abandoned_late` | the same, if the client goes just when the command could be sent |
 | `blocking_pop` | a blocking command that is sent again keeps the time that it has left |
 | `script` | a connection that stays open keeps its scripts |
 | `watch` | a transaction is not executed after its watched key has changed |
@@ -26,6 +27,7 @@ from azimuth.cluster.sim.forwarder_checks.client_list import ListedCheck
 from azimuth.cluster.sim.forwarder_checks.connection_state import (
     AbandonedCheck,
     BlockingPopCheck,
+    LateAbandonedCheck,
     ScriptCheck,
     WatchCheck,
 )
@@ -38,6 +40,7 @@ from azimuth.cluster.sim.machine.process import Machine
 
 CHECKS: Final[dict[CheckName, type[DialogueClient]]] = {
     "abandoned": AbandonedCheck,
+    "abandoned_late": LateAbandonedCheck,
     "blocking_pop": BlockingPopCheck,
     "script": ScriptCheck,
     "watch": WatchCheck,

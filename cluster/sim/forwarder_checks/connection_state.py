@@ -6,6 +6,7 @@ from typing import Final
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import Dialogue, error_code
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
+from azimuth.cluster.sim.invariants.abandoned_commands import WAIT_US_MIN
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.scripts import NUMBERED, NUMBERED_DIGEST
 from azimuth.cluster.types import NodeId
@@ -14,6 +15,7 @@ LOST_STATE: Final = "lost_state"
 BLOCKS_US: Final = (400_000, 1_000_000)
 BLOCK_ERROR_US_MAX: Final = 100_000  # from the computation of the time left until the command is sent
 SCRIPT_CALLS: Final = 20  # after one load
+HANDSHAKE_TURNS: Final = 4  # about as many as pass from the end of a handshake until a command is sent
 
 
 class AbandonedCheck(DialogueClient):
@@ -32,6 +34,33 @@ class AbandonedCheck(DialogueClient):
         words = ("SET", written, self.new_value())
         *_, reply = yield [("GET", read), words][self.rng.randrange(2) :]
         self.check_write(words, reply, words[2:])
+
+
+class LateAbandonedCheck(DialogueClient):
+    """A client that sends one write after another. If a write has had to wait, the client gives up at about
+    the time at which the forwarder's handshake with the next primary ends."""
+
+    kind = "abandoned_late"
+
+    def __init__(self, sim: SimCluster, number: int, router: Machine | None) -> None:
+        super().__init__(sim, number, router)
+        self._key = self.new_key()
+        self._sent_us: int | None = None  # of the unanswered write
+        self.settlement.on_handshake_answered.add(self._on_handshake_answered)
+
+    def converse(self) -> Dialogue:
+        words, self._sent_us = ("SET", self._key, self.new_value()), self.sim.world.now
+        (reply,) = yield [words]
+        self._sent_us = None
+        self.check_write(words, reply, words[2:])
+
+    def _on_handshake_answered(self, forwarder: NodeId, leader: NodeId, address: str) -> None:
+        config, sent_us = self.sim.config, self._sent_us
+        if address == f"client-{self.number}" and sent_us and self.sim.world.now - sent_us >= WAIT_US_MIN:
+            delay_us = self.rng.randint(
+                config.delay_min_us, config.delay_max_us + HANDSHAKE_TURNS * config.turn_us
+            )
+            self.sim.world.after(delay_us, self.restart)
 
 
 class BlockingPopCheck(DialogueClient):

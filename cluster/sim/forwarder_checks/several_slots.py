@@ -76,19 +76,27 @@ class OrderCheck(DialogueClient):
     Writes for one slot must be committed in the client's order. With the total order, so must all others.
     There is one exception, as with any Redis Cluster: a node that has received two commands together may
     refuse the first, and run the second for another slot.
+
+    A write in doubt may still run at any time, so the client then continues with new keys.
     """
 
     kind = "order"
 
     def __init__(self, sim: SimCluster, number: int, router: Machine | None) -> None:
         super().__init__(sim, number, router)
-        self._keys = [self.new_key() for _ in range(5)]
+        self._keys = self._new_keys()
+        self._is_in_doubt = False  # about a write of the latest pipeline
         self._later: dict[str, list[str]] = {}  # for each value, those that follow it in its pipeline
         self._slots: dict[str, Slot] = {}
         self._sent_to: dict[str, list[NodeId]] = {}  # for each value, the node of each attempt
         self.settlement.on_forwarded.add(self._on_forwarded)
 
+    def _new_keys(self) -> list[str]:
+        return [self.new_key() for _ in range(5)]
+
     def converse(self) -> Dialogue:
+        if self._is_in_doubt:
+            self._keys = self._new_keys()
         commands: list[Words] = []
         for key in self.rng.choices(self._keys, k=self.rng.randint(3, 6)):
             value = self.new_value()
@@ -96,23 +104,16 @@ class OrderCheck(DialogueClient):
             commands += [("SET", key, value), ("GET", key)][: self.rng.randint(1, 2)]
         values = [words[2] for words in commands if words[0] == "SET"]
         self._later |= {value: values[place + 1 :] for place, value in enumerate(values)}
+        self._is_in_doubt = True  # the dialogue is not resumed if its connection ends
         replies = yield commands
+        self._is_in_doubt = IN_DOUBT in map(error_code, replies)
         for place, (words, reply) in enumerate(zip(commands, replies, strict=True)):
             if words[0] == "SET":
                 self.check_reply(words, reply, b"OK")
                 self.check_write(words, reply, words[2:])
             elif not error_code(replies[place - 1]):
-                self._check_read(words, reply, commands[place - 1][2])
-
-    def _check_read(self, words: Words, reply: object, written: str) -> None:
-        """Check a read that directly follows a write. A write of an earlier connection may still arrive."""
-        shown = reply.decode() if isinstance(reply, bytes) else ""
-        is_late = (
-            shown not in self._later[written] and self.committed.get(shown, -1) > self.committed[written]
-        )
-        is_late = is_late and self._slots[shown] == self._slots[written]
-        if not Excuse.LATE_WRITE_IN_DOUBT.use_if(is_late, self.sim.trace.marks):
-            self.sim.trace.marks["order_checked"] += self.check_reply(words, reply, written.encode())
+                written = commands[place - 1][2].encode()
+                self.sim.trace.marks["order_checked"] += self.check_reply(words, reply, written)
 
     def _on_forwarded(self, forwarder: NodeId, leader: NodeId, args: Sequence[bytes]) -> None:
         if args[0] == b"SET" and (nodes := self._sent_to.get(args[2].decode("latin-1"))) is not None:

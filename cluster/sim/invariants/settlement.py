@@ -92,6 +92,8 @@ class SettlementCheck:
         self.on_forwarded = Subscribers[[NodeId, NodeId, Sequence[bytes]]]()
         for check in self.abandoned, self._overtaken:
             self.on_forwarded.add(check.on_forwarded)
+        # A leader answers a forwarder's handshake; with the address of the client, if it is known
+        self.on_handshake_answered = Subscribers[[NodeId, NodeId, str]]()
         self.links: dict[bytes, _ObservedLink] = {}  # by the key of their connection
         self._machines = machines
         self._applied_us: dict[tuple[NodeId, str, Excuse], int] = {}  # the last time, by node and client
@@ -439,6 +441,8 @@ class _ObservedLink(LinkObserver):
         self._apply(limit)
 
     def _on_bound(self, reply: object) -> None:
+        if isinstance(reply, bytes):
+            self._check.on_handshake_answered.notify(self._forwarder, self._leader.id, self._address)
         if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(_FULL):
             self._on_ending(Excuse.LIMIT_FULL_NODE)
         elif isinstance(reply, bytes) and reply.startswith(b"bound"):

@@ -18,7 +18,7 @@ from azimuth.cluster.types import Az
 BOOT_CLOCK_START_US_MAX = 1_000_000_000
 ForwarderCheck = Literal["abandoned", "blocking_pop", "script", "watch", "keyless", "split", "order"]
 CacheCheckName = Literal["cache", "broadcast_cache"]  # a variation draws these
-CheckName = Literal[ForwarderCheck, CacheCheckName, "outage", "record", "listed"]
+CheckName = Literal[ForwarderCheck, CacheCheckName, "outage", "record", "listed", "abandoned_late"]
 FinalOperation = Literal["move", "failover"]
 
 

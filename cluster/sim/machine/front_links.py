@@ -95,6 +95,10 @@ class FrontLink:
         self.delay_requests(delay_us)
         self.disconnect()
 
+    def reset_behind_replies(self) -> None:
+        """Break the connection at the leader. The follower first receives the replies that are in transit."""
+        self._far_end.close()
+
     def receive(self, data: bytes) -> None:
         if not self.process.alive:
             self.close()  # the kernel answers with a reset

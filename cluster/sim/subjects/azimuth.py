@@ -288,9 +288,9 @@ class AzimuthNode:
         with suppress(NotLeader):
             self.inner.propose_access(access)
 
-    def transfer(self) -> bool:
+    def transfer(self, to: NodeId | None = None) -> bool:
         try:
-            self.inner.transfer_on_request(None)
+            self.inner.transfer_on_request(to)
         except (ValueError, ReplyError):
             return False
         return True

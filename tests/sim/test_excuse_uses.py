@@ -1,0 +1,181 @@
+"""Every excuse is needed by some run of the unmodified product.
+
+A short directed run shows that for each excuse that fewer than about one seed in 200 uses. The random
+runs must use all others, so an excuse that nothing uses fails the last test.
+"""
+
+from pathlib import Path
+
+import pytest
+
+from azimuth.cli.testing.scenario import load
+from azimuth.cluster import native
+from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.sim.faults.timeouts import scaled_timing
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.sweep import run_config, run_seed
+from azimuth.cluster.sim.workloads.values import ValueSizes
+from tests.sim.regressions.stage import MS, SECOND
+
+pytestmark = [pytest.mark.nightly, pytest.mark.skipif(native.core is None, reason="some excuses are for C")]
+
+SCENARIOS = Path(__file__).parents[2] / "scenarios"
+DIRECTED_SEEDS_MAX = 20
+RANDOM_SEEDS_MAX = 5_000
+LEADER, FOLLOWER = 0.5001, 0.75  # the `pick` of a fault that targets a zone or a node
+FOLLOWERS = {"plain": True, "avoids_primary": True}
+PLAIN_ROUTER = {"plain": True, "router": True}
+SHARDED_ROUTER = {"shards": 2, "router": True}
+
+
+def at(kind, *times_ms, pick=0.0, lasts_ms=0, amount=0.0):
+    return [PlannedFault(at_ms * MS, kind, pick, lasts_ms * MS, amount) for at_ms in times_ms]
+
+
+def work(kind, clients=3, rate=60.0, **options):
+    return (WorkloadConfig(kind, clients, rate, keys=1, **options),)
+
+
+def moves():
+    """Return faults that move a busy slot back and forth between two shards."""
+    return [PlannedFault(step * 150 * MS, "move_slots", step % 2 / 2, 150 * MS) for step in range(1, 7)]
+
+
+def directed(*faults, **settings):
+    """Return a function that runs one shard with `faults` and a given seed."""
+    defaults = {"shards": 1, "native": True, "duration_us": SECOND, "op_timeout_us": 8 * SECOND}
+    defaults["workloads"] = () if "forwarder_checks" in settings else work("counter")
+    return lambda seed: run_config(SimConfig(seed, faults=faults, **defaults | settings))
+
+
+def left_behind(**settings):
+    """Return a run with slow links, whose healed quorum needs a node that has missed all writes."""
+    faults = *at("kill", 0, pick=0.2, lasts_ms=3_000), *at("wipe", 1_990, lasts_ms=1_000)
+    links = {"delay_min_us": 9 * MS, "delay_max_us": 10 * MS}
+    return directed(
+        *faults,
+        *at("power_cut_all", 1_995, lasts_ms=1_000),
+        duration_us=2 * SECOND,
+        victim=2,
+        **links,
+        **settings,
+    )
+
+
+DIRECTED_RUNS = {
+    Excuse.LIMIT_PAUSED: directed(
+        *at("pause_in_handshake", 1_200, lasts_ms=500),
+        *at("reset_links", 1_200),
+        duration_us=2_600 * MS,
+        **FOLLOWERS,
+    ),
+    Excuse.LIMIT_OWN_ENGINE: directed(
+        *at("engine_kill", 1_100, pick=0.500001),
+        forwarder_checks=("record",) * 3,
+        users=True,
+        engine_boot_us=1_500 * MS,
+        duration_us=2_000 * MS,
+        **FOLLOWERS,
+    ),
+    Excuse.LIMIT_RESENDS: directed(*at("reset_links", *range(100, 900, 8)), sync_max_us=40 * MS, **FOLLOWERS),
+    Excuse.LIMIT_UNBOUND_BUFFER: directed(
+        *at("reset_after_handshake", *range(0, 600, 100), lasts_ms=100),
+        *at("reset_links", *range(50, 600, 100)),
+        old_release_percent=100.0,
+        turn_us=300,
+        **FOLLOWERS,
+    ),
+    Excuse.LIMIT_LARGE_REPLY: directed(
+        *at("reset_links", *range(100, 500, 25)),
+        workloads=work("pipeline", 3, 40.0, sizes=ValueSizes((300_000,), count_max=2)),
+        duration_us=500 * MS,
+        sync_max_us=20 * MS,
+        **FOLLOWERS,
+    ),
+    Excuse.LIMIT_BROKEN_LINK: directed(
+        *at("reset_links", 200, 400, 600), workloads=work("queue", 6, 100.0), **FOLLOWERS
+    ),
+    Excuse.ENGINE_BACKOFF: directed(
+        *at("crash_engines", 470), duration_us=500 * MS, raft=scaled_timing(60), engine_boot_us=200 * MS
+    ),
+    Excuse.SNAPSHOT_TRANSFER: left_behind(
+        workloads=work("list", 3, 20.0, sizes=ValueSizes((3_000,), count_max=12)),
+        snapshot_bytes=400,
+        segment_bytes=4 << 10,
+        chunk_bytes=50,
+    ),
+    Excuse.LOG_BACKLOG: left_behind(
+        workloads=work("counter", 3, 100.0, depth=4),
+        raft=RaftConfig(inflight_messages_max=1, message_bytes_max=1),
+        gather_bytes=1,
+        snapshot_bytes=1 << 20,
+    ),
+    Excuse.DAMAGED_LAST_BATCH: directed(
+        *at("misdirect", 100), *at("lull", 120, lasts_ms=400), *at("power_cut_all", 300), snapshot_bytes=4_000
+    ),
+    Excuse.SECOND_VOTE: directed(
+        *at("forget_lost_vote", 100, lasts_ms=900),
+        azs=("az-a", "az-b", "az-c", "az-d", "az-e"),
+        replicas=4,
+        victim=1,
+        snapshot_bytes=4_000,
+    ),
+    Excuse.EXPIRY_CLOCK_SKEW: lambda seed: run_seed(
+        seed, scenario=load(SCENARIOS / "incident_clock_steps.toml")
+    ),
+    Excuse.OLD_RELEASE_IN_WAIT: directed(replica_readers=1, old_release_percent=50.0, engine_lag_us=200 * MS),
+    Excuse.CLUSTER_MESSAGE_MISSED: directed(
+        *at("engine_kill", 300, 600, pick=0.9), *at("transfer", 200, 400), workloads=work("message", 6, 200.0)
+    ),
+    Excuse.RELAYED_MESSAGE_LATE: directed(
+        *at("slow", 0, pick=0.3, lasts_ms=900, amount=0.2),
+        workloads=work("register", 1, 5.0) + work("broadcast", 3, 100.0, depth=4),
+        **SHARDED_ROUTER,
+    ),
+    Excuse.ABANDONED_WITHOUT_WAIT: directed(
+        workloads=work("list", 6, 200.0),
+        op_timeout_us=4 * MS,
+        turn_us=2 * MS,
+        duration_us=200 * MS,
+        **PLAIN_ROUTER,
+    ),
+    Excuse.ABANDONED_UNNOTICED: directed(
+        *at("power_cut_all", 100, lasts_ms=200),
+        forwarder_checks=("abandoned_late",) * 8,
+        split_percent=90.0,
+        turn_us=2 * MS,
+        **PLAIN_ROUTER,
+    ),
+    Excuse.BROADCAST_LOG_COMPACTED: directed(
+        *at("late_replies", 200, pick=LEADER, lasts_ms=700),
+        *at("reset_links", 850),
+        forwarder_checks=("broadcast_cache",),
+        workloads=work("register", 3, 200.0, depth=64, sizes=ValueSizes((500,))),
+        snapshot_bytes=400,
+        segment_bytes=4 << 10,
+        **PLAIN_ROUTER,
+    ),
+    Excuse.REDIRECTED_COMMAND_LATE: directed(
+        *moves(), forwarder_checks=("order",) * 3, sync_max_us=10 * MS, **SHARDED_ROUTER
+    ),
+}
+
+
+@pytest.mark.parametrize("excuse", DIRECTED_RUNS, ids=lambda excuse: excuse.mark)
+def test_directed_run_needs_its_excuse(excuse):
+    for outcome in map(DIRECTED_RUNS[excuse], range(1, 1 + DIRECTED_SEEDS_MAX)):
+        assert outcome.violations == []
+        if outcome.marks.get(excuse.mark):
+            return
+    pytest.fail(f"no run needs {excuse.name}: remove the excuse, unless the run no longer reaches its state")
+
+
+@pytest.mark.extended
+def test_random_runs_need_all_other_excuses():
+    unused = set(Excuse) - set(DIRECTED_RUNS)
+    for outcome in map(run_seed, range(RANDOM_SEEDS_MAX)):
+        unused = {excuse for excuse in unused if not outcome.marks.get(excuse.mark)}
+        if not unused:
+            return
+    pytest.fail(f"no run needs {sorted(one.name for one in unused)}: remove them, or add a directed run")
