@@ -134,6 +134,25 @@ def test_unbound_connection_without_commands_excuses_only_a_command_that_c_may_h
     assert [violation.kind for violation in stage.sim.violations] == ([] if is_excused else [UNSETTLED])
 
 
+@pytest.mark.parametrize(("turns", "is_excused"), [(1, True), (3, False)])
+def test_end_of_an_unbound_connection_excuses_a_command_only_until_it_is_noticed(turns, is_excused):
+    stage = Stage("counter", plain=True, old_release_percent=1e-9)
+    stage.sim._boot()
+    check, primary = stage.sim.settlement, stage.primary()
+    follower = stage.others(primary)[0]
+    link = check.observe_link(follower.process, primary.id)
+    link.on_request(pack([INTRODUCTION, b"token", b"1", b"client-9"]) + pack([SESSION, b"key"]))
+    link.on_reply(b"+OK\r\n+unbound\r\n")
+    link.on_request(pack([b"GET", b"k"]))
+    link.on_closed()
+    stage.go(turns * stage.sim.config.turn_us)
+    follower.process.log.debug(closing.EVENT, address="client-9", reason="cannot_settle")
+    check.on_disconnected(
+        follower.id, "client-9", Op(-1, 9, "counter", "INCR", "k", None, stage.sim.world.now)
+    )
+    assert [violation.kind for violation in stage.sim.violations] == ([] if is_excused else [UNSETTLED])
+
+
 @pytest.mark.parametrize("is_last_batch_intact", [False, True])
 def test_recovery_may_cut_off_a_damaged_batch_only_if_nothing_later_is_intact(
     is_last_batch_intact, monkeypatch

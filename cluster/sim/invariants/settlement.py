@@ -43,6 +43,7 @@ UNSETTLED: Final = "unsettled"
 OUTAGE_ERRORS: Final = ("LOADING", "TRYAGAIN", "CLUSTERDOWN", "READONLY", "MASTERDOWN")  # not executed
 SAMPLE_US: Final = 10_000
 LOST_CONNECTIONS_MAX: Final = 2  # a command is sent at most three times
+NOTICE_TURNS: Final = 2  # until the data thread, and then Python, have seen the end of a connection
 PAUSE_US_MIN: Final = 100_000  # of a node's clock, between two samples
 STALL_US_MIN: Final = 200_000  # without a commit, after which a primary does not count as reachable
 IN_TRANSIT_US_MAX: Final = 1_000_000  # from a cause at another node until its effect
@@ -114,11 +115,12 @@ class SettlementCheck:
     def observe_link(self, process: SimProcess, leader: NodeId) -> LinkObserver:
         return _ObservedLink(self, process.id, self._machines[leader])
 
-    def on_limit(self, node: NodeId, address: str, limit: Excuse) -> None:
-        self._applied_us[node, address, limit] = self.sim.world.now
+    def on_limit(self, node: NodeId, address: str, limit: Excuse, until_us: int = 0) -> None:
+        """Record that `limit` applies to a client now, and until the time `until_us` if that is later."""
+        self._applied_us[node, address, limit] = max(until_us, self.sim.world.now)
 
-    def on_connection_ended(self, node: NodeId, address: str) -> None:
-        self._lost_us.setdefault((node, address), []).append(self.sim.world.now)
+    def on_connection_ended(self, node: NodeId, address: str, noticed_us: int) -> None:
+        self._lost_us.setdefault((node, address), []).append(noticed_us)
 
     def on_refused(self, node: NodeId, address: str) -> None:
         self._refused_us[node, address] = self.sim.world.now
@@ -466,14 +468,17 @@ class _ObservedLink(LinkObserver):
         self._may_buffer_commands |= self._may_be_unbound and not self._bytes_before_c
 
     def on_closed(self) -> None:
+        """Record the limits that follow from the connection's end. They also apply to a command that the
+        forwarder receives before it has noticed that end."""
+        noticed_us = self._world.now + NOTICE_TURNS * self._check.sim.config.turn_us
         if not self._has_ended and self._ending is not None:
-            self._apply(self._ending)
+            self._apply(self._ending, noticed_us)
         if not self._has_ended and self._has_commands:
-            self._check.on_connection_ended(self._forwarder, self._address)
+            self._check.on_connection_ended(self._forwarder, self._address, noticed_us)
             if self._may_be_unbound:
-                self._apply(Excuse.LIMIT_UNBOUND)
+                self._apply(Excuse.LIMIT_UNBOUND, noticed_us)
         elif not self._has_ended and self._may_buffer_commands and not self._is_temporary:
-            self._apply(Excuse.LIMIT_UNBOUND_BUFFER)
+            self._apply(Excuse.LIMIT_UNBOUND_BUFFER, noticed_us)
         self._has_ended = True
 
     def on_closed_at_leader(self) -> None:
@@ -504,5 +509,5 @@ class _ObservedLink(LinkObserver):
             return Excuse.LIMIT_LARGE_REPLY
         return None
 
-    def _apply(self, limit: Excuse) -> None:
-        self._check.on_limit(self._forwarder, self._address, limit)
+    def _apply(self, limit: Excuse, until_us: int = 0) -> None:
+        self._check.on_limit(self._forwarder, self._address, limit, until_us)

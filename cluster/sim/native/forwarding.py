@@ -124,12 +124,13 @@ class _StreamObservers(LinkObserver):
                 self._at_leader[stream].on_reply(payload)
             elif kind == _CLOSE:
                 self._end_at_leader(stream)
-                self._end_at_follower(stream)
 
     def on_reply_reached_c(self, data: bytes) -> None:
         for kind, stream, payload in self._arrived.parse(data):
             if kind == _DATA and stream in self._at_follower:
                 self._at_follower[stream].on_reply_reached_c(payload)
+            elif kind == _CLOSE:
+                self._end_at_follower(stream)
 
     def _end_at_follower(self, stream: int) -> None:
         if (observer := self._at_follower.pop(stream, None)) is not None:
