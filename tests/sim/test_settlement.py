@@ -241,6 +241,7 @@ def test_write_that_is_not_settled_without_a_limit_is_reported(
 ):
     assert lose_a_write()[0] == []
     monkeypatch.setattr(owner, name, replacement)
+    monkeypatch.setattr(Resumption, "_must_keep_client", False)  # so that the client is disconnected
     (violation,), _ = lose_a_write()
     assert violation.startswith(UNSETTLED) and symptom in violation
 
