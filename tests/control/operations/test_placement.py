@@ -177,3 +177,11 @@ def test_plan_over_regions_survives_the_loss_of_one() -> None:
         plan(*hosts, regions=regions)
     with pytest.raises(ConfigError, match="without region"):
         plan(*hosts[:4], regions=Regions((east, west)), round_trip_ms=60)
+
+
+def test_planned_key_file_does_not_depend_on_the_directory_of_a_node(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    hosts = {f"az-{zone}": [host] for zone, host in zip("abc", USUAL, strict=True)}
+    assert plan_hosts(hosts, encryption="file:master.key").encryption == f"file:{tmp_path}/master.key"
+    for unchanged in ("file:/etc/key", "file:~/key", "file:$CREDENTIALS_DIRECTORY/key", "kms:alias/key"):
+        assert plan_hosts(hosts, encryption=unchanged).encryption == unchanged
