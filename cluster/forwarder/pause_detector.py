@@ -8,7 +8,8 @@ Forwarding is allowed until a deadline that a timer keeps extending. The C exten
 because its thread may resume before Python does. It also delays the commands that are in its output buffers.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from azimuth.cluster.front.engine.timers import Timers
@@ -52,13 +53,28 @@ class PauseDetector:
         self._on_delay_start, self._on_delay_over = on_delay_start, on_delay_over
         self._has_read_sockets = has_read_sockets
         self._alive_us = host.now_us()
-        self._is_delaying = False
+        self._is_delaying = self._is_permitted = False
         self._polls = self._last_poll = self._quiet_polls = self._halvings = 0
         host.call_later(RENEW_US, self._on_timer)
 
     @property
     def may_forward(self) -> bool:
+        if self._is_permitted:
+            return True
         return not self._is_delaying and self._host.now_us() - self._alive_us < PAUSE_US
+
+    @contextmanager
+    def checked_once(self) -> Iterator[None]:
+        """Keep `may_forward` true until the end of the block, if it is true now.
+
+        The dispatch of a large command can take as long as a pause. Without this, the command would be
+        delayed again at each attempt.
+        """
+        before, self._is_permitted = self._is_permitted, self.may_forward
+        try:
+            yield
+        finally:
+            self._is_permitted = before
 
     def check(self) -> bool:
         """Begin the delay if the process has just been paused, and return whether forwarding is delayed."""

@@ -144,6 +144,7 @@ class Router:
             may_read_ahead=self._may_read_ahead,
             client_errors=ClientErrors(log, contains=settings.contains_client_errors),
             check_for_pause=self.forwarder.pause_detector.check,
+            pause_checked_once=self.forwarder.pause_detector.checked_once,
             outages=Outages(
                 lambda slot: routes.owner(slot) if routes.shards else ShardId(""),
                 lambda shard: self._outages_began_us.get(shard),

@@ -4,11 +4,12 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
+from azimuth.cluster.front.session.dispatcher import Dispatcher
 from azimuth.cluster.front.session.pipeline import Pipeline
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of
-from tests.router.forwarders import PATHS, Forwarding, every_forwarder
+from tests.router.forwarders import PATHS, Forwarding, every_forwarder, every_router
 from tests.router.multiplexed_world import MultiplexingRouter
-from tests.router.router_world import SECOND, RouterClient, connected_client, unreplicated_world
+from tests.router.router_world import SECOND, RouterClient, WorldRouter, connected_client, unreplicated_world
 from tests.support.node_world import World
 
 pytestmark = pytest.mark.nightly
@@ -260,6 +261,33 @@ def test_forwarder_that_is_paused_again_and_again_makes_progress(kind, monkeypat
         client.send("INCR", setup.key)
         setup.world.run(180_000)
         assert client.replies[-1:] == [count]
+
+
+@every_router
+@pytest.mark.parametrize("has_gone", [True, False])
+def test_command_whose_dispatch_takes_as_long_as_a_pause_runs_if_its_client_is_still_there(
+    kind, has_gone, monkeypatch
+):
+    delays, at_primary = [], []
+    monkeypatch.setattr(WorldRouter, "now_us", lambda router: router.world.now + sum(delays))
+    setup = Forwarding(kind, monkeypatch)
+    client, dispatch = setup.client(), Dispatcher.dispatch
+
+    def dispatch_slowly(dispatcher, command):
+        if command.args[0] == b"EVAL" and dispatcher._host is setup.acceptor.router:
+            delays.append(2 * WAIT_US_MAX)
+        elif command.args[0] == b"EVAL":
+            at_primary.append(command)
+        dispatch(dispatcher, command)
+
+    monkeypatch.setattr(Dispatcher, "dispatch", dispatch_slowly)
+    client.send("EVAL", "return redis.call('INCR', KEYS[1])", 1, setup.key)
+    setup.world.run(1_000)
+    assert delays
+    if has_gone:
+        end_input(client)
+    setup.world.run(SECOND)
+    assert len(at_primary) == (0 if has_gone else 1)
 
 
 @every_forwarder

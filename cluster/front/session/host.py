@@ -6,6 +6,7 @@ The host is a node or a router. It routes commands and knows all clients, while 
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
@@ -477,6 +478,7 @@ class SharedServerState:
     authority: Authority | None = None  # None: there are no users, and no other node follows a change
     client_errors: ClientErrors = field(default_factory=lambda: ClientErrors(NullLog(), contains=False))
     check_for_pause: Callable[[], bool] | None = None  # see forwarder/pause_detector.py
+    pause_checked_once: Callable[[], AbstractContextManager[None]] = nullcontext
     outages: Outages | None = None  # None: no command is forwarded
     wait_clock_us: Callable[[], int] | None = None  # the clock of `wait_deadline_us`. None: `now_us`
     fetch_progress: Callable[[], None] | None = None  # see `NodeContext.fetch_progress`

@@ -246,7 +246,11 @@ class Pipeline:
 
     def _dispatch(self, command: Command) -> None:
         try:
-            self.handler.dispatch(limit_effects(command, self._host.table))
+            if self.has_wait_deadline:
+                with self._host.server_state.pause_checked_once():
+                    self.handler.dispatch(limit_effects(command, self._host.table))
+            else:
+                self.handler.dispatch(limit_effects(command, self._host.table))
         except ReplyError as error:
             # A standalone client or a router sends its whole pipeline again after these errors. So the
             # commands behind this one must fail too, instead of waiting until they can run. But the other

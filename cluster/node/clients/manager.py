@@ -1,6 +1,7 @@
 """A node's clients: their sessions, the routing of their commands, and commands that wait."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from itertools import zip_longest
 
@@ -217,6 +218,7 @@ class Clients(Part):
             authority=authority,
             client_errors=ClientErrors(context.log, contains=context.settings.contains_client_errors),
             check_for_pause=None if forwarder is None else forwarder.pause_detector.check,
+            pause_checked_once=nullcontext if forwarder is None else forwarder.pause_detector.checked_once,
             outages=None
             if forwarder is None
             else Outages(
