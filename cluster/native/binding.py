@@ -58,7 +58,6 @@ from azimuth.cluster.types import Slot
 __all__ = ["HAS_OPENSSL", "HAS_TLS", "Front", "create_tls", "ffi", "inject_faults", "lib"]
 
 EVENTS_MAX = 64  # clients per `take_events` call, so the event loop is not starved
-EVENT_BYTES_MAX = 1 << 20  # of their input, which no client is charged for until its event is handled
 PLACE_BITS = 32  # the low bits of a client id are its index in the client table
 _CALLER = struct.Struct("QQQ")
 _SLOW = struct.Struct("=QQ")  # a client id, and the size of the command that follows
@@ -70,16 +69,13 @@ HANDOFF_REASONS = {
 }
 
 
-def _take_unread(client: Pointer) -> bytes | None:
-    """Remove and return the unprocessed input of a client connection that is moving from the C extension to
-    Python.
-
-    Python continues parsing that input. Returns None if the connection has not just moved.
-    """
+def _maybe_announce_input(client: Pointer) -> bool:
+    """Let Python borrow all input that has arrived, if the client is handed off and Python has asked for
+    more. Returns whether that is so."""
     if client.holder != lib.HANDED_OFF or client.python_notified:
-        return None
-    client.python_notified = True
-    return take(client.input)
+        return False
+    client.python_notified, client.announced = True, size_of(client.input)
+    return True
 
 
 def _watched_keys(client: Pointer) -> frozenset[bytes]:
@@ -263,8 +259,8 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     def adopt(self, socket: int = -1, tls: object = None) -> int:
         """Register a new client connection with the C extension and return the client's id.
 
-        The extension takes ownership of `socket`. Python handles the client's commands until it passes the
-        client's input to `receive`. Raises OSError if epoll refuses the socket.
+        The extension takes ownership of `socket`. Python handles the client's commands until it calls
+        `resume`. Raises OSError if epoll refuses the socket.
         """
         client = ffi.new(
             "Client *", {"wire": as_wire(socket, tls), "holder": lib.HANDED_OFF, "python_notified": True}
@@ -445,10 +441,6 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     def _take_commands(self, commands: Pointer) -> list[list[bytes]]:
         return parse_all(take(commands))
 
-    def has_lost_write(self, number: int) -> bool:
-        """Return whether the reply to one of the client's possible writes was lost."""
-        return bool(self._clients[number].has_lost_write)
-
     @locked
     def take_handoff_reason(self, number: int) -> str:
         """Return why the client was last handed off to Python, or "" if that was returned before."""
@@ -486,19 +478,44 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         is_requeued, blocking.is_requeued = blocking.is_requeued, False
         return int(lib.now_us() - blocking.since_us) if is_requeued else 0
 
+    def announced_bytes(self, number: int) -> int | None:
+        """Return the size of the input that Python may borrow, or None if the client was resumed after its
+        last event. This takes no lock, because only Python's calls change these fields."""
+        client = self._clients[number]
+        return int(client.announced) if client.python_notified else None
+
     @locked
-    def receive(self, number: int, data: bytes, is_returned: bool = False) -> None:
-        """Pass input from the client with id `number` to the C extension. The extension handles this client's
-        commands from now on, even if Python did before. If `data` `is_returned` by Python, it precedes the
-        input that the extension has read since."""
+    def borrow(self, number: int, size_max: int, is_inside_command: bool = False) -> bytes:
+        """Remove and return the next run of commands among the first `size_max` announced bytes.
+        `is_inside_command` is whether the previous run has ended in the middle of a command."""
+        client = self._clients[number]
+        size = lib.client_run_size(self._front, client, size_max, is_inside_command)
+        client.announced -= size
+        return take(client.input, size)
+
+    @locked
+    def next_needs_python(self, number: int) -> bool:
+        """Return whether C would hand the client off for its next command in any state."""
+        return bool(lib.client_next_needs_python(self._front, self._clients[number]))
+
+    @locked
+    def discard_announced(self, number: int) -> None:
+        lib.client_discard_announced(self._clients[number])
+
+    @locked
+    def resume(self, number: int) -> None:
+        """Let C handle the client's commands, starting with the first one that Python has not borrowed."""
         client = self._clients[number]
         if client.holder == lib.HANDED_OFF:
-            client.holder = lib.HERE
-        if is_returned:
-            data += take(client.input)
-        append(client.input, data)
+            client.holder, client.announced = lib.HERE, 0
         lib.front_take_commands(self._front, client)
         self._read_on(client)
+
+    @locked
+    def receive(self, number: int, data: bytes) -> None:
+        """Add `data` to the client's input as if it had been read from the socket, and resume the client."""
+        append(self._clients[number].input, data)
+        self.resume(number)
 
     def _read_on(self, client: Pointer, may_block: bool = False) -> None:
         client.python_notified, client.may_block = False, may_block
@@ -599,12 +616,11 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     @locked
     def take_events(self) -> list[ClientEvent]:
         events: list[ClientEvent] = []
-        noted, left_bytes = ffi.addressof(self._thread.noted), EVENT_BYTES_MAX
-        while len(events) < EVENTS_MAX and left_bytes > 0 and (client := lib.client_next(self._front, noted)):
+        noted = ffi.addressof(self._thread.noted)
+        while len(events) < EVENTS_MAX and (client := lib.client_next(self._front, noted)):
             client.noted = False
-            unread = _take_unread(client)
-            left_bytes -= len(unread or b"")
-            events.append(ClientEvent(client.id, unread, client.backpressured, client.ended, client.lost))
+            has_input = _maybe_announce_input(client)
+            events.append(ClientEvent(client.id, has_input, client.backpressured, client.ended, client.lost))
         if not size_of(self._thread.noted):  # otherwise leave the eventfd signalled
             self._hangups = self._thread.hangups
             lib.thread_end_wakeup(self._thread)

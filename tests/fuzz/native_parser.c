@@ -71,6 +71,23 @@ static void check_client(Slice stream, const uint8_t *sizes) {
     buffer_free(&split.unread);
 }
 
+/* The runs that Python borrows are never empty, and whole commands at the start are not cut. */
+static void check_runs(Slice stream) {
+    start_front(COMMAND_BYTES_MAX, false);
+    Client client = {.id = 1, .holder = HANDED_OFF, .announced = stream.size};
+    append_slice(&client.input, stream);
+    for (size_t size; client.announced > 0; client.announced -= size) {
+        size_t first = check_command(buffer_start(&client.input), client.announced);
+        bool needs_python = client_next_needs_python(&front, &client);
+        assert(needs_python || first <= COMMAND_BYTES_MAX);
+        size = client_run_size(&front, &client, stream.size, false);
+        assert(size > 0 && size >= first && size <= client.announced);
+        buffer_take(&client.input, size);
+    }
+    client_close(&front, &client);
+    stop_front();
+}
+
 static void check_reply(Slice stream, const uint8_t *sizes) {
     ReplyScan whole = {0}, split = {0};
     long length = INCOMPLETE;
@@ -87,6 +104,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     Slice stream = {(const char *)data + SPLIT_BYTES, size - SPLIT_BYTES};
     check_command(stream.data, stream.size); /* on libFuzzer's copy, where reading one byte too far is caught */
     check_client(stream, data);
+    check_runs(stream);
     check_reply(stream, data);
     return 0;
 }

@@ -152,8 +152,8 @@ MUTANTS = (
     Mutant(
         why="the native path holds back a SUBSCRIBE until earlier commands are confirmed",
         file="cluster/front/session/native_client.py",
-        old="if session.subscriber.awaits_confirmation:",
-        new="if False:",
+        old=" or self._core.next_needs_python(self._number))",
+        new=")",
         test=TESTS + "test_native_path_does_not_hold_back_a_subscription_until_the_confirmations_before_it",
     ),
     Mutant(

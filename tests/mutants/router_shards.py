@@ -170,10 +170,10 @@ MUTANTS = (
         test=ORDER + "test_slow_pipeline_is_read_up_to_half_of_the_memory_budget",
     ),
     Mutant(
-        why="input that C has read overtakes the input that Python returns",
-        file="cluster/native/binding.py",
-        old="        if is_returned:",
-        new="        if False:",
-        test="tests/router/test_native_routing.py::test_large_pipeline_returns_to_c_ahead_of_later_input",
+        why="C continues with the input before the borrowed commands are answered",
+        file="cluster/front/session/pipeline.py",
+        old="return not (self.replies or self.commands.has_deferred or self._is_dismissed)",
+        new="return True",
+        test="tests/native/test_forwarding.py::test_client_that_always_has_a_command_in_flight_returns_to_c",
     ),
 )

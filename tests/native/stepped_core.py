@@ -107,11 +107,14 @@ class SteppedCore(InlineCore):
         self._closed_lanes.clear()
         return closed
 
+    def borrow_all(self, client):
+        return b"".join(iter(partial(self.borrow, client, 1 << 30), b""))
+
     def turn(self, now_us):
         self._run(now_us)
         unread = {}
         while events := self.take_events():
-            unread |= {event.client: event.unread for event in events if event.unread is not None}
+            unread |= {event.client: self.borrow_all(event.client) for event in events if event.has_input}
         self.end_events()
         numbers = dict.fromkeys([*self._for_clients, *unread])
         clients = [ClientOutput(one, self._for_clients.pop(one, b""), unread.get(one)) for one in numbers]

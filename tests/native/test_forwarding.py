@@ -3,7 +3,6 @@
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.session.native_client import DRAIN_INTERVAL_US
 from azimuth.cluster.front.session.pipeline import Stall
 from tests.native.native_world import NativePlainWorld, fallbacks, pipeline, replies
 from tests.support.node_world import Client, Member, connection_of, text_code
@@ -175,7 +174,7 @@ def test_busy_client_leaves_the_former_leader_without_an_error(
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_client_that_always_has_a_command_in_flight_returns_to_c(world, role, request):
     member = request.getfixturevalue(role)
-    client, count = connect(world, member), 2 * DRAIN_INTERVAL_US // 100
+    client, count = connect(world, member), 200
     before = member.node.clients.native_path.core.counters()[0]
     pipeline(client, "CLIENT SETNAME busy", "INCR n")
     for _ in range(count):
@@ -183,14 +182,14 @@ def test_client_that_always_has_a_command_in_flight_returns_to_c(world, role, re
         world.run(100)
     assert replies(client, count + 2) == [b"OK", *range(1, count + 2)]
     in_c = member.node.clients.native_path.core.counters()[0] - before
-    assert count // 4 < in_c < count * 3 // 4
+    assert count // 2 < in_c <= count
 
 
-def keep_busy_until_drained(world, client) -> int:
-    """Send increments of `n` through Python until a drain holds one back, and return their number."""
+def send_until_input_waits(world, client) -> int:
+    """Send increments of `n` through Python until one waits in C, and return their number."""
     pipeline(client, "ECHO e", "INCR n")
     sent = 1
-    while client.session.pipeline.stall is not Stall.PAUSED:
+    while client.session.pipeline.stall is not Stall.BORROWED:
         world.run(100)
         client.send("INCR", "n")
         client.let_node_read()
@@ -198,15 +197,15 @@ def keep_busy_until_drained(world, client) -> int:
     return sent
 
 
-def test_dismissed_client_gets_the_replies_to_the_input_that_a_drain_has_held(world, client):
-    sent = keep_busy_until_drained(world, client)
+def test_dismissed_client_gets_the_replies_to_the_input_that_waits_in_c(world, client):
+    sent = send_until_input_waits(world, client)
     client.session.pipeline.dismiss()
     assert replies(client, sent + 1) == [b"e", *range(1, sent + 1)]
     world.run_until(lambda: client.closed)
 
 
-def test_drain_does_not_make_a_half_closed_client_wait(world, leader, client):
-    sent = keep_busy_until_drained(world, client)
+def test_input_of_a_half_closed_client_does_not_wait_in_c(world, leader, client):
+    sent = send_until_input_waits(world, client)
     world.pause(leader.id)
     client.connection.end_of_input()
     world.run(1_000)
@@ -216,7 +215,7 @@ def test_drain_does_not_make_a_half_closed_client_wait(world, leader, client):
 
 
 def test_input_that_returns_to_c_after_a_pause_is_not_forwarded(world, leader, follower, client):
-    keep_busy_until_drained(world, client)
+    send_until_input_waits(world, client)
     client.send("SET", "k", "old")
     client.let_node_read()
     while client.session.replies:

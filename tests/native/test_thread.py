@@ -192,10 +192,11 @@ def test_client_is_handed_off_in_order_and_returns(middle: Middle) -> None:
     number, client = middle.connect()
     with closing(client):
         client.sendall(GET + PING + GET)
-        [(handed_off, unread, backpressured, ended, lost)] = middle.next_events()
-        assert (handed_off, unread, backpressured, ended, lost) == (number, PING + GET, False, False, False)
+        assert middle.next_events() == [(number, True, False, False, False)]
+        assert middle.core.announced_bytes(number) == len(PING + GET)
+        assert middle.core.borrow(number, len(PING)) == PING
         middle.core.write(number, bytearray(b"+PONG\r\n"))  # huge replies arrive as a bytearray
-        middle.core.receive(number, GET)
+        middle.core.resume(number)
         assert exactly(client, 15) == b":0\r\n+PONG\r\n:0\r\n"
 
 
@@ -220,11 +221,13 @@ def test_command_counts_as_unread_until_python_takes_it(middle: Middle) -> None:
         client.sendall(PING)
         assert middle.core.has_unread(number)
         middle.next_events()
+        assert middle.core.has_unread(number)
+        middle.core.borrow(number, len(PING))
         assert not middle.core.has_unread(number)
 
 
 def test_pending_writes_get_indoubt_when_the_engine_is_lost(middle: Middle) -> None:
-    _, client = middle.connect()
+    number, client = middle.connect()
     with closing(client):
         client.sendall(SET + SET)
         wait_until(lambda: middle.core.standing().submitted >= 3, "both are on their way")
@@ -232,7 +235,8 @@ def test_pending_writes_get_indoubt_when_the_engine_is_lost(middle: Middle) -> N
         middle.core.lose(LostReplies(b"-INDOUBT\r\n", b"-TRYAGAIN\r\n"))
         assert exactly(client, 20) == b"-INDOUBT\r\n" * 2
         client.sendall(GET)
-        assert middle.next_events()[0][1] == GET, "no node serves: Python says so"
+        assert middle.next_events()[0].has_input, "no node serves: Python says so"
+        assert middle.core.borrow(number, len(GET)) == GET
 
 
 def test_closed_clients_leak_no_descriptors(middle: Middle) -> None:
@@ -284,14 +288,14 @@ def test_slow_client_gets_its_whole_reply_before_the_close(middle: Middle) -> No
 
 
 def answer_handed_off(middle: Middle) -> None:
-    """Answer PING in Python for handed-off clients, and return their remaining input to the thread."""
-    for number, unread, _, ended, lost in middle.core.take_events():
+    """Answer PING in Python for handed-off clients, and let the thread continue after it."""
+    for number, has_input, _, ended, lost in middle.core.take_events():
         if lost or ended:
             middle.core.close(number)
-        elif unread is not None:
-            assert unread.startswith(PING), unread
+        elif has_input:
+            assert middle.core.borrow(number, len(PING)) == PING
             middle.core.write(number, b"+PONG\r\n")
-            middle.core.receive(number, unread[len(PING) :])
+            middle.core.resume(number)
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -10,7 +10,6 @@ from azimuth.cluster import native
 from azimuth.cluster.forwarder.resumption import Resumption
 from azimuth.cluster.front.engine.native_core import ReturnedCommand
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
-from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder
 from azimuth.cluster.router.redirects import OVERTAKEN
 from azimuth.cluster.router.returned_commands import Answered, to_dispatch
@@ -260,33 +259,21 @@ def test_returned_command_runs_again_only_if_that_keeps_the_order_of_its_slots(w
 
 def client_with_large_pipeline(router, keys):
     """Return a client without a connection to the first shard, numbered values, and a pipeline that pushes
-    them to `keys` in turn. The pipeline exceeds the size from which a router returns input to C."""
+    them to `keys` in turn. The pipeline exceeds what a stalled session reads unless it is a router's."""
     client, values = connected_client(router, keys[1:]), [b"%04d" % n + b"x" * 500 for n in range(3_000)]
     data = b"".join(hiredis.pack_command(("RPUSH", keys[n % 2], value)) for n, value in enumerate(values))
     assert len(data) > BUFFERED_BYTES_MAX
     return client, values, data
 
 
-def test_large_pipeline_returns_to_c_ahead_of_later_input(world, keys, monkeypatch):
+def test_c_continues_with_a_large_pipeline_that_has_waited_for_a_connection(world, keys):
     router = WorldRouter(world, pipeline_order=SLOT)
     client, values, data = client_with_large_pipeline(router, keys)
-    resume_parsing = Pipeline.resume_parsing
-
-    def receive_rest_first(pipeline, offer):
-        """Let C read the end of the pipeline at the last moment, before Python hears of it."""
-        monkeypatch.undo()
-        client.connection.receive(data[-1_000:])
-        core = router.router.native_path.core
-        while core.poll():
-            core.turn()
-        resume_parsing(pipeline, offer)
-
-    monkeypatch.setattr(Pipeline, "resume_parsing", receive_rest_first)
     with paused(world, FIRST):
-        client.connection.receive(data[:-1_000])
+        client.connection.receive(data)
         world.run(2 * MOMENT)
     world.run_until(lambda: len(client.replies) == len(values))
-    assert commands_in_c(router) > len(values) // 2
+    assert commands_in_c(router) > len(values) * 9 // 10
     assert client.replies == [number // 2 + 1 for number in range(len(values))]
     assert [client.call("LRANGE", key, 0, -1) for key in keys] == [values[0::2], values[1::2]]
 

@@ -3,7 +3,6 @@
 import pytest
 
 from azimuth.cluster.front.engine import message_batches
-from azimuth.cluster.front.session import native_client
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.messages import replay
 from azimuth.cluster.shard.routing.gossip import Publication
@@ -539,8 +538,7 @@ def test_subscription_does_not_wait_for_the_confirmations_before_it(plain):
     assert text_code(replies[2]) == "ERR" and replies[3:] == [[b"pong", b""]]
 
 
-def test_native_path_does_not_hold_back_a_subscription_until_the_confirmations_before_it(plain, monkeypatch):
-    monkeypatch.setattr(native_client, "DRAIN_INTERVAL_US", 0)
+def test_native_path_does_not_hold_back_a_subscription_until_the_confirmations_before_it(plain):
     world, subscriber = plain.world, plain.subscriber("SUBSCRIBE a")
     followers, publisher = plain.followers(), world.client(world.primary())
     for member in followers:

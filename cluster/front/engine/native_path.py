@@ -2,8 +2,8 @@
 
 C does the work of session, lane and gate, by the same rules, on its own lanes to the engine. This module
 passes the node's state to C, supplies the lanes' connections, and handles C's output. C owns the
-clients' sockets. At the first command that C cannot handle, the client's session gets the input, together
-with the open transaction and the watched keys (front/session/native_client.py).
+clients' sockets and input. At the first command that C cannot handle, the client's session borrows a run of
+commands, and gets the open transaction and the watched keys (front/session/native_client.py).
 
 Before anything leaves this node, C is given the committed offset, the end of the lease, and the shard's
 slots. So C never releases a reply that Python would have held back.
@@ -124,7 +124,7 @@ class NativeClient(Protocol):
 
     @property
     def session(self) -> object: ...
-    def on_event(self, unread: bytes | None, *, backpressured: bool, ended: bool, lost: bool) -> None: ...
+    def on_event(self, *, has_input: bool, backpressured: bool, ended: bool, lost: bool) -> None: ...
     def on_replies_lost(self) -> None: ...
     def maybe_give_back(self) -> None: ...
 
@@ -373,6 +373,9 @@ class NativePath:
         several calls."""
         self.core.close_idle_lanes(at_once=at_once)
 
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._host.call_soon(callback)
+
     def wake(self) -> None:
         if not self._scheduled:
             self._scheduled = True
@@ -454,10 +457,10 @@ class NativePath:
         events = self.core.take_events()  # take the events first, so that later ones wake the loop again
         self.before_events.notify(self.core.held_bytes())
         self.on_woken.notify()
-        for number, unread, backpressured, ended, lost in events:
+        for number, has_input, backpressured, ended, lost in events:
             client = self.clients.get(number)
             if client is not None:  # an earlier event may have closed this client
-                client.on_event(unread, backpressured=backpressured, ended=ended, lost=lost)
+                client.on_event(has_input=has_input, backpressured=backpressured, ended=ended, lost=lost)
                 self._host.memory_budget.evict_if_overrun()
         self.upstreams.handle_events()  # again, because `take_events` has reset the wakeup
         self.core.end_events()

@@ -181,16 +181,6 @@ class CommandParser:
             return 0
         return max(0, self._position + self._argument_bytes_left - len(self._buffer))
 
-    @property
-    def is_between_commands(self) -> bool:
-        return self._state is _COMMAND
-
-    def take_unparsed(self) -> bytes:
-        """Remove and return all input, for another parser. This one must be between commands."""
-        assert self.is_between_commands
-        unparsed, self._buffer = bytes(self._buffer), bytearray()
-        return unparsed
-
     def feed(self, data: bytes) -> None:
         """Add bytes from the client. They are ignored after a protocol error."""
         if self._state is not _FAILED:

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, Protocol
 
 from azimuth.cluster.front.protocol.resp import (
     ARGUMENT_OVERHEAD_BYTES,
@@ -30,9 +30,26 @@ BEFORE_AUTH: Final = ParserLimits(
 )
 
 
+class Lender(Protocol):
+    """The native path, which keeps a client's input until the session borrows it (native_client.py)."""
+
+    @property
+    def can_continue(self) -> bool:
+        """Whether C can run the client's next command once the borrowed commands are answered."""
+        ...
+
+    def lend(self, size_max: int, *, is_inside_command: bool) -> bytes:
+        """Remove and return the next run of commands, which has at most `size_max` bytes."""
+        ...
+
+    def on_answered(self) -> None:
+        """Let C continue soon if it can, because no borrowed command is in flight."""
+        ...
+
+
 class CommandQueue:
     """The receiving side of a client's connection. Commands leave it in this order: the held command, the
-    commands to retry, and then the unparsed input."""
+    commands to retry, the unparsed input, and then the input that waits in C."""
 
     def __init__(self, transport: Transport, command_bytes_max: int, *, is_logged_in: bool) -> None:
         self.held: Command | None = None  # was dispatched, could not start, and will be dispatched again
@@ -40,6 +57,8 @@ class CommandQueue:
         self.bytes_in = 0
         self.is_control = False  # all commands were a forwarder's own requests (client_links.py)
         self.has_ended = False  # the client has closed its sending side
+        self.lender: Lender | None = None  # set if the native path has the socket
+        self.waiting_bytes = 0  # the input that the lender has announced and still keeps
         self._transport = transport
         self._limits = ParserLimits(command_bytes_max=command_bytes_max)
         self._parser = CommandParser(self._limits if is_logged_in else BEFORE_AUTH, in_steps=True)
@@ -49,7 +68,7 @@ class CommandQueue:
     @property
     def buffered(self) -> int:
         """The number of received bytes that have not been parsed into commands yet."""
-        return self._parser.buffered
+        return self._parser.buffered + self.waiting_bytes
 
     @property
     def missing_bytes(self) -> int:
@@ -58,7 +77,7 @@ class CommandQueue:
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of the memory of all input that has not been dispatched."""
+        """An estimate of the memory of the input that has not been dispatched, except for that in C."""
         deferred = self._retries if self.held is None else (self.held, *self._retries)
         return self._parser.memory_bytes + sum(
             2 * len(command.raw) + ARGUMENT_OVERHEAD_BYTES * len(command.args) for command in deferred
@@ -74,20 +93,26 @@ class CommandQueue:
         """Whether `parse_next` stopped in the middle of a long command, and can continue without input."""
         return self._parser.has_more
 
-    @property
-    def is_between_commands(self) -> bool:
-        return self._parser.is_between_commands
-
-    def take_unparsed(self) -> bytes:
-        """Remove and return the unparsed input, which must begin with a command."""
-        return self._parser.take_unparsed()
-
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes, waiting_bytes: int = 0) -> None:
+        """Add `data` to the input, and record that `waiting_bytes` more bytes wait in C."""
         self._parser.feed(data)
+        self.waiting_bytes += waiting_bytes
+
+    def maybe_borrow(self, *, may_leave_to_c: bool) -> bool:
+        """Take the next run of the waiting input, after `parse_next` has used up the last one. Returns False
+        if that input is left to C instead."""
+        assert self.lender is not None, "only a lender announces input"
+        is_inside_command = self._parser.buffered > 0
+        if may_leave_to_c and not is_inside_command and self.lender.can_continue:
+            return False
+        run = self.lender.lend(self.waiting_bytes, is_inside_command=is_inside_command)
+        self.waiting_bytes = self.waiting_bytes - len(run) if run else 0  # a closed connection has no input
+        self._parser.feed(run)
+        return True
 
     def clear(self) -> None:
         """Discard all commands and input."""
-        self.held = None
+        self.held, self.waiting_bytes = None, 0
         self._retries.clear()
         self._parser = CommandParser(BEFORE_AUTH, in_steps=True)
 

@@ -224,13 +224,18 @@ class LaneSelector:
         self._is_in_native_path = False
 
     @property
-    def can_detach(self) -> bool:
-        """Whether the dedicated lane, with its settings, can move to the native path now."""
+    def may_detach(self) -> bool:
+        """Whether the dedicated lane, with its settings, may move to the native path once it is idle."""
         if self.dedicated is None or not self.is_at_primary or self._lacks_settings:
             return False
         if self._pipeline.commands.parsed < self._next_move or self._tracking.needs_python:
             return False
-        return not self._tracking.caching and self._tracking.relay is None and self.dedicated.can_detach
+        return not self._tracking.caching and self._tracking.relay is None
+
+    @property
+    def can_detach(self) -> bool:
+        """Whether the dedicated lane can move to the native path now."""
+        return self.may_detach and self.dedicated is not None and self.dedicated.can_detach
 
     def detach(self) -> tuple[int, int]:
         """Give up the dedicated lane for the native path. Returns its descriptor and its ID in the engine."""

@@ -1,8 +1,8 @@
 """The connection between a client whose socket the native path owns (cluster/native) and its Python session.
 
 The data thread answers data commands itself. On any other command it hands the client off to its session. The
-session receives the bytes and sends its replies through the thread, which gets the client back once nothing
-is in flight.
+input stays in C. The session borrows a run of commands from it, and sends the replies through the thread. C
+continues after those replies, unless the session has state that needs Python, such as an open transaction.
 """
 
 from functools import partial
@@ -15,17 +15,9 @@ from azimuth.cluster.front.engine.native_core import LostReplies
 from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, NativePath, lost_replies
 from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.output import SendProgress, SocketTransport
+from azimuth.cluster.front.session.pipeline import Stall
 from azimuth.cluster.front.session.session import Session
 
-# A client that always has commands in flight would stay in Python forever. So it is drained from time to
-# time: its session parses no further input until those commands are answered, and that input returns to C.
-DRAIN_INTERVAL_US = 100_000  # doubled after each drain that does not return the client
-DRAIN_INTERVAL_MAX_US = 10_000_000
-DRAIN_TIMEOUT_US = 250_000
-DRAIN_POLL_US = 1_000
-# A forwarder also drains a client whose input it has read ahead. That copies the input, and C may pass it
-# back at once. So the more there is, the longer it waits, and the copies take a bounded share of the time.
-READ_AHEAD_BYTES_PER_US = 50
 STREAMS_A_TURN = 16  # so that a burst of clients does not delay heartbeats
 LOST_ON_CLOSE = LostReplies(*lost_replies(CONNECTION_CLOSING))
 
@@ -95,7 +87,8 @@ class _StreamSessions:
 
 
 class ThreadClient(SocketTransport):
-    """The Python transport for a client connection whose socket is managed by the C extension's thread."""
+    """The Python transport for a client connection whose socket is managed by the C extension's thread. It is
+    also the `Lender` of the session's input."""
 
     def __init__(
         self,
@@ -120,10 +113,8 @@ class ThreadClient(SocketTransport):
         self._reads = True
         self._waits = False  # the thread is waiting for permission to read more
         self._gone = False
-        self._is_draining = False
-        self._drain_interval_us = DRAIN_INTERVAL_US
-        self._next_drain_us = 0
-        self._has_drain_timer = False
+        self._is_return_due = False  # `_return_or_borrow` is scheduled
+        self._must_lend = False  # the client could not return to C, so the session needs the next run
 
     def send_progress(self, written: int) -> SendProgress:
         return SendProgress(*self._core.send_progress(self._number))
@@ -136,6 +127,7 @@ class ThreadClient(SocketTransport):
         try:
             self.session = self._owner.open_session(self, self._address)
             self.session.native.client_id = self._number
+            self.session.input.lender = self
         except ReplyError as error:
             self.write(error.resp())
             self.close()
@@ -145,7 +137,7 @@ class ThreadClient(SocketTransport):
             self.session.receive(first)
         self._continue_reading()
 
-    def on_event(self, unread: bytes | None, *, backpressured: bool, ended: bool, lost: bool) -> None:
+    def on_event(self, *, has_input: bool, backpressured: bool, ended: bool, lost: bool) -> None:
         session = self.session
         if lost or session is None:
             self._gone = self._gone or lost
@@ -158,81 +150,37 @@ class ThreadClient(SocketTransport):
         if backpressured != self._backpressured:
             self._backpressured = backpressured
             session.set_backpressure(backpressured)
-        if unread is None or session.memory.is_closed or self._maybe_multiplex(session, unread):
+        if not has_input or session.memory.is_closed:
             return  # an evicted client is no longer measured, so its input must not be parsed
-        if not self._is_handed_off:
-            session.replies.large_reply_bytes = self._core.large_reply_bytes(self._number)
-            self._native_path.restore(self._number)
-            self._postpone_drain(DRAIN_INTERVAL_US)
-        elif not ended and self._is_drain_due(session):
-            self._begin_drain(session)
-        self._pass_input(session, unread, ended=ended)
-
-    def _pass_input(self, session: Session, unread: bytes, *, ended: bool) -> None:
-        """Give input to the session, or back to the native path if the session no longer needs it."""
-        if self._is_handed_off and not ended and self._maybe_give_back_with(session, unread):
+        if (announced := self._core.announced_bytes(self._number)) is None:
             return
+        if not self._is_handed_off:
+            self._take_over(session, announced, ended=ended)
+        elif ended or not self._maybe_give_back(session):
+            self._pass_input(session, b"", announced - session.input.waiting_bytes, ended=ended)
+
+    def _take_over(self, session: Session, announced: int, *, ended: bool) -> None:
+        """Give the session the state and the first run of a client that C has just handed off."""
+        run = self._core.borrow(self._number, announced)
+        if len(run) == announced and self._maybe_multiplex(session, run):
+            return
+        session.replies.large_reply_bytes = self._core.large_reply_bytes(self._number)
+        self._native_path.restore(self._number)
+        self._pass_input(session, run, announced - len(run), ended=ended)
+
+    def _pass_input(self, session: Session, run: bytes, waiting_bytes: int, *, ended: bool) -> None:
+        """Give the session `run`, and announce `waiting_bytes` more bytes that stay in C."""
         self._is_handed_off = self._waits = True
-        if unread:
-            session.receive(unread)
+        if run or waiting_bytes > 0:
+            session.receive(run, waiting_bytes)
+        if session.pipeline.stall is Stall.CLOSING:
+            self._core.discard_announced(self._number)
+            session.input.waiting_bytes = 0
         session.closing.on_progress()
         if not ended:
-            self._maybe_start_drain_timer(session)
             self._continue_reading()
         elif not session.end_of_input():
             self.close()
-        elif self._is_draining:  # the client cannot return to C, and a wait would count as abandonment
-            self._end_drain(session)
-
-    def _postpone_drain(self, interval_us: int) -> None:
-        self._drain_interval_us = min(interval_us, DRAIN_INTERVAL_MAX_US)
-        self._next_drain_us = self._native_path.now_us() + self._drain_interval_us
-
-    def _is_drain_due(self, session: Session) -> bool:
-        """Return whether to drain a client that sends more input while it has commands in flight. The
-        commands of a blocked client would not be answered, and the next SUBSCRIBE of a client that awaits a
-        confirmation must not wait for a commit."""
-        if session.subscriber.awaits_confirmation:
-            return False
-        is_busy = bool(session.replies) and not (session.may_block or session.input.buffered)
-        return is_busy and self._native_path.serves and self._native_path.now_us() >= self._next_drain_us
-
-    def _maybe_start_drain_timer(self, session: Session) -> None:
-        """Schedule a drain if the session has read far ahead, because no further input may arrive."""
-        if not (self._has_drain_timer or session.closed) and session.pipeline.has_read_ahead:
-            self._has_drain_timer = True
-            delay_us = session.input.buffered // READ_AHEAD_BYTES_PER_US
-            self._native_path.io.call_later(delay_us, partial(self._on_drain_timer, session))
-
-    def _on_drain_timer(self, session: Session) -> None:
-        self._has_drain_timer = False
-        if session.is_blocked:
-            self._maybe_start_drain_timer(session)
-        elif self._is_handed_off:
-            self._begin_drain(session)
-
-    def _begin_drain(self, session: Session) -> None:
-        if not self._is_draining:
-            self._is_draining = True
-            session.pipeline.pause_parsing()
-            deadline_us = self._native_path.now_us() + DRAIN_TIMEOUT_US
-            self._native_path.io.call_later(DRAIN_POLL_US, partial(self._poll_drain, session, deadline_us))
-
-    def _poll_drain(self, session: Session, deadline_us: int) -> None:
-        """End the drain if nothing is in flight, or at the deadline."""
-        if session.closed or not self._is_draining:
-            return
-        if session.pipeline.is_busy and self._native_path.now_us() < deadline_us:
-            self._native_path.io.call_later(DRAIN_POLL_US, partial(self._poll_drain, session, deadline_us))
-        else:
-            self._end_drain(session)
-
-    def _end_drain(self, session: Session) -> None:
-        """Return the unparsed input to the native path if possible, or else let the session parse it."""
-        self._is_draining = False
-        self._postpone_drain(2 * self._drain_interval_us)
-        call_for(session, session.pipeline.resume_parsing, partial(self._maybe_give_back_with, session))
-        self._maybe_start_drain_timer(session)
 
     def _maybe_multiplex(self, session: Session, data: bytes) -> bool:
         """End the session if its connection becomes a multiplexed one. Returns whether it does."""
@@ -241,7 +189,7 @@ class ThreadClient(SocketTransport):
         accept = partial(_StreamSessions, self._native_path, self._owner, self._address)
         if not self._native_path.upstreams.maybe_convert(self._number, self._socket, self._tls, accept, data):
             return False
-        self.on_event(None, backpressured=False, ended=False, lost=True)
+        self.on_event(has_input=False, backpressured=False, ended=False, lost=True)
         return True
 
     def on_replies_lost(self) -> None:
@@ -255,18 +203,18 @@ class ThreadClient(SocketTransport):
     def maybe_give_back(self) -> None:
         """Return the client to the native path now, if Python has it and its session allows that."""
         if self._is_handed_off and self._reads and self.session is not None:
-            self._maybe_give_back_with(self.session, b"")
+            self._maybe_give_back(self.session)
 
-    def _maybe_give_back_with(self, session: Session, unread: bytes) -> bool:
-        """Return the client to the native path with the input `unread`, if its session allows that. Returns
-        whether it does."""
-        if self._gone or self._is_draining or not (self._native_path.serves and session.can_use_native_path):
+    def _maybe_give_back(self, session: Session) -> bool:
+        """Let C continue with the client's input, if its session allows that. Returns whether it does."""
+        if self._gone or not (self._native_path.serves and session.can_use_native_path):
             return False
         session.prepare_native_path()
         if self._is_handed_off:
             self._core.set_large_reply_bytes(self._number, session.replies.large_reply_bytes)
-        self._is_handed_off = self._waits = False
-        self._core.receive(self._number, unread, is_returned=True)
+        self._is_handed_off = self._waits = self._must_lend = False
+        session.pipeline.end_borrowing()
+        self._core.resume(self._number)
         return True
 
     def _continue_reading(self) -> None:
@@ -274,9 +222,39 @@ class ThreadClient(SocketTransport):
         returns the client to the native path if possible."""
         if not self._waits or not self._reads or self._gone or self.session is None:
             return
-        if not self._maybe_give_back_with(self.session, b""):
+        if not self._maybe_give_back(self.session):
             self._waits = False
             self._core.read_on(self._number, self.session.may_block)
+
+    # -- Lender ------------------------------------------------------------------------------------------
+
+    def lend(self, size_max: int, *, is_inside_command: bool) -> bytes:
+        self._must_lend = False
+        return b"" if self._gone else self._core.borrow(self._number, size_max, is_inside_command)
+
+    @property
+    def can_continue(self) -> bool:
+        if self._gone or self._must_lend or not self._native_path.serves:
+            return False
+        assert self.session is not None, "only a session borrows"
+        return not (self.session.needs_python or self._core.next_needs_python(self._number))
+
+    def on_answered(self) -> None:
+        session = self.session
+        if not self._is_handed_off or self._is_return_due or session is None:
+            return
+        if session.pipeline.stall is Stall.BORROWED or (not self._waits and session.can_use_native_path):
+            self._is_return_due = True  # later, because the caller may be a lane that the return closes
+            self._native_path.call_soon(partial(call_for, session, self._return_or_borrow, session))
+
+    def _return_or_borrow(self, session: Session) -> None:
+        """Return the client to C after its last reply, or else let the session borrow the next run."""
+        self._is_return_due = False
+        if not self._is_handed_off or session.replies or self._maybe_give_back(session):
+            return
+        if session.pipeline.stall is Stall.BORROWED:
+            self._must_lend = True
+            session.pipeline.run()
 
     # -- Transport ---------------------------------------------------------------------------------------
 

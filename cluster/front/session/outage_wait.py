@@ -44,6 +44,15 @@ class OutageWait:
         last_us = self._timed_out_sending_us
         return last_us is not None and self._now_us() < last_us + GAP_US_MAX
 
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether a timeout still applies to the rest of the pipeline."""
+        return any(self._now_us() < at_us + TIMEOUT_APPLIES_US for at_us in self._timed_out_us.values())
+
+    def on_left_to_c(self) -> None:
+        """Record that C continues with the pipeline, so that its next handoff does not begin a new one."""
+        self._continues_until_us = self._now_us() + GAP_US_MAX
+
     def on_input(self, *, is_idle: bool) -> None:
         """Record new input from the client. `is_idle` is whether all its earlier commands are answered."""
         if self._outages is None:

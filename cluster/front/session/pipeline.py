@@ -41,7 +41,7 @@ class Stall(Enum):
     UNAVAILABLE = "unavailable"  # until the shard has a serving primary, or the wait times out
     TURN = "turn"  # until other clients have had their turn
     MEMORY = "memory"  # until the memory budget has room for a large reply
-    PAUSED = "paused"  # until `resume_parsing`
+    BORROWED = "borrowed"  # until nothing is in flight; C then continues with the input
     CLOSING = "closing"  # QUIT or a protocol error: nothing more is read
 
 
@@ -105,7 +105,6 @@ class Pipeline:
         self._wait_until_us: int | None = None  # the timeout of the command that waits for a primary
         self._has_input_timed_out = False  # the commands that are already received do not wait
         self._work_in_turn = 0
-        self._must_pause = False
         self._is_dismissed = False  # the node is stopping: close after the next reply
 
     @property
@@ -115,25 +114,27 @@ class Pipeline:
 
     # -- the loop ----------------------------------------------------------------------------------------
 
-    def feed(self, data: bytes) -> None:
-        """Add input from the client, and dispatch its commands unless the pipeline is stalled."""
+    def feed(self, data: bytes, waiting_bytes: int = 0) -> None:
+        """Add input from the client, and dispatch its commands unless the pipeline is stalled.
+        `waiting_bytes` more bytes have arrived behind `data`, and stay in C until they are borrowed."""
         self.last_input_us = self._host.now_us()
         self._has_input_timed_out &= bool(self.commands.buffered) or self.outage_wait.is_still_sending
         self.outage_wait.on_input(is_idle=not (self.replies or self.stall or self.commands.buffered))
         if not (self.replies or self.stall):
             self.abandonment.on_new_command()
-        self.commands.feed(data)
-        if self.stall is None:
+        self.commands.feed(data, waiting_bytes)
+        if self.stall in (None, Stall.BORROWED):
             self.run()
         else:
             self.update_reading()
-        self._output.memory.add(len(data))
+        self._output.memory.add(len(data) + waiting_bytes)
 
     def run(self) -> None:
         """Dispatch commands until the input runs out or a command has to wait. Does nothing during a
-        stall."""
-        if self.stall is not None:
+        stall, except that it checks again whether the input can be left to C."""
+        if self.stall not in (None, Stall.BORROWED):
             return
+        self.stall = None
         self._host.turns.expect(self.commands.buffered)
         if self._is_dismissed and not self._client.closed:
             self._output.cork(True)
@@ -157,6 +158,7 @@ class Pipeline:
         if self._is_dismissed and not self._client.closed and self.stall not in (Stall.CLOSING, Stall.DRAIN):
             self._output.cork(False)
         self.update_reading()
+        self._report_if_answered()
 
     def update_reading(self) -> None:
         """Pause or resume reading from the client's socket, depending on how much of its input waits."""
@@ -180,15 +182,11 @@ class Pipeline:
     def _parse_next(self) -> Command | None:
         """Return the client's next new command. Returns None if there is none yet, and closes the connection
         if there will be none."""
-        # Input that has timed out is rejected before the pause.
-        if self._must_pause and self.commands.is_between_commands and not self._has_input_timed_out:
-            self.stall = Stall.PAUSED
-            return None
         try:
-            command = self.commands.parse_next()
+            command = self._parse_or_borrow()
             while command is not None and self.binding and self.binding.maybe_take_number(command.args):
                 self.commands.parsed -= 1
-                command = self.commands.parse_next()
+                command = self._parse_or_borrow()
         except ProtocolError as error:
             error.__traceback__ = None  # as for CommandTooLarge
             self.replies.add_reply(error.resp())
@@ -203,6 +201,8 @@ class Pipeline:
             self._output.memory.add(GROWTH_BYTES_MIN)  # parsed arguments are larger than their encoding
             self.stall = Stall.TURN
             self._host.turns.wait(self)
+        elif self.commands.waiting_bytes:
+            self.stall = Stall.BORROWED
         elif self.commands.has_ended:
             self.close_when_drained()
         elif reason := self.handler.reason_to_close(
@@ -341,34 +341,42 @@ class Pipeline:
             self._input_reserved_until = self.commands.bytes_in + self._next_input_bytes
             self.update_reading()
 
-    # -- pausing -----------------------------------------------------------------------------------------
+    # -- input that waits in C (native_client.py) ---------------------------------------------------------
 
-    @property
-    def has_read_ahead(self) -> bool:
-        """Whether much input waits to be parsed, because a forwarder has read it while the client waited."""
-        return self._host.is_forwarding and self.commands.buffered > BUFFERED_BYTES_MAX
+    def _parse_or_borrow(self) -> Command | None:
+        """Parse the next command, and borrow input from C if that is needed and C cannot continue itself."""
+        commands = self.commands
+        while (command := commands.parse_next()) is None and commands.waiting_bytes:
+            # The rest of a pipeline that has timed out must not wait again, and a dismissed client is
+            # disconnected after its input.
+            has_timed_out = self._has_input_timed_out or self.outage_wait.has_timed_out
+            may_leave_to_c = not (has_timed_out or self._is_dismissed)
+            if commands.has_more_to_parse or not commands.maybe_borrow(may_leave_to_c=may_leave_to_c):
+                break
+        return command
 
-    def pause_parsing(self) -> None:
-        """Stall before the next new command, until `resume_parsing`."""
-        self._must_pause = True
+    def _report_if_answered(self) -> None:
+        if not self.replies and self.commands.lender is not None:
+            self.commands.lender.on_answered()
 
     @property
     def is_busy(self) -> bool:
         """Whether a command that has been parsed is in flight or stalled."""
-        return bool(self.replies) or self.stall not in (None, Stall.PAUSED)
+        return bool(self.replies) or self.stall not in (None, Stall.BORROWED)
 
-    def resume_parsing(self, offer: Callable[[bytes], bool]) -> None:
-        """End `pause_parsing`. If all parsed commands are answered, first pass the unparsed input to `offer`,
-        which returns whether it takes that input over. A dismissed client keeps its input, because its
-        connection is closed once that is answered."""
-        self._must_pause = False
-        if self.stall is not Stall.PAUSED:
-            return
-        self.stall = None
-        may_offer = not (self.replies or self.commands.has_deferred or self._is_dismissed)
-        if may_offer and not offer(unparsed := self.commands.take_unparsed()):
-            self.commands.feed(unparsed)
-        self.run()
+    @property
+    def is_answered(self) -> bool:
+        """Whether all commands are answered, except those that are left to C."""
+        if self.stall is Stall.BORROWED:
+            return not (self.replies or self.commands.has_deferred or self._is_dismissed)
+        return not (self.replies or self.stall or self.commands.buffered)
+
+    def end_borrowing(self) -> None:
+        """Forget the input that waits in C, because C continues with it."""
+        if self.stall is Stall.BORROWED:
+            self.stall, self.commands.waiting_bytes = None, 0
+            self.outage_wait.on_left_to_c()
+            self.update_reading()
 
     # -- holding commands --------------------------------------------------------------------------------
 
@@ -408,7 +416,9 @@ class Pipeline:
                 self.outage_wait.on_executed(self.outage_wait.shard_of(None))
             self.abandonment.on_progress()
         self.replies.complete(data, count)
-        if self.stall is not None and not self.replies:
+        if self.stall is None:
+            self._report_if_answered()
+        elif not self.replies:
             self.on_drained()
 
     def on_drained(self) -> None:
@@ -416,6 +426,8 @@ class Pipeline:
         self.replies.on_drained()
         if self.stall is Stall.CLOSING:
             self._output.close()
+        elif self.stall is Stall.BORROWED:
+            self.run()
         else:
             self._resume_from(Stall.DRAIN)
 

@@ -250,19 +250,28 @@ class Session:
         return self._host.server_state.routes_to_shards()
 
     @property
-    def can_use_native_path(self) -> bool:
-        """Whether the native path can handle this client's next commands. That requires no command in flight,
-        and no special session state such as an open transaction."""
-        return (
-            not (self.replies or self.pipeline.stall or self.input.buffered)
-            and not (self.transactions.is_in_progress or self.watch.fails_exec)
-            and not (self.replies.mode.is_off or self.replies.mode.skips_next)
-            and not (self.output.is_backpressured or self.input.has_ended or self.closed)
-            and self.user != ""
-            and not (self.state_change.failed or self.closing.reason)
-            and not (self.pipeline.binding is not None and self.pipeline.binding.next_number)
-            and (not self.lanes.has_settings or (self.native.adopts_lanes and self.lanes.can_detach))
+    def needs_python(self) -> bool:
+        """Whether the session has state that the native path lacks, such as an open transaction."""
+        return bool(
+            self.transactions.is_in_progress
+            or self.watch.fails_exec
+            or self.replies.mode.is_off
+            or self.replies.mode.skips_next
+            or self.output.is_backpressured
+            or self.has_ended
+            or not self.user
+            or self.state_change.failed
+            or self.closing.reason
+            or (self.pipeline.binding is not None and self.pipeline.binding.next_number)
+            or (self.lanes.has_settings and not (self.native.adopts_lanes and self.lanes.may_detach))
         )
+
+    @property
+    def can_use_native_path(self) -> bool:
+        """Whether the native path can handle this client's next commands now."""
+        if not self.pipeline.is_answered or self.needs_python:
+            return False
+        return not self.lanes.has_settings or self.lanes.can_detach
 
     @property
     def may_block(self) -> bool:
@@ -336,17 +345,18 @@ class Session:
     # -- events from the I/O layer -------------------------------------------------------------------------
 
     @contained
-    def receive(self, data: bytes) -> None:
+    def receive(self, data: bytes, waiting_bytes: int = 0) -> None:
+        """Handle input from the client: `data`, and `waiting_bytes` more bytes that stay in C for now."""
         if self.pipeline.stall is Stall.CLOSING:
             return
         self._timeouts.on_input()
-        self.input.bytes_in += len(data)
+        self.input.bytes_in += len(data) + waiting_bytes
         if (check_for_pause := self._host.server_state.check_for_pause) is not None:
             check_for_pause()
         # The commands must see all that was committed before they arrived.
         if (fetch_progress := self._host.server_state.fetch_progress) is not None:
             fetch_progress()
-        self.pipeline.feed(data)
+        self.pipeline.feed(data, waiting_bytes)
         self.closing.on_progress()
 
     @contained

@@ -102,10 +102,6 @@ class Subscriber:
         return self.subscriptions is not None and self.subscriptions.lost
 
     @property
-    def awaits_confirmation(self) -> bool:
-        return bool(self._in_flight)
-
-    @property
     def memory_bytes(self) -> int:
         """An estimate of the memory of the subscriptions, and of the arguments and confirmations of the
         commands in flight."""

@@ -178,7 +178,6 @@ static void lose_reply(Front *front, Reply *reply, uint64_t begin, const LostRep
     } else {
         bool gets_no_error = client->is_bound ? !lost->is_refusal : lost->disconnects && !client->accepts_indoubt;
         client->must_close = client->must_close || gets_no_error;
-        client->has_lost_write = client->has_lost_write || reply->writes;
         finish(front, reply, reply->writes ? lost->in_doubt : lost->try_again);
     }
 }

@@ -77,6 +77,8 @@ static void lose_client(DataThread *thread, Client *client) {
     }
 }
 
+static size_t unannounced_size(const Client *client) { return buffer_size(&client->input) - client->announced; }
+
 /* Return whether to read from the client. Reading pauses while Python processes its input, or too much input is
    waiting. A router reads ahead, because a client that sends a whole pipeline before it reads would time out. */
 static bool may_read(const DataThread *thread, const Client *client) {
@@ -88,7 +90,7 @@ static bool may_read(const DataThread *thread, const Client *client) {
     bytes_max = client->blocking.waits ? BLOCKED_BYTES_MAX : bytes_max;
     bytes_max = thread->front.policy.reads_ahead && !is_short ? SIZE_MAX : bytes_max;
     if (client->holder == HANDED_OFF)
-        return !client->python_notified && buffer_size(&client->input) < (is_short ? READ_BYTES_MAX : UNTAKEN_BYTES_MAX);
+        return !client->python_notified && unannounced_size(client) < (is_short ? READ_BYTES_MAX : UNTAKEN_BYTES_MAX);
     size_t size = buffer_size(&client->input), scanned = client->large.input_bytes; /* of a large incomplete command */
     return size <= scanned || size - scanned < bytes_max;
 }
@@ -163,7 +165,7 @@ static void serve_client(DataThread *thread, Client *client) {
     front_take_commands(&thread->front, client);
     client_compact_input(&thread->front, client);
     send_replies(thread, client);
-    bool has_input = buffer_size(&client->input) > 0 || buffer_size(&client->sharded.returned) > 0;
+    bool has_input = unannounced_size(client) > 0 || buffer_size(&client->sharded.returned) > 0;
     if (client->holder == HANDED_OFF && !client->python_notified && (has_input || client->ended))
         note(thread, client);
     update_interest(thread, client);
@@ -482,6 +484,7 @@ void thread_write(DataThread *thread, Client *client, const char *data, size_t s
 void thread_finish(DataThread *thread, Client *client, bool at_once) {
     client->closing = client->python_notified = true;
     client->holder = HANDED_OFF; /* accept no more commands */
+    client_discard_announced(client);
     if (at_once) {
         lose_client(thread, client);
         buffer_free(&client->out); /* now, because the memory budget no longer counts an evicted client */

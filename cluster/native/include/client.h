@@ -1,9 +1,10 @@
 /* A client of the native path. Its parts mirror those of the Python session (cluster/front/session/).
 
-   Only one side, C or Python, owns a client's input at a time. At the first command that C cannot handle, the client
-   waits until it has nothing in flight, and is then handed off. Its state moves with it: the commands of an open
-   transaction, the watched keys, and the lane on which they are watched. Python returns a client only when it has
-   nothing in flight and no such state. A lane with settings, such as CLIENT TRACKING, moves in both directions. */
+   C keeps a client's input. At the first command that C cannot handle, the client waits until it has nothing in
+   flight, and is then handed off: Python borrows a run of its commands (borrow.c), and C continues after their replies.
+   The client's state moves to Python: the commands of an open transaction, the watched keys, and the lane on which they
+   are watched. Python borrows further runs while it has such state.
+   A lane with settings, such as CLIENT TRACKING, moves in both directions. */
 
 #pragma once
 
@@ -16,13 +17,14 @@
 enum {
     LARGE_REQUEST_BYTES = 64 << 10, /* see large_requests.c */
     WATCH_BYTES_MAX = 512 << 10,    /* of a client's WATCH commands; more go to Python */
+    RUN_BYTES_MAX = 64 << 10,          /* of the whole commands that Python borrows at a time */
     WRITE_COPIES = 8,               /* as in cluster/front/engine/memory_meter.py */
 };
 
 typedef enum {
     HERE,       /* the native path handles the client's commands */
     LEAVING,    /* the next command is for Python, but earlier replies are pending */
-    HANDED_OFF, /* Python handles the client's commands */
+    HANDED_OFF, /* Python borrows the client's commands */
 } Holder;
 
 /* Why a client was handed off to Python. */
@@ -110,6 +112,7 @@ typedef struct {
     bool has_events;      /* queued in `with_events`: has replies to send or must be handed off */
     bool python_notified; /* Python knows of the handoff and has not asked for more input */
     Buffer input;         /* starts with the first command that was not accepted, or with the blocking command */
+    size_t announced;     /* the bytes at the start of `input` that Python knows of and may borrow */
     Buffer out;           /* unsent replies */
     /* Set by Python: */
     Buffer greeting; /* the commands that give a new lane this client's database, user and RESP version */
@@ -123,7 +126,6 @@ typedef struct {
     bool is_bound;      /* a forwarder's connection, which may number its commands (cluster/front/settlement/) */
     CommandId id_of_command; /* the key of such a connection, and the number of the command that is being dispatched */
     int64_t progress_us;     /* since when forwarded commands are in flight without a reply; 0 after a lost connection */
-    bool has_lost_write;     /* the reply to a possible write was lost */
     Upstream *upstreams[2]; /* by `UpstreamKind`; NULL if there is none */
     ShardedClient sharded;  /* at a router in front of a sharded cluster */
     /* Lanes have no order between them, so all commands in flight are on one. */

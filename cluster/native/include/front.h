@@ -156,6 +156,13 @@ void client_answer(Front *front, Client *client, const char *data, size_t size);
 /* Close the client's dedicated lane and free its buffers. The struct must stay while `inflight` > 0. */
 void client_close(Front *front, Client *client);
 
+/* -- borrow.c -- */
+/* Return the size of the next run among the first `size_max` announced bytes. It is 0 only if there are none. */
+size_t client_run_size(Front *front, const Client *client, size_t size_max, bool is_inside_command);
+/* Return whether C would hand the client off for its next command in any state. */
+bool client_next_needs_python(Front *front, const Client *client);
+void client_discard_announced(Client *client); /* removes the input that Python has not borrowed and never will */
+
 /* -- client_memory.c -- */
 size_t client_memory(const Client *client);              /* returns the bytes that C holds for the client */
 void client_report_growth(Front *front, Client *client); /* queues the client in `grown` if it has grown enough */
