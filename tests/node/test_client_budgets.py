@@ -199,6 +199,17 @@ def test_cached_scripts_leave_less_of_the_budget_to_clients(world) -> None:
     assert reader.closed
 
 
+@pytest.mark.parametrize(("counts", "closed"), [((9,), 0), ((2, 2, 2), 0), ((2, 2, 2, 2, 1), 1)])
+def test_fixed_part_of_the_budget_is_available_only_to_a_large_client(world, counts, closed) -> None:
+    member = world.primary()
+    member.node.clients.memory_budget.fixed_bytes = BUDGET // 5
+    readers = [SlowReader(world, member) for _ in counts]
+    for reader, count in zip(readers, counts, strict=True):
+        request_values(reader, count)
+    world.run(2 * SECOND)
+    assert sum(reader.closed for reader in readers) == closed
+
+
 def test_clients_that_wait_for_the_node_are_not_stalled(world) -> None:
     member = world.primary()
     world.client(member).call("CLIENT", "PAUSE", (STALL_S + 3) * 1000, "WRITE")

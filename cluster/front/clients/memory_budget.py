@@ -14,7 +14,7 @@ Stalled clients together may hold only a quarter of the budget. A client is stal
 than 1 % of what it holds in `STALL_S` seconds, and does not wait for the node. So a client that reads a huge
 reply never causes the disconnection of smaller clients that pause.
 
-Cached scripts outlive their clients. They take their part of the budget first, up to a half.
+Cached scripts, which outlive their clients, and `fixed_bytes` take up to half of the budget first.
 
 Only clients that hold at least `GROWTH_BYTES_MIN` are tracked, so the work does not grow with the number of
 ordinary clients. Time is counted in sweeps and polls, so a node that was suspended disconnects nobody for it.
@@ -86,6 +86,7 @@ class MemoryBudget:
         self.on_measured = Subscribers[[]]()
         self.native_core: Core | None = None  # set by the native path
         self.cached_bytes: Callable[[], int] = lambda: 0  # set by the owner of the script cache
+        self.fixed_bytes = 0  # set by the runtime, for costs that do not shrink with the budget
         self._host = host
         self._log = log
         self._accounts: dict[Session, _Account] = {}
@@ -109,8 +110,10 @@ class MemoryBudget:
 
     @property
     def _held_bytes_max(self) -> int:
-        """The part of the budget that the cached scripts leave to the accounts."""
-        return max(self.bytes_max - self.cached_bytes(), self.bytes_max // 2)
+        """The part of the budget that is left for the accounts. One large client may use `fixed_bytes` too,
+        so that the largest commands and replies still fit."""
+        taken_bytes = self.cached_bytes() + max(0, self.fixed_bytes - self._exempt_bytes)
+        return max(self.bytes_max - taken_bytes, self.bytes_max // 2)
 
     @property
     def _unclaimed_bytes(self) -> int:
@@ -146,10 +149,9 @@ class MemoryBudget:
     def evict_if_overrun(self) -> None:
         """Disconnect clients now if they are far beyond the budget. The caller must call this between two
         clients if it handles many in one iteration of the event loop."""
-        overrun_bytes = self._held_bytes_max * OVERRUN_FRACTION
-        if self.held_bytes > overrun_bytes:
+        if self.held_bytes > self._held_bytes_max * OVERRUN_FRACTION:
             self._measure(0)
-            if self.held_bytes > overrun_bytes:
+            if self.held_bytes > self._held_bytes_max * OVERRUN_FRACTION:
                 self._evict_largest(list(self._accounts), self._held_bytes_max, TOO_MUCH_MEMORY)
 
     def on_closed(self, session: Session) -> None:
@@ -256,8 +258,7 @@ class MemoryBudget:
         can_drain = self.held_bytes <= min(bytes_max + unsent_bytes, bytes_max * OVERRUN_FRACTION)
         if not (can_drain and self._pause_left_us):
             self._evict_largest(list(self._accounts), self._held_bytes_max, TOO_MUCH_MEMORY)
-        largest_bytes = max((account.held_bytes for account in self._accounts.values()), default=0)
-        self._exempt_bytes = max(0, largest_bytes - self.bytes_max // LARGEST_SHARE)
+        self._update_exemption()
         self._update_flow()
         if not self.flow.is_full:
             while self.flow.paused_lanes:
@@ -287,7 +288,12 @@ class MemoryBudget:
             self._record_usage(session, usage, is_in_transfer=is_in_transfer)
             unsent_bytes += usage.unsent_bytes
             is_any_active |= is_in_transfer or usage.unsent_bytes > 0
+        self._update_exemption()
         return unsent_bytes, is_any_active
+
+    def _update_exemption(self) -> None:
+        largest_bytes = max((account.held_bytes for account in self._accounts.values()), default=0)
+        self._exempt_bytes = max(0, largest_bytes - self.bytes_max // LARGEST_SHARE)
 
     def _update_flow(self) -> None:
         free_bytes = self._held_bytes_max - self.held_bytes

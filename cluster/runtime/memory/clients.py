@@ -24,6 +24,7 @@ DELAY_S: Final = 1.0  # until the buffers of evicted clients have been freed
 GROWTH_SHARE: Final = 8  # the memory must grow by 1/8 of the budget between two releases
 COLLECTION_SHARE: Final = 20  # garbage collections take at most 1/20 of the time
 SESSION_WORK_BYTES: Final = 1024  # a garbage collection visits a session in the time that such a copy takes
+FIXED_SHARE: Final = 4  # 1/4 of a small budget is for the connections and the allocators' unused memory
 NODE_SHARE: Final = 8  # a node's clients get 1/8 of its memory
 ROUTER_SHARE: Final = 3  # those of a router get 1/3 of what its idle process leaves
 ROUTER_PROCESS_BYTES: Final = 64 << 20
@@ -73,6 +74,7 @@ class MemoryRelease:
         """Release free memory if there is a reason. The caller must call this whenever the budget has
         measured its clients."""
         budget = self._budget
+        budget.fixed_bytes = budget.bytes_max // FIXED_SHARE if budget.bytes_max < AMPLE_BUDGET_BYTES else 0
         if budget.bytes_max < AMPLE_BUDGET_BYTES and not self._keeps_little:  # a router's budget can change
             self._keeps_little = True
             keep_little_memory()
