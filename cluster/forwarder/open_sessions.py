@@ -39,12 +39,13 @@ class OpenSessions:
         *,
         sessions_max: Callable[[], int],
         memory_bytes_max: int,
+        cached_bytes: Callable[[], int],
         lost_tracking: LostTracking,
         own_log: ChangeSource | None = None,
     ) -> None:
         """Start without sessions. `forwarder` is None at a node in Redis cluster mode, and `own_log` at a
         router."""
-        self.memory_budget = MemoryBudget(memory_bytes_max, host, log)
+        self.memory_budget = MemoryBudget(memory_bytes_max, host, log, cached_bytes)
         self.pending_logins = PendingLogins(host.now_us, log)
         self.connection_limit = ConnectionLimit(sessions_max, sessions, self.pending_logins)
         self.caches = CacheGuard(host, sessions, forwarder, own_log, self.memory_budget, lost_tracking)

@@ -117,10 +117,10 @@ class Router:
             self.forwarder,
             sessions_max=lambda: settings.sessions_max,
             memory_bytes_max=settings.memory_budget_bytes(),
+            cached_bytes=scripts.text_bytes,
             lost_tracking=settings.lost_tracking,
         )
         self.memory_budget: MemoryBudget = self.open_sessions.memory_budget
-        self.memory_budget.cached_bytes = scripts.text_bytes
         self.connection_limit = self.open_sessions.connection_limit
         self.poller = Poller(clock, settings, routes, self.logins, log, self._on_report, self._ticket_command)
         self.login_checker = self.poller.login_checker

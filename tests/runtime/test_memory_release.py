@@ -13,7 +13,7 @@ def test_collection_is_announced_with_the_number_of_closed_clients(monkeypatch):
     events, resident_bytes = [], [0]
     monkeypatch.setattr(clients, "_resident_bytes", lambda: resident_bytes[0])
     monkeypatch.setattr(clients.gc, "collect", lambda: events.append("collected"))
-    budget = MemoryBudget(BUDGET_BYTES, Mock(), NullLog())
+    budget = MemoryBudget(BUDGET_BYTES, Mock(), NullLog(), lambda: 0)
     release = clients.MemoryRelease(budget, Mock(), events.append)
     for _ in range(3):
         budget.on_closed(Mock())

@@ -76,7 +76,8 @@ class _Account:
 class MemoryBudget:
     """The memory accounts of the clients of a node or a router."""
 
-    def __init__(self, bytes_max: int, host: Scheduler, log: Log) -> None:
+    def __init__(self, bytes_max: int, host: Scheduler, log: Log, cached_bytes: Callable[[], int]) -> None:
+        """Start without accounts. `cached_bytes` returns the size of the cached scripts."""
         self.bytes_max = bytes_max
         self.held_bytes = 0  # the sum of the accounts
         self.peak_bytes = 0  # of `held_bytes`, since the runtime last reset it
@@ -85,7 +86,7 @@ class MemoryBudget:
         self.flow = FlowControl()
         self.on_measured = Subscribers[[]]()
         self.native_core: Core | None = None  # set by the native path
-        self.cached_bytes: Callable[[], int] = lambda: 0  # set by the owner of the script cache
+        self._cached_bytes = cached_bytes
         self.fixed_bytes = 0  # set by the runtime, for costs that do not shrink with the budget
         self._host = host
         self._log = log
@@ -112,7 +113,7 @@ class MemoryBudget:
     def _held_bytes_max(self) -> int:
         """The part of the budget that is left for the accounts. One large client may use `fixed_bytes` too,
         so that the largest commands and replies still fit."""
-        taken_bytes = self.cached_bytes() + max(0, self.fixed_bytes - self._exempt_bytes)
+        taken_bytes = self._cached_bytes() + max(0, self.fixed_bytes - self._exempt_bytes)
         return max(self.bytes_max - taken_bytes, self.bytes_max // 2)
 
     @property

@@ -169,11 +169,11 @@ class Clients(Part):
             forwarder,
             sessions_max=lambda: context.settings.sessions_max,
             memory_bytes_max=context.settings.client_memory_bytes_max,
+            cached_bytes=context.script_cache.text_bytes,
             lost_tracking=context.settings.lost_tracking,
             own_log=changes,
         )
         self.memory_budget = self.open_sessions.memory_budget
-        self.memory_budget.cached_bytes = context.script_cache.text_bytes
         self.connection_limit = self.open_sessions.connection_limit
         self.info = Facts(context, sessions, self._pause, lanes, self.memory_budget, process_facts)
         self.errors = self.info.errors
