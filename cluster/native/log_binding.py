@@ -24,6 +24,7 @@ from azimuth.cluster.native.calls import (
     clear,
     free,
     locked,
+    size_of,
     take,
 )
 
@@ -135,6 +136,8 @@ class HandoffLog(Guarded):
             self._thread.wanted = NO_OFFSET
         if is_over:
             self._end_handoff()
+            if size_of(self._front.upstreams.uncommitted):
+                lib.thread_wake(self._thread)  # which returns those batches of messages to Python
         return report
 
     def _take_stream(self) -> EffectStream:

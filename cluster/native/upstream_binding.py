@@ -7,7 +7,12 @@ their ids, and connections by their index.
 from collections.abc import Mapping, Sequence
 
 from azimuth.cluster.front.engine.forwarded import Request, RequestKind
-from azimuth.cluster.front.engine.native_core import UpstreamEvent, UpstreamKind
+from azimuth.cluster.front.engine.native_core import (
+    BatchHandoff,
+    ReturnedMessages,
+    UpstreamEvent,
+    UpstreamKind,
+)
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import (
@@ -63,9 +68,8 @@ class UpstreamBinding(Guarded):
             if self._proxy.connections[index].is_open:
                 self.close_connection(index)
         state = self._state
-        free(
-            state.farewell, state.to_flush, state.delayed, state.noted, self._proxy.ready, self._proxy.paused
-        )
+        free(state.farewell, state.to_flush, state.delayed, state.noted, state.uncommitted)
+        free(self._proxy.ready, self._proxy.paused)
 
     # -- upstreams -----------------------------------------------------------------------------------------
 
@@ -182,6 +186,39 @@ class UpstreamBinding(Guarded):
             lib.thread_wake(self._thread)
         return is_busy
 
+    # -- batches of messages (cluster/front/engine/message_batches.py) -------------------------------------
+
+    @locked
+    def unpack_batches(self, number: int, position: bytes) -> None:
+        """Let C deliver the messages in a primary's next batches. `position` is that of the last batch."""
+        if upstream := lib.upstream_find(self._front, number):
+            upstream.delivery = lib.DELIVERY_UNPACKED
+            lib.pubsub_set_position(upstream, as_slice(position))
+
+    @locked
+    def hand_off_messages(self, number: int, handoff: BatchHandoff, handled_bytes: int) -> bool:
+        """Let C release the engine's messages after their commit. Returns False if the upstream has ended, or
+        if `take_events` has returned more than `handled_bytes` of its data."""
+        upstream = lib.upstream_find(self._front, number)
+        slices = {"position": as_slice(handoff.position), "messages": as_slice(handoff.messages)}
+        fields = ffi.new("BatchHandoff *", {**handoff._asdict(), **slices, "handled_bytes": handled_bytes})
+        return bool(upstream and lib.batches_hand_off(self._front, upstream, fields))
+
+    @locked
+    def refresh_position(self, number: int, offset: int) -> None:
+        """Start a batch, even an empty one, if C releases the messages and has not reached `offset`."""
+        if upstream := lib.upstream_find(self._front, number):
+            lib.batches_refresh(self._front, upstream, offset)
+
+    @locked
+    def reclaim_messages(self, number: int) -> ReturnedMessages:
+        """Let C pass all further data of the upstream to Python, beginning with the data that it holds."""
+        upstream = lib.upstream_find(self._front, number)
+        if not upstream:
+            return ReturnedMessages(b"", is_batch_pending=False)
+        lib.batches_return(self._front, upstream)
+        return ReturnedMessages(take(upstream.position), upstream.batch.state != lib.MESSAGES_NONE)
+
     # -- settlement (cluster/forwarder/forwarding_lane.py) ------------------------------------------
 
     def set_commit_index(self, index: int) -> None:
@@ -273,7 +310,10 @@ class UpstreamBinding(Guarded):
     def add_connection(self, socket: int, tls: object, is_routers: bool) -> int | None:
         """Take ownership of a connection to a primary whose handshake is complete, and return its index.
         Returns None, and takes nothing, if there are too many connections."""
-        return self._add_connection(as_wire(socket, tls), tls, is_routers)
+        index = self._add_connection(as_wire(socket, tls), tls, is_routers)
+        if index is not None:
+            lib.multiplexer_announce(ffi.addressof(self._proxy.connections[index].multiplexer))
+        return index
 
     @locked
     def convert_client(self, client: int, tls: object, reply: bytes, is_routers: bool) -> int | None:

@@ -25,6 +25,7 @@ LIMITS: Final[dict[str, tuple[int, ...]]] = {
     "native.frame_payload_bytes_max": (7, 100),
     "native.unsent_bytes_max": (1, 1, 100),
     "native.unaccepted_bytes_max": (1,),
+    "native.repeated_bytes_max": (1,),
     "native.gather_bytes": (1, 200),
     "native.entry_bytes_max": (200, 1_000),
     "native.socket_bytes_max": (200, 2_000),

@@ -11,7 +11,7 @@ if native.core is None:
     pytest.skip("the native path is not built", allow_module_level=True)
 
 from azimuth.cluster.native._native import ffi, lib
-from azimuth.cluster.native.calls import append, size_of, take
+from azimuth.cluster.native.calls import append, as_slice, size_of, take
 
 WINDOW = lib.STREAM_WINDOW_BYTES
 
@@ -171,6 +171,54 @@ def test_loss_of_the_connection_ends_all_streams(sides) -> None:
     assert not lib.multiplexer_open(follower.multiplexer)
 
 
+def connect_many(follower: Side, leader: Side, count: int) -> list[tuple[End, End]]:
+    """Open streams on a connection whose follower accepts REPEAT frames."""
+    lib.multiplexer_announce(follower.multiplexer)
+    return [connect(follower, leader) for _ in range(count)]
+
+
+def test_shared_data_cross_the_connection_once(sides) -> None:
+    follower, leader = sides
+    pairs, first, second = connect_many(follower, leader, 50), b"1" * 1_000, b"2" * 1_000
+    pairs[0][0].close()  # the other streams still need the payload of its frame
+    for data in (first, second):
+        assert all(lib.stream_write_shared(far.stream, as_slice(data)) for _, far in pairs)
+    assert size_of(leader.multiplexer.out) == 2 * (1_000 + 50 * lib.FRAME_HEADER_BYTES)
+    leader.send_to(follower)
+    assert [near.read() for near, _ in pairs[1:]] == [first + second] * 49
+
+
+def test_data_are_not_shared_with_a_follower_of_an_older_release(sides) -> None:
+    _, far = connect(*sides)
+    assert not lib.stream_write_shared(far.stream, as_slice(b"x"))
+
+
+def test_shared_data_stay_within_the_window(sides) -> None:
+    follower, leader = sides
+    ((_, far),), data = connect_many(follower, leader, 1), b"x" * 50_000
+    assert not lib.stream_write_shared(far.stream, as_slice(b"x" * (lib.FRAME_PAYLOAD_BYTES_MAX + 1)))
+    assert sum(lib.stream_write_shared(far.stream, as_slice(data)) for _ in range(20)) == WINDOW // len(data)
+
+
+def test_copies_of_shared_data_are_made_in_limited_steps(sides) -> None:
+    follower, leader = sides
+    pairs, data = connect_many(follower, leader, 100), b"x" * 50_000
+    assert all(lib.stream_write_shared(far.stream, as_slice(data)) for _, far in pairs)
+    leader.send_to(follower)
+    copies = [len(follower.notified())]
+    while lib.multiplexer_is_paused(follower.multiplexer):
+        follower.multiplexer.repeated_bytes = 0
+        follower.receive(b"")
+        copies.append(len(follower.notified()))
+    assert sum(copies) == 100 and max(copies) <= 2 + lib.buffer_limits.repeated_bytes_max // len(data)
+
+
+def test_repeat_frame_without_a_kept_payload_breaks_the_connection(sides) -> None:
+    follower, _ = sides
+    follower.receive(frame(lib.FRAME_REPEAT, follower.open().stream.id, 5))
+    assert follower.multiplexer.broken
+
+
 @pytest.mark.parametrize(
     "frames",
     [
@@ -182,8 +230,21 @@ def test_loss_of_the_connection_ends_all_streams(sides) -> None:
         frame(lib.FRAME_CREDIT, 1, 1),
         frame(lib.FRAME_DATA, 1, lib.FRAME_PAYLOAD_BYTES_MAX + 1),
         frame(lib.FRAME_DATA, 1, 1024, b"x" * 1024) * (WINDOW // 1024 + 1),
+        frame(lib.FRAME_KEEP, 1, 1, b"x"),
+        frame(lib.FRAME_REPEAT, 1),
     ],
-    ids=["kind 0", "unknown kind", "same id", "same index", "index", "credit", "payload", "window"],
+    ids=[
+        "kind 0",
+        "unknown kind",
+        "same id",
+        "same index",
+        "index",
+        "credit",
+        "payload",
+        "window",
+        "keep",
+        "repeat",
+    ],
 )
 def test_invalid_frame_breaks_the_connection(sides, frames: bytes) -> None:
     _, leader = sides

@@ -48,7 +48,7 @@ def test_messages_reach_the_subscribers_of_all_nodes(pushed_by_python, make_worl
     assert [texts(client) for client in by_name] == [[b"1", b"3"]] * 3
     assert [texts(client) for client in by_slot] == [[b"2"]] * 3
     assert fallbacks(primary) == before
-    assert bool(pushed_by_python) == world.plain, "only messages that have a position pass through Python"
+    assert bool(pushed_by_python) == world.plain, "without the log, C returns batches to Python"
 
 
 def test_publish_is_answered_and_reaches_other_shards_only_once_committed() -> None:

@@ -224,10 +224,10 @@ def test_subscriber_that_can_miss_keyspace_notifications_is_closed(plain, events
 def test_position_from_another_log_is_refused(plain, change):
     subscriber = plain.subscriber("SUBSCRIBE news")
     subscriptions = subscriber.session.subscriptions
+    subscriber.session.subscriber.reconnect()  # which takes effect at the next tick
     words = subscriptions._position.split(b":")
     words[change[0]] = change[1]
     subscriptions._position = b":".join(words)
-    subscriber.session.subscriber.reconnect()
     plain.world.run_until(lambda: subscriber.closed)
 
 

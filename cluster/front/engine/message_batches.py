@@ -13,7 +13,7 @@ it, and gets the messages after that position for its new subscriptions.
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import encode_command, strict_integer
 
@@ -88,8 +88,9 @@ def kind_of_push(reply: bytes) -> bytes | None:
 
 
 class BatchReceiver(NamedTuple):
-    """The callbacks of a subscriber that gets batches from its own node."""
+    """A subscriber that gets batches from its own node."""
 
+    is_forwarder: bool  # its client gets whole batches
     on_batch: Callable[[Batch], None]
     on_growth: Callable[[int], None]  # this many more bytes wait for the subscriber
     on_closed: Callable[[], None]  # the subscriptions can be resumed on another connection
@@ -104,6 +105,12 @@ class BatchLane(Lane, Protocol):
         """The size of the output that waits for a commit, or for earlier messages."""
         ...
 
+    @property
+    def position(self) -> bytes:
+        """The position of the last batch, or b"" if there was none. The native path sends batches without a
+        callback, so the value is exact only after the lane is closed."""
+        ...
+
     def unpause(self, subscriptions: Resumption) -> None:
         """Continue from the lane's position with the names in `subscriptions`, if the lane is paused."""
         ...
@@ -113,8 +120,13 @@ class BatchSource(Protocol):
     """A primary's service for subscriptions that can be resumed (node/messages/service.py)."""
 
     def open(
-        self, resumption: Resumption, user: str | None, protocol: int, receiver: BatchReceiver
+        self,
+        engine: OpensLanes,
+        resumption: Resumption,
+        user: str | None,
+        protocol: int,
+        receiver: BatchReceiver,
     ) -> BatchLane:
-        """Subscribe at this node, which must be the primary, as the engine's `user`. No callback is called
+        """Subscribe as `user` at the `engine` of this node, which must be the primary. No callback is called
         before this method returns."""
         ...

@@ -232,6 +232,23 @@ class UpstreamEvent(NamedTuple):
     has_ended: bool
 
 
+class BatchHandoff(NamedTuple):
+    """The state with which C continues to release a subscriber's messages (node/messages/)."""
+
+    position: bytes  # of the last batch, like the next
+    offset: int
+    messages: bytes  # received after that batch, as the engine has sent them
+    protocol: int
+    is_for_forwarder: bool  # the client gets whole batches
+
+
+class ReturnedMessages(NamedTuple):
+    """The state with which Python continues to deliver a subscriber's messages."""
+
+    position: bytes  # of the last batch; empty if C has none
+    is_batch_pending: bool  # C has sent ROLE, and Python gets the reply
+
+
 class UpstreamCore(Protocol):
     """The C extension's interface for upstreams. cluster/native/upstream_binding.py documents it."""
 
@@ -246,6 +263,10 @@ class UpstreamCore(Protocol):
     def close(self, upstream: int, /) -> bool: ...
     def take_events(self) -> list[UpstreamEvent]: ...
     def resume(self, upstream: int, /) -> None: ...
+    def unpack_batches(self, upstream: int, position: bytes, /) -> None: ...
+    def hand_off_messages(self, upstream: int, handoff: BatchHandoff, handled_bytes: int, /) -> bool: ...
+    def refresh_position(self, upstream: int, offset: int, /) -> None: ...
+    def reclaim_messages(self, upstream: int, /) -> ReturnedMessages: ...
     def has_forwarded(self, client: int, /) -> bool: ...
     def recall(self, client: int, has_input: bool, /) -> bool: ...
     def set_commit_index(self, index: int, /) -> None: ...

@@ -28,6 +28,7 @@ from azimuth.cluster.front.engine.message_batches import (
     decode_batch,
     kind_of_push,
 )
+from azimuth.cluster.front.engine.upstreams import Upstream
 from azimuth.cluster.front.protocol.resp import (
     OK,
     ReplySplitter,
@@ -60,8 +61,10 @@ class SubscriptionOwner(Protocol):
         """How long the client's next subscribe or unsubscribe commands have waited for a primary, or 0."""
         ...
 
-    def open_at_own_node(self, resumption: Resumption, user: str | None, protocol: int) -> BatchLane | None:
-        """Subscribe at this node. Returns None if it forwards commands to a primary instead."""
+    def open_at_own_node(
+        self, engine: OpensLanes, resumption: Resumption, user: str | None, protocol: int
+    ) -> BatchLane | None:
+        """Subscribe at this node's `engine`. Returns None if the node forwards commands to a primary."""
         ...
 
     def on_batch(self, batch: Batch) -> None:
@@ -175,6 +178,9 @@ class Subscriptions:
     def close(self) -> None:
         if self._lane is not None:
             self._lane.close()
+            lane = self._lane if isinstance(self._lane, Upstream) else self._own_node_lane
+            if lane is not None and lane.position:  # the native path may have delivered further batches
+                self._position = lane.position
             self._lane = self._own_node_lane = None
         self._splitter.discard_scanned()
         self.is_paused = False
@@ -207,7 +213,7 @@ class Subscriptions:
             return
         resumption = self._resumption._replace(waited_us=self._owner.waited_us)
         self.is_paused = resumption.waited_us > 0
-        self._lane = self._own_node_lane = self._owner.open_at_own_node(resumption, user, protocol)
+        self._lane = self._own_node_lane = self._owner.open_at_own_node(engine, resumption, user, protocol)
         if self._lane is None:
             self._open(engine, user)
             self._send_own(resumption.encode())
@@ -249,6 +255,8 @@ class Subscriptions:
 
     def on_batch(self, batch: Batch) -> None:
         self._position = batch.position
+        if isinstance(self._lane, Upstream) and not self.is_paused:  # a batch may let the owner unpause
+            self._lane.unpack_batches(batch.position)
         for item in batch.items:
             kind = kind_of_push(item)
             if kind in _KINDS:

@@ -19,7 +19,7 @@ from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.forwarded import Request
 from azimuth.cluster.front.engine.forwarding import Connect
-from azimuth.cluster.front.engine.native_core import UpstreamCore, UpstreamEvent, UpstreamKind
+from azimuth.cluster.front.engine.native_core import BatchHandoff, UpstreamCore, UpstreamEvent, UpstreamKind
 from azimuth.cluster.front.engine.native_io import Dial, Dialed, NativeIo
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -60,6 +60,9 @@ class Upstream:
         self.number = number
         self.is_closed = False
         self.on_release: list[Callable[[], None]] = []  # called when the upstream is closed
+        self.position = b""  # of the last batch of messages that C knew when Python reclaimed the delivery
+        self._has_position_in_c = False
+        self._handled_bytes = 0
         self._is_bound = False
         self._core = core
         self._client = client
@@ -76,6 +79,8 @@ class Upstream:
         `Session.lanes_lost`, so the client may be disconnected."""
         if self.is_closed:
             return
+        if self._has_position_in_c:
+            self.reclaim_messages()
         self.is_closed = True
         client_id = self._client.native.client_id
         had_forwarded = self._core.has_forwarded(client_id)
@@ -117,6 +122,35 @@ class Upstream:
         if not self.is_closed:
             self._core.supply_replies(self.number, replies)
 
+    def unpack_batches(self, position: bytes) -> None:
+        """Let C deliver the batches that hold only messages. The caller must call this while it handles the
+        batch at `position`, and again for each later batch that it gets."""
+        if not self.is_closed:
+            self._has_position_in_c = True
+            self._core.unpack_batches(self.number, position)
+
+    def maybe_hand_off_messages(self, handoff: BatchHandoff) -> bool:
+        """Let C release the engine's messages after their commit, until `reclaim_messages`. The caller must
+        have handled all data that it has got, and must call that method before it handles more."""
+        if self.is_closed or not self._core.hand_off_messages(self.number, handoff, self._handled_bytes):
+            return False
+        self._has_position_in_c = True
+        return True
+
+    def refresh_position(self, offset: int) -> None:
+        """Let C start a batch, even an empty one, if the subscriber's position is before `offset`."""
+        if not self.is_closed:
+            self._core.refresh_position(self.number, offset)
+
+    def reclaim_messages(self) -> bool:
+        """Let C deliver no further message, and update `position`. Returns whether C has started a batch,
+        which the caller must then finish."""
+        if self.is_closed:
+            return False
+        self._has_position_in_c = False
+        self.position, is_batch_pending = self._core.reclaim_messages(self.number)
+        return is_batch_pending
+
     def use_lane(self, open_lane: OpenLane) -> None:
         """Open an ordinary lane, and pass this upstream's bytes through it."""
         self._lane = open_lane(self._on_lane_data, self.end)
@@ -130,6 +164,7 @@ class Upstream:
     def on_event(self, event: UpstreamEvent) -> None:
         self._send_output()
         if event.received and not self.is_closed:
+            self._handled_bytes += len(event.received)
             self._on_data(event.received)
             self._client.return_to_native_path()  # C delivers messages only to a client that it has
             if not self.is_closed:

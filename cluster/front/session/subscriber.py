@@ -20,6 +20,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import ClientRefused, Err, ReplyError, TryAgain
 from azimuth.cluster.front.commands.tracking_redirect import CHANNEL, as_message
 from azimuth.cluster.front.engine.client_errors import call_for
@@ -252,19 +253,22 @@ class Subscriber:
         # The messages before the last pause may already have been delivered.
         return max(1, self._host.now_us() - max(self._pipeline.last_input_us, self._unpaused_us))
 
-    def open_at_own_node(self, resumption: Resumption, user: str | None, protocol: int) -> BatchLane | None:
+    def open_at_own_node(
+        self, engine: OpensLanes, resumption: Resumption, user: str | None, protocol: int
+    ) -> BatchLane | None:
         self._opened_us = self._host.now_us()
         source, subscriptions = self._host.server_state.batches, self.subscriptions
         if source is None or self._host.is_forwarding:
             return None
         assert subscriptions is not None
         receiver = BatchReceiver(
+            is_forwarder=self._is_forwarder,
             on_batch=lambda batch: call_for(self._client, subscriptions.on_batch, batch),
             on_growth=self.on_growth,
             on_closed=partial(call_for, self._client, subscriptions.on_closed),
             on_refused=partial(call_for, self._client, subscriptions.refuse),
         )
-        return source.open(resumption, user, protocol, receiver)
+        return source.open(engine, resumption, user, protocol, receiver)
 
     def on_batch(self, batch: Batch) -> None:
         if self._is_forwarder:

@@ -15,6 +15,7 @@ BufferLimits buffer_limits = {
     .frame_payload_bytes_max = FRAME_PAYLOAD_BYTES_MAX,
     .unsent_bytes_max = 1 << 20,
     .unaccepted_bytes_max = 1 << 20,
+    .repeated_bytes_max = 256 << 10,
     .gather_bytes = 32 << 10,
     .entry_bytes_max = 1000 << 10,
     .socket_bytes_max = 208 << 10, /* Linux's default */

@@ -59,6 +59,8 @@ static bool flush_connection(Proxy *proxy, const Front *front, int index) {
     MultiplexedConnection *connection = &proxy->connections[index];
     Multiplexer *multiplexer = &connection->multiplexer;
     bool awaits_memory = !multiplexer->accepts && memory_is_full(front);
+    if (!awaits_memory)
+        multiplexer->repeated_bytes = 0;
     if (buffer_size(&multiplexer->out) == 0 && connection->interest == EPOLLIN && !multiplexer_is_paused(multiplexer) &&
         buffer_size(&multiplexer->input) == 0 && !awaits_memory)
         return true;
@@ -122,8 +124,9 @@ static void end_upstream(Proxy *proxy, Front *front, Upstream *upstream) {
 static void read_upstream(Proxy *proxy, Front *front, Upstream *upstream) {
     Lane *lane = &upstream->lane;
     const Stream *stream = lane->wire.stream;
-    bool is_small = lane->received.capacity <= SMALL_READ_BYTES_MAX && buffer_size(&lane->received) == 0;
-    size_t size = stream != NULL ? STREAM_WINDOW_BYTES : is_small ? SMALL_READ_BYTES_MAX : UPSTREAM_READ_BYTES_MAX;
+    bool is_small = lane->received.capacity <= SMALL_READ_BYTES_MAX && lane->received.end <= SMALL_READ_BYTES_MAX / 2;
+    size_t size = is_small ? SMALL_READ_BYTES_MAX - lane->received.end : UPSTREAM_READ_BYTES_MAX;
+    size = stream != NULL ? STREAM_WINDOW_BYTES : size;
     WireState state = upstream->has_ended ? WIRE_ENDED : wire_receive(&lane->wire, &lane->received, size);
     bool has_ended = state != WIRE_OPEN || (stream != NULL && stream->multiplexer == NULL);
     upstream_on_data(front, upstream);

@@ -3,30 +3,67 @@
 
    A message goes straight to the client while C has the client and the client reads its output. Everything else goes to
    Python, and later messages wait until Python has handled it, so the order is kept. Messages also wait for the
-   replies to the client's commands in flight, because one of those commands may have published them. */
+   replies to the client's commands in flight, because one of those commands may have published them.
+
+   A forwarder gets the messages from the primary in batches, which message_batches.c makes there. */
 
 #include "forward.h"
 
-/* Return whether a complete reply is a message, in RESP2 or RESP3. */
-static bool is_message(const char *reply, size_t size) {
-    Slice rest = {reply + 1, size - 1};
-    return (reply[0] == '*' || reply[0] == '>') && (starts_with(rest, "3\r\n$7\r\nmessage\r\n") ||
-                                                    starts_with(rest, "4\r\n$8\r\npmessage\r\n") ||
-                                                    starts_with(rest, "3\r\n$8\r\nsmessage\r\n"));
+bool pubsub_is_message(Slice reply) {
+    if (!starts_with(reply, "*") && !starts_with(reply, ">"))
+        return false;
+    Slice rest = {reply.data + 1, reply.size - 1};
+    return starts_with(rest, "3\r\n$7\r\nmessage\r\n") || starts_with(rest, "4\r\n$8\r\npmessage\r\n") ||
+           starts_with(rest, "3\r\n$8\r\nsmessage\r\n");
+}
+
+/* Python limits the messages for a client that does not read. */
+bool pubsub_may_send(const Client *client) { return client->holder == HERE && !client->backpressured; }
+
+bool pubsub_awaits_replies(const Client *client) { return client->inflight > 0 && !client->blocking.waits; }
+
+void pubsub_set_position(Upstream *upstream, Slice position) {
+    buffer_clear(&upstream->position);
+    append_slice(&upstream->position, position);
+}
+
+/* Send the client the messages in `reply` if that is a batch without confirmations and errors
+   (cluster/front/engine/message_batches.py). Returns whether it is. */
+static bool maybe_unpack(Front *front, Upstream *upstream, Slice reply) {
+    Slice items[3];
+    int count = 0;
+    bool is_batch = command_length(reply.data, reply.size, items, 3, &count) > 0 && slice_is(items[0], BATCH_NAME);
+    if (!is_batch || !(count == 2 || (count == 3 && pubsub_is_message(items[2]))))
+        return false;
+    pubsub_set_position(upstream, items[1]);
+    if (count == 3)
+        client_send(front, upstream->client, items[2].data, items[2].size);
+    return true;
+}
+
+/* Send the client the messages in the complete `reply`, unless it needs Python. Returns whether it did. */
+static bool maybe_send(Front *front, Upstream *upstream, Slice reply) {
+    if (upstream->awaits_python || upstream->delivery == DELIVERY_PYTHON || !pubsub_may_send(upstream->client))
+        return false;
+    if (!pubsub_is_message(reply))
+        return upstream->delivery == DELIVERY_UNPACKED && maybe_unpack(front, upstream, reply);
+    client_send(front, upstream->client, reply.data, reply.size);
+    return true;
 }
 
 bool pubsub_deliver(Front *front, Client *client) {
     Upstream *upstream = client->upstreams[UPSTREAM_SUBSCRIPTIONS];
     if (upstream == NULL || upstream->awaits_python)
         return true;
+    if (upstream->delivery == DELIVERY_COMMITTED && !batches_deliver(front, upstream))
+        return false;
+    if (upstream->delivery == DELIVERY_COMMITTED) /* or else the upstream has just been returned to Python */
+        return true;
     Buffer *received = &upstream->lane.received;
-    if (buffer_size(received) > 0 && client->inflight > 0 && !client->blocking.waits)
+    if (buffer_size(received) > 0 && pubsub_awaits_replies(client))
         return false;
     for (size_t size; (size = (size_t)reply_length(&upstream->lane.scan, buffer_start(received), buffer_size(received)));) {
-        /* Python limits the messages for a client that does not read. */
-        bool is_direct = client->holder == HERE && !client->backpressured && !upstream->awaits_python;
-        if (is_direct && is_message(buffer_start(received), size)) {
-            client_send(front, client, buffer_start(received), size);
+        if (maybe_send(front, upstream, (Slice){buffer_start(received), size})) {
             buffer_take(received, size);
         } else {
             upstream->awaits_python = true;

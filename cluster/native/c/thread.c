@@ -394,6 +394,8 @@ static void end_turn(DataThread *thread) {
         turn_log(thread);
     else if (has_log)
         wake_python(thread); /* the log stopped on an incoming message, and a vote or takeover may be waiting */
+    const Log *log = &thread->log;
+    batches_release(front, has_log && log->leads ? &(CommittedEntry){log->committed, log->term, log->committed_offset} : NULL);
     if (front_release(front, now_us())) /* read the clock after the replies, to prove the lease (gate.py) */
         thread_wake(thread);
     for (Client *client; (client = front_next_event(front)) != NULL;)

@@ -44,6 +44,7 @@ void upstream_close(Front *front, Upstream *upstream, const LostReplies *lost) {
     buffer_free(&lane->gathered.commands);
     buffer_free(&lane->replies.queue);
     buffer_free(&upstream->for_python);
+    buffer_free(&upstream->position);
     free(upstream);
 }
 

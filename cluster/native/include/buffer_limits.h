@@ -19,6 +19,7 @@ typedef struct {
     size_t frame_payload_bytes_max; /* of the frames that this side sends */
     size_t unsent_bytes_max;        /* of frames; beyond it, commands wait, and replies add little */
     size_t unaccepted_bytes_max;    /* of new streams and their data */
+    size_t repeated_bytes_max;      /* that REPEAT frames add before the memory budget is checked again */
     /* See log.h. */
     size_t gather_bytes;    /* of effects, which then become an entry even while others are in flight */
     size_t entry_bytes_max; /* so that a message fits into one HTTP/2 frame */

@@ -67,3 +67,17 @@ void sharding_free_client(Client *client);
 /* Pass on what has arrived on the client's subscription upstream, if it has one. Returns false if messages wait for the
    replies to the client's commands in flight; no further command may be accepted then. */
 bool pubsub_deliver(Front *front, Client *client);
+bool pubsub_is_message(Slice reply);              /* whether it starts with a published message, in RESP2 or RESP3 */
+bool pubsub_may_send(const Client *client);       /* whether C, and not Python, sends messages to the client now */
+bool pubsub_awaits_replies(const Client *client); /* whether messages must wait for the client's commands in flight */
+void pubsub_set_position(Upstream *upstream, Slice position);
+
+/* -- message_batches.c -- */
+#define BATCH_NAME "azimuth.batch"
+/* Begin DELIVERY_COMMITTED. Returns false if the upstream has ended, or Python has taken bytes and not handled them. */
+bool batches_hand_off(Front *front, Upstream *upstream, const BatchHandoff *handoff);
+void batches_return(Front *front, Upstream *upstream); /* begins DELIVERY_PYTHON, with the bytes that C still holds */
+void batches_refresh(Front *front, Upstream *upstream, uint64_t offset); /* starts a batch if the last is before `offset` */
+bool batches_deliver(Front *front, Upstream *upstream); /* does what `pubsub_deliver` does, for DELIVERY_COMMITTED */
+/* Let the batches be sent that `committed` covers. If it is NULL, because Python has the log, return them to Python. */
+void batches_release(Front *front, const CommittedEntry *committed);

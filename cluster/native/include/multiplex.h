@@ -9,14 +9,21 @@
    it cannot charge to one of them. It pauses while the other side does not read, or opens streams faster than they are
    accepted. The side that opens streams always reads, so the two never wait for each other.
 
-   A frame is a header of 12 bytes in little-endian order (stream id: 8, size: 3, kind: 1), and for DATA the payload.
+   A frame is a header of 12 bytes in little-endian order (stream id: 8, size: 3, kind: 1), and for DATA and KEEP
+   the payload.
 
    | kind   | meaning                                                             |
    |--------|---------------------------------------------------------------------|
    | OPEN   | creates the stream. Only the side that has connected sends it       |
    | DATA   | `size` bytes of the stream follow                                   |
    | CREDIT | the receiver has read `size` more bytes                             |
-   | CLOSE  | the sender has closed the stream, and ignores further frames for it | */
+   | CLOSE  | the sender has closed the stream, and ignores further frames for it |
+   | KEEP   | like DATA. The receiver also keeps the payload, until the next KEEP |
+   | REPEAT | like DATA, with the kept payload, which has `size` bytes            |
+
+   The last two carry published messages, which thus cross the connection once for all their subscribers. Only the side
+   that accepts streams sends them, and only after the other side has sent CREDIT for stream 0 with ACCEPTS_REPEAT in
+   its size. No stream has that id, so older releases ignore the frame. */
 
 #pragma once
 
@@ -31,9 +38,10 @@ enum {
     ROUTER_STREAMS_MAX = 1 << 16,
     STALLED_STREAM_BYTES = 4 << 10, /* per reply on a congested connection, so that large ones starve no others */
     NEW_STREAM_BYTES = 4 << 10,     /* how much a new stream counts toward `unaccepted_bytes_max` */
+    ACCEPTS_REPEAT = 1,
 };
 
-typedef enum { FRAME_OPEN = 1, FRAME_DATA, FRAME_CREDIT, FRAME_CLOSE } FrameKind;
+typedef enum { FRAME_OPEN = 1, FRAME_DATA, FRAME_CREDIT, FRAME_CLOSE, FRAME_KEEP, FRAME_REPEAT } FrameKind;
 
 typedef struct Multiplexer Multiplexer;
 
@@ -58,6 +66,9 @@ struct Multiplexer {
     Buffer opened; /* the ids of streams that the other side has opened, until `multiplexer_accept` */
     size_t unaccepted_bytes; /* grows with these streams, until `opened` is empty */
     Buffer stalled;          /* the ids of streams that wait until `out` is small again */
+    bool sends_repeat;       /* the other side accepts KEEP and REPEAT */
+    Buffer kept;             /* the payload of the last KEEP frame */
+    size_t repeated_bytes;   /* copied for REPEAT frames. The user resets this while it has memory for more */
     Stream **streams;
     uint32_t capacity, count, next_index, generation;
 };
@@ -65,6 +76,7 @@ struct Multiplexer {
 /* Process the complete frames in `input` unless the multiplexer is paused, and let stalled streams continue. Call this
    also after `out` has shrunk or streams were accepted. */
 void multiplexer_receive(Multiplexer *multiplexer);
+void multiplexer_announce(Multiplexer *multiplexer); /* sends ACCEPTS_REPEAT on a connection that this side has opened */
 bool multiplexer_is_paused(const Multiplexer *multiplexer); /* whether the connection must not be read now */
 Stream *multiplexer_open(Multiplexer *multiplexer);   /* returns NULL if it is broken or full */
 Stream *multiplexer_accept(Multiplexer *multiplexer); /* returns NULL if no new stream is waiting */
@@ -77,5 +89,8 @@ void stream_notify(Stream *stream);
 bool stream_read(Stream *stream, Buffer *buffer, size_t size);
 /* Take as much from `out` as flow control allows. Returns false if the stream has ended. */
 bool stream_write(Stream *stream, Buffer *out);
+/* Send `data`, which other streams probably send next, in a KEEP or REPEAT frame. Returns false, and sends nothing, if
+   the other side lacks those frames or if the stream cannot take all of `data` now. */
+bool stream_write_shared(Stream *stream, Slice data);
 void stream_shutdown(Stream *stream); /* closes the stream, which stays allocated */
 void stream_free(Stream *stream);     /* also closes the stream */

@@ -15,6 +15,40 @@ typedef enum { UPSTREAM_COMMANDS, UPSTREAM_SUBSCRIPTIONS, UPSTREAM_SHARD } Upstr
 /* An upstream's place at its client is its kind, plus its shard. */
 enum { UPSTREAM_PLACE_SHIFT = 22, UPSTREAM_PLACES = UPSTREAM_SHARD + ROUTED_SHARDS_MAX, SEEN_SCRIPTS_MAX = 1024 };
 
+/* What C does with the messages on a subscription upstream. */
+typedef enum {
+    DELIVERY_DIRECT,    /* sends them to the client as they arrive */
+    DELIVERY_UNPACKED,  /* also sends those in a primary's batches, and keeps the position of the last batch */
+    DELIVERY_COMMITTED, /* holds them until they are committed (message_batches.c) */
+    DELIVERY_PYTHON,    /* passes them to Python */
+} Delivery;
+
+/* A committed entry of the log, and the offset at which the effects up to that entry end. */
+typedef struct {
+    uint64_t index, term, end;
+} CommittedEntry;
+
+typedef enum { MESSAGES_NONE, MESSAGES_REQUESTED, MESSAGES_UNCOMMITTED, MESSAGES_COMMITTED } MessageBatchState;
+
+/* The next batch for a subscriber at a primary: the messages that precede the reply to one ROLE command. */
+typedef struct {
+    MessageBatchState state;
+    bool is_wanted;                  /* even without messages, so that the subscriber's position advances */
+    size_t scanned;                  /* the bytes of complete replies in `lane.received` */
+    size_t messages_size, role_size; /* the batch's part of those bytes, once ROLE is answered */
+    uint64_t offset;                 /* in the last reply to ROLE */
+    CommittedEntry entry;            /* for MESSAGES_COMMITTED */
+} MessageBatch;
+
+/* The state with which Python hands a subscription upstream off (`BatchHandoff` in native_core.py). */
+typedef struct {
+    Slice position, messages;
+    uint64_t offset;
+    int protocol;
+    bool is_for_forwarder;
+    uint64_t handled_bytes; /* of all that C has passed to Python */
+} BatchHandoff;
+
 struct Upstream {
     uint64_t id; /* the client's id, with the place at UPSTREAM_PLACE_SHIFT */
     UpstreamKind kind;
@@ -28,6 +62,12 @@ struct Upstream {
     bool reports_end;   /* all that was received has been passed on, and Python must close the upstream */
     bool is_noted;      /* queued in `noted` */
     int64_t progress_us; /* since when `lane.out` has waited without a reply from the leader; 0 after a pause */
+    /* For UPSTREAM_SUBSCRIPTIONS: */
+    Delivery delivery;
+    Buffer position;       /* of the last batch that the client has got; empty if Python alone knows it */
+    MessageBatch batch;    /* for DELIVERY_COMMITTED, like the next two */
+    int protocol;          /* the subscriber's RESP version */
+    bool is_for_forwarder; /* the client gets whole batches */
     /* See cluster/forwarder/forwarding_lane.py: */
     uint64_t next_number; /* for the next numbered command; 0 if the connection is not bound */
     uint64_t last_write;  /* a write is in flight while `lane.replies.left` is less than this */
@@ -41,5 +81,6 @@ typedef struct {
     Buffer farewell;        /* the start of the leader's special replies (cluster/front/engine/forwarding.py) */
     Buffer to_flush, noted; /* FIFO queues of ids: upstreams with bytes to send, and with events for Python */
     Buffer delayed;         /* the ids that return to `to_flush` with the next `forwards_until_us` */
+    Buffer uncommitted;     /* the ids of upstreams whose batch of messages waits for a commit, oldest first */
     uint64_t seen_scripts[SEEN_SCRIPTS_MAX]; /* hashes of the scripts that Python has had the chance to cache */
 } Upstreams;

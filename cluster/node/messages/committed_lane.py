@@ -9,6 +9,9 @@ between its old position and that offset come from the log, and the later ones f
 
 A paused lane drops the engine's messages, and its position stays at the start of this primary's service, or
 at the last replayed message if that is later. It is unpaused like a resumed subscriber.
+
+After a batch, a lane that expects only messages is handed off to the native path, which makes the next
+batches (cluster/native/c/message_batches.c). The lane is reclaimed for a command, or when C passes data on.
 """
 
 from collections import deque
@@ -26,6 +29,8 @@ from azimuth.cluster.front.engine.message_batches import (
     Resumption,
     kind_of_push,
 )
+from azimuth.cluster.front.engine.native_core import BatchHandoff
+from azimuth.cluster.front.engine.upstreams import Upstream
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from azimuth.cluster.types import Offset
 
@@ -71,7 +76,8 @@ class CommittedLane:
         self.protocol = protocol
         self.is_closed = False
         self.held_bytes = 0
-        self.offset: Offset | None = None  # of the last batch
+        self.position = b""
+        self._offset: Offset | None = None  # of the last batch that Python has released
         self._host = host
         self._receiver = receiver
         self._resumption = resumption if any(resumption.names) else None  # until its offset is known
@@ -90,14 +96,21 @@ class CommittedLane:
             setup += [[command, name] for name in names]
         self._setup_replies_due = len(setup)
         self._lane = engine.open_lane(self._on_data, self.lose)
+        self._upstream = self._lane if isinstance(self._lane, Upstream) else None
+        self._handed_off: Upstream | None = None  # `_upstream`, while C makes the batches
+        self._may_hand_off = False  # set by each batch, so that a lane that C returns makes progress
+        self._is_parsing = False
+        if self._upstream is not None:
+            self._upstream.reclaim_messages()  # C would otherwise deliver them before their commit
         self._lane.write(b"".join(map(encode_command, setup)))
         if self._resumption is not None:
-            self.request_batch()
+            self._request_batch()
 
     def write(self, data: bytes) -> None:
         """Send a subscribe or unsubscribe command. After one without names, the caller must await the
         confirmations."""
         if not self.is_closed:
+            self._reclaim()
             self._unanswered.append(max(1, int(data[1 : data.index(b"\r")]) - 1))
             self._lane.write(data)
 
@@ -112,11 +125,12 @@ class CommittedLane:
         if any(self._unpausing.names):
             self._resumption = self._unpausing._replace(position=self._host.position_at(self._paused_at))
         self._paused_at = self._unpausing = None
-        self.request_batch()
+        self._request_batch()
         return True
 
     def close(self) -> None:
         if not self.is_closed:
+            self._reclaim()
             self.is_closed = True
             self._items, self._messages, self.held_bytes = [], [], 0
             self._resumption = self._unpausing = None  # only the garbage collector frees a closed lane
@@ -136,7 +150,16 @@ class CommittedLane:
             self.close()
             self._receiver.on_refused()
 
-    def request_batch(self) -> None:
+    def refresh_position(self, offset: Offset) -> None:
+        """Start a batch, even an empty one, if the last batch was before `offset`."""
+        if self._offset is None or self._offset >= offset:
+            return
+        if self._handed_off is not None:
+            self._handed_off.refresh_position(offset)
+        else:
+            self._request_batch()
+
+    def _request_batch(self) -> None:
         """Start a batch, even an empty one, unless one is under way."""
         if not self._is_batch_pending:
             self._is_batch_pending = True
@@ -159,7 +182,8 @@ class CommittedLane:
             self._lane.write(_ROLE)
 
     def _on_data(self, data: bytes) -> None:
-        size = -self._splitter.buffered
+        self._reclaim()
+        size, self._is_parsing = -self._splitter.buffered, True
         for reply in self._splitter.feed(data):
             if self.is_closed:
                 return
@@ -184,8 +208,37 @@ class CommittedLane:
         size += self._splitter.buffered  # one large message can arrive for many subscribers at once
         if size and not self.is_closed:
             self.hold(size)
-        if self._items or self._messages:
-            self.request_batch()
+        self._is_parsing = False
+        self._continue()
+
+    def _continue(self) -> None:
+        """Hand the lane off, or else start a batch for the output that waits."""
+        if not (self._is_parsing or self._maybe_hand_off()) and (self._items or self._messages):
+            self._request_batch()
+
+    def _maybe_hand_off(self) -> bool:
+        is_busy = self._is_batch_pending or self._unanswered or self._items or self._paused_at is not None
+        if self._upstream is None or self._offset is None or is_busy or not self._may_hand_off:
+            return False
+        messages = b"".join(b">" + message[1:] for message in self._messages)
+        handoff = BatchHandoff(
+            self.position, self._offset, messages, self.protocol, self._receiver.is_forwarder
+        )
+        if not self._upstream.maybe_hand_off_messages(handoff):
+            return False
+        self._handed_off, self._may_hand_off = self._upstream, False
+        self._messages, self.held_bytes = [], 0
+        return True
+
+    def _reclaim(self) -> None:
+        """Continue in Python if the lane is handed off. The data that C holds then arrive like new data."""
+        upstream, self._handed_off = self._handed_off, None
+        if upstream is None:
+            return
+        if upstream.reclaim_messages():
+            self._is_batch_pending = True
+            self._unanswered.append(0)
+        self.position = upstream.position
 
     def _count_confirmation(self) -> None:
         if self._unanswered and self._unanswered[0]:  # a command without names may have further ones
@@ -227,12 +280,13 @@ class CommittedLane:
     def _release(self, offset: Offset, items: list[bytes]) -> None:
         if self.is_closed:
             return
-        self.offset = offset if self._paused_at is None else self._paused_at
-        self._is_batch_pending = False
+        self._offset = offset if self._paused_at is None else self._paused_at
+        self.position = self._host.position_at(self._offset)
+        self._is_batch_pending, self._may_hand_off = False, True
         self.held_bytes -= sum(map(len, items))
-        self._receiver.on_batch(Batch(self._host.position_at(self.offset), items))
-        if not self._maybe_unpause() and (self._items or self._messages):
-            self.request_batch()
+        self._receiver.on_batch(Batch(self.position, items))
+        if not self._maybe_unpause():
+            self._continue()
 
 
 def _as_resp2(confirmation: bytes) -> bytes:

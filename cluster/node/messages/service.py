@@ -14,6 +14,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.front.engine.message_batches import BatchReceiver, Resumption
 from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.resp import strict_integer
@@ -50,10 +51,14 @@ class MessageService(Part):
         self._refusals: Counter[str] = Counter()  # by reason, since the last slow tick
 
     def open(
-        self, resumption: Resumption, user: str | None, protocol: int, receiver: BatchReceiver
+        self,
+        engine: OpensLanes,
+        resumption: Resumption,
+        user: str | None,
+        protocol: int,
+        receiver: BatchReceiver,
     ) -> CommittedLane:
-        engine = self._context.replica.engine
-        assert self._context.is_primary and engine is not None
+        assert self._context.is_primary
         lane = CommittedLane(
             self, engine, resumption, user, protocol, receiver, self._pause_offset(resumption)
         )
@@ -171,8 +176,7 @@ class MessageService(Part):
         """Advance the positions of subscribers that get no messages, so that these stay in the log."""
         for lane in list(islice(self._lanes, REFRESHED_PER_SLOW_TICK_MAX)):
             self._lanes[lane] = self._lanes.pop(lane)
-            if lane.offset is not None and lane.offset < self._context.replica.stream.offset:
-                lane.request_batch()
+            lane.refresh_position(self._context.replica.stream.offset)
         for reason, count in sorted(self._refusals.items()):
             self._context.log.warning("subscribers_closed", reason=reason, count=count)
         self._refusals.clear()

@@ -12,7 +12,7 @@ from azimuth.cluster.sim.machine.process import LinkObserver, SimProcess
 from azimuth.cluster.types import NodeId
 
 _FRAME_HEAD = struct.Struct("<QHBB")  # stream id, size in 24 bits as 16 and 8, kind (multiplex.h)
-_OPEN, _DATA, _CREDIT, _CLOSE = 1, 2, 3, 4
+_OPEN, _DATA, _CREDIT, _CLOSE, _KEEP, _REPEAT = 1, 2, 3, 4, 5, 6
 
 
 class SimDial:
@@ -51,12 +51,17 @@ class SimDial:
             return
         self._reply += data
         if self._reply.endswith(b"\r\n"):
-            self._link.observer = _StreamObservers(self._observe_stream, self._link.when_delivered)
+            self._link.observer = _StreamObservers(
+                self._observe_stream, self._link.when_delivered, self._on_repeat
+            )
             self._establish()
 
     def _observe_stream(self) -> LinkObserver:
         self._process.sim.trace.marks["stream_opened"] += 1
         return self._process.watcher.observe_link(self._process, self._to)
+
+    def _on_repeat(self) -> None:
+        self._process.sim.trace.marks["messages_shared"] += 1
 
     def _establish(self) -> None:
         on_done, self._on_done = self._on_done, None
@@ -79,18 +84,26 @@ class SimDial:
 class _Frames:
     """A parser for one direction of a multiplexed connection."""
 
-    def __init__(self) -> None:
-        self._incomplete = b""
+    def __init__(self, on_repeat: Callable[[], None] = lambda: None) -> None:
+        self._on_repeat = on_repeat
+        self._incomplete = self._kept = b""
 
     def parse(self, data: bytes) -> list[tuple[int, int, bytes]]:
-        """Return the kind, the stream and the payload of each frame that `data` completes."""
+        """Return the kind, the stream and the payload of each frame that `data` completes. KEEP and REPEAT
+        frames are returned as DATA."""
         data, at, found = self._incomplete + data, 0, []
         while len(data) - at >= _FRAME_HEAD.size:
             stream, low, high, kind = _FRAME_HEAD.unpack_from(data, at)
-            end = at + _FRAME_HEAD.size + (high << 16 | low if kind == _DATA else 0)
+            end = at + _FRAME_HEAD.size + (high << 16 | low if kind in (_DATA, _KEEP) else 0)
             if end > len(data):
                 break
-            found.append((kind, stream, data[at + _FRAME_HEAD.size : end]))
+            payload = data[at + _FRAME_HEAD.size : end]
+            if kind == _KEEP:
+                self._kept = payload
+            elif kind == _REPEAT:
+                self._on_repeat()
+            is_shared = kind in (_KEEP, _REPEAT)
+            found.append((_DATA, stream, self._kept) if is_shared else (kind, stream, payload))
             at = end
         self._incomplete = data[at:]
         return found
@@ -100,11 +113,14 @@ class _StreamObservers(LinkObserver):
     """The observer of a multiplexed connection, which shows each stream to an observer of its own."""
 
     def __init__(
-        self, observe_stream: Callable[[], LinkObserver], when_delivered: Callable[[Callable[[], None]], None]
+        self,
+        observe_stream: Callable[[], LinkObserver],
+        when_delivered: Callable[[Callable[[], None]], None],
+        on_repeat: Callable[[], None],
     ) -> None:
         self._observe_stream = observe_stream
         self._when_delivered = when_delivered
-        self._requests, self._replies, self._arrived = _Frames(), _Frames(), _Frames()
+        self._requests, self._replies, self._arrived = _Frames(), _Frames(on_repeat), _Frames()
         self._at_follower: dict[int, LinkObserver] = {}  # the streams that are open at each end
         self._at_leader: dict[int, LinkObserver] = {}
 
