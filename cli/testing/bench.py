@@ -107,6 +107,14 @@ def bench(
     routers             all three; twemproxy is used if it is installed (Debian: nutcracker)
 
     \b
+    many-writers        p99 of SET on 1,000 connections
+    large-get           GET of 100 kB
+    connections         time and memory of 5,000 connections to a router with TLS and a user
+    fan-out             messages to 500 subscribers of such a router
+    quiet-client        p99 of one of its clients beside new connections, large values or messages
+    clients             all five
+
+    \b
     sustained           a minute of 1 kB writes on 500 MB, and the peak memory; one round
     set-latency    P2   SET on one connection; also beside etcd, if it is installed
     failover       P6   the write gap when the primary's zone is killed, and at a planned failover

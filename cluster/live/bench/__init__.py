@@ -15,6 +15,8 @@ Rules (docs/reference/performance.md has the reasons):
     applications  scripts, transactions, queues, streams, pub/sub, replicas, followers, connection
                   handling and job libraries
     routing       a router with TLS, a user and shards, beside twemproxy
+    many_clients  thousands of connections, hundreds of subscribers, and large values
+    quiet_client  the latency of one client beside new connections, large values or messages
     sustained     a minute of writes to a full data set, and the peak memory
     failover, scaling, recovery    write gaps; idle cost; restart and catch-up
     targets       the interface of a system under load; see `azimuth`, `baselines` and `etcd`

@@ -54,7 +54,7 @@ APPLICATIONS = {
         peer_awaits_replica=False,
     ),
     "ping-get": Application("ping-get", "PING, then GET", 0.85),
-    "connect-get": Application("connect-get", "connect, CLIENT SETINFO and GET, close", 0.5, connections=10),
+    "connect-get": Application("connect-get", "connect, CLIENT SETINFO and GET, close", 0.6, connections=10),
     "tracking-get": Application("tracking-get", "GET with CLIENT TRACKING", 0.5),
 }
 JOB_LIBRARIES = {"bullmq": "BullMQ, one process", "rq": "RQ, a producer and four workers"}

@@ -1,9 +1,10 @@
 """A temporary Azimuth cluster for benchmarks, on free ports in a temporary directory."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.admin_client import AdminClient
@@ -25,6 +26,8 @@ NAME = "Azimuth"
 PYTHON = "Azimuth, plain Python"  # the native path is not built, or is disabled
 ROUND_TRIES = 5
 WAKE_S = 0.5  # more than an election timeout
+
+Figure = TypeVar("Figure")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +131,15 @@ class PausedCluster:
         self._wake()
         try:
             return self._ours.run(load)
+        finally:
+            self._ours.launcher.pause(self._ours.launcher.node_ids())
+
+    def measure(self, function: Callable[[Side], Figure]) -> Figure:
+        """Return the result of a measurement that needs no load generator, once all nodes have caught up."""
+        self._wake()
+        try:
+            self._ours.wait_caught_up()
+            return function(self._ours.side())
         finally:
             self._ours.launcher.pause(self._ours.launcher.node_ids())
 

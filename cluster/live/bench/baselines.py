@@ -176,7 +176,7 @@ def twemproxy(binary: Path, count: int) -> Iterator[Side]:
         with running([[str(_find_twemproxy()), *options]]) as pids:
             wait_until(partial(_accepts, port), "twemproxy to start")
             processes = {"servers": [server.pid for server in servers], "proxy": pids}
-            yield Side(TWEMPROXY, port, processes, is_proxy=True)
+            yield Side(TWEMPROXY, port, processes, is_proxy=True, server_port=servers[0].port)
 
 
 def _accepts(port: int) -> bool:

@@ -24,8 +24,15 @@ from azimuth.cluster.live.bench.azimuth import our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.failover import p6_failover
 from azimuth.cluster.live.bench.jobs import LIBRARIES
+from azimuth.cluster.live.bench.many_clients import (
+    measure_connections,
+    measure_fan_out,
+    measure_large_get,
+    measure_many_writers,
+)
 from azimuth.cluster.live.bench.migration import measure_following
 from azimuth.cluster.live.bench.modules import check_modules, measure_json_set, measure_knn
+from azimuth.cluster.live.bench.quiet_client import NEIGHBOURS, measure_quiet_client
 from azimuth.cluster.live.bench.recovery import p10_recovery
 from azimuth.cluster.live.bench.results import NAMES, Comparison, Result
 from azimuth.cluster.live.bench.routing import DEPLOYMENTS, ROUTED_WORK, measure_routing
@@ -110,6 +117,11 @@ MEASURES: dict[str, Measure] = {
     "tls": Measure(p12_set_with_tls, _rounds(2)),
     "archiving": Measure(measure_archiving, _rounds(2)),
     "following": Measure(measure_following, _rounds(2)),
+    "many-writers": Measure(measure_many_writers, _rounds(3)),
+    "large-get": Measure(measure_large_get, _rounds(2)),
+    "connections": Measure(measure_connections, lambda settings: 8 + 16 * settings.rounds),
+    "fan-out": Measure(measure_fan_out, lambda settings: 8 + 5 * settings.rounds),
+    "quiet-client": Measure(measure_quiet_client, _rounds(2 * len(NEIGHBOURS))),
     **{name: Measure(partial(measure_application, name), _rounds(2)) for name in APPLICATIONS},
     **{name: Measure(partial(measure_jobs, name), _rounds(2)) for name in JOB_LIBRARIES},
     **{name: Measure(partial(measure_routing, name), _rounds(4 * len(ROUTED_WORK))) for name in DEPLOYMENTS},
@@ -118,6 +130,7 @@ DEFAULT_MEASURES = ("set", "get", "failover", "startup")
 GROUPS = {
     "workloads": ("set", "get", "pipelined-set", "mixed", *APPLICATIONS, *JOB_LIBRARIES),
     "routers": tuple(DEPLOYMENTS),
+    "clients": ("many-writers", "large-get", "connections", "fan-out", "quiet-client"),
     "modules": ("json-set", "knn"),
 }
 

@@ -5,7 +5,8 @@ login or replicas, and each of its Valkeys syncs one disk, so it does less work.
 """
 
 import hashlib
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -56,9 +57,9 @@ ROUTED_WORK = {
     "set-pipeline": RoutedWork(
         "pipelines of 100 SETs", Load(0, "set", connections=4, pipeline=100), 0.5, 0.25
     ),
-    "mget": RoutedWork(f"MGET of {MGET_KEYS} keys", Load(0, "mget", connections=20), 0.85, 0.5),
+    "mget": RoutedWork(f"MGET of {MGET_KEYS} keys", Load(0, "mget", connections=20), 0.85, 0.7),
     "connect-get": RoutedWork(
-        "a new connection for each GET", Load(0, "reconnect-get", connections=10), 0.15, 0.15
+        "a new connection for each GET", Load(0, "reconnect-get", connections=10), 0.3, 0.2
     ),
 }
 
@@ -87,6 +88,15 @@ def measure_routing(name: str, run: Run) -> list[Result]:
                     found = replace(found, note="; ".join(filter(None, [found.note, NO_TWEMPROXY])))
                 results.append(found.result(ops_per_s, "ops/s", target if proxy else None, at_least=True))
     return results
+
+
+@contextmanager
+def secure_router() -> Iterator[OurCluster]:
+    """Start and yield a plain cluster with TLS and a user, behind a router."""
+    with our_cluster(1, plain=True, tls=True) as cluster:
+        ours = _with_user(cluster)
+        with TemporaryRouter(ours.launcher, requires_tls=False) as router:
+            yield replace(ours, router=router)
 
 
 def _with_user(ours: OurCluster) -> OurCluster:

@@ -35,6 +35,7 @@ class Side:
     node_ports: Sequence[int] = ()  # of all nodes, if the system is Azimuth
     users: str = ""  # as in Load; if empty, those of the load are used
     is_proxy: bool = False  # it does not know CLUSTER SLOTS
+    server_port: int = 0  # of the first server behind such a proxy
 
     def _directed(self, load: Load) -> Load:
         """Return `load` with this system's address and logins."""

@@ -1,0 +1,163 @@
+"""Benchmarks of what many connections and large values cost: at a primary, and behind a router with TLS to
+the nodes and a user. The baseline of the router is one Valkey with the same user, which has no second hop and
+no log."""
+
+import selectors
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from azimuth.cluster.live.bench.azimuth import PausedCluster, our_cluster
+from azimuth.cluster.live.bench.baselines import client, durable_valkey, plain_valkey
+from azimuth.cluster.live.bench.errors import BenchError
+from azimuth.cluster.live.bench.load import Load
+from azimuth.cluster.live.bench.load_loop import RECEIVE_BYTES, REPLY_TIMEOUT_S
+from azimuth.cluster.live.bench.results import Result, compared
+from azimuth.cluster.live.bench.routing import PASSWORD, USER, secure_router
+from azimuth.cluster.live.bench.run import Run
+from azimuth.cluster.live.bench.sustained import memory_bytes
+from azimuth.cluster.live.bench.targets import Side
+from azimuth.cluster.live.bench.throughput import ops_per_s, p99_ms
+from azimuth.cluster.live.bench.workloads import encode
+from azimuth.cluster.runtime.system.process_setup import raise_descriptors
+from azimuth.cluster.runtime.valkey.binary import find_engine
+
+WRITERS = 1_000
+LARGE_VALUE_BYTES = 100_000
+CONNECTIONS = 5_000
+SUBSCRIBERS = 500
+BURSTS, MESSAGES_PER_BURST = 40, 10
+OWN_DESCRIPTORS = 200  # beside the measured connections
+SETTLE_S_PER_CONNECTION = 0.001  # for a server to release the connections of the last round
+_OK = b"+OK\r\n"
+
+
+def measure_many_writers(run: Run) -> list[Result]:
+    """Compare the p99 latency of SET on WRITERS connections with that of a durable Valkey."""
+    _reserve_descriptors(WRITERS)
+    work, load = f"SET 100 B, {WRITERS:,} connections: p99", Load(port=0, connections=WRITERS)
+    with our_cluster(1) as ours, durable_valkey(find_engine(None)) as valkey:
+        found = run.compare("many-writers", work, load, [PausedCluster(ours), valkey])
+    return [found.result(p99_ms, "ms", 1.5, at_least=False)]
+
+
+def measure_large_get(run: Run) -> list[Result]:
+    """Compare the throughput of GET of large values with that of a standalone Valkey."""
+    load = Load(port=0, work="get", connections=10, value_bytes=LARGE_VALUE_BYTES, key_count=100)
+    work = f"GET {LARGE_VALUE_BYTES // 1000} kB, {load.connections} connections"
+    with our_cluster(1) as ours, plain_valkey(find_engine(None)) as valkey:
+        found = run.compare("large-get", work, load, [PausedCluster(ours), valkey])
+    return [found.result(ops_per_s, "ops/s", 0.7, at_least=True)]
+
+
+class _Opening(NamedTuple):
+    """The cost of opening CONNECTIONS connections."""
+
+    seconds: float
+    kb_each: float  # the growth of all server processes
+
+
+def measure_connections(run: Run) -> list[Result]:
+    """Compare the time to open and log in CONNECTIONS connections, and their memory. Only the first round
+    shows the memory, because later ones reuse it."""
+    with _router_and_valkey(CONNECTIONS) as (ours, valkey):
+        sides = [partial(ours.measure, _open_connections), partial(_open_connections, valkey)]
+        rounds = run.alternate("connections", sides)
+    work = f"{CONNECTIONS:,} connections through a router with TLS and a user"
+    times = [(mine.seconds, peer.seconds) for mine, peer in rounds]
+    memory = [tuple(one.kb_each for one in rounds[0])]
+    return [
+        compared("connections", f"{work}: open, AUTH and GET", "s", 3, False, valkey.name, times),
+        compared("connections.memory", f"{work}: memory of each", "kB", 2, False, valkey.name, memory),
+    ]
+
+
+def measure_fan_out(run: Run) -> list[Result]:
+    """Compare the time to deliver bursts of messages to SUBSCRIBERS subscribers."""
+    with _router_and_valkey(SUBSCRIBERS) as (ours, valkey):
+        rounds = run.alternate("fan-out", [partial(ours.measure, _fan_out), partial(_fan_out, valkey)])
+    messages = BURSTS * MESSAGES_PER_BURST
+    work = f"{messages} messages to {SUBSCRIBERS} subscribers of a router with TLS and a user"
+    return [compared("fan-out", work, "s", 2, False, valkey.name, rounds)]
+
+
+def _reserve_descriptors(connections: int) -> None:
+    """Raise the open-file limit, which the servers inherit. Raises BenchError if it stays too low."""
+    if raise_descriptors(connections, OWN_DESCRIPTORS) < connections:
+        raise BenchError(f"the limit on open files is too low for {connections:,} clients; raise `ulimit -n`")
+
+
+@contextmanager
+def _router_and_valkey(connections: int) -> Iterator[tuple[PausedCluster, Side]]:
+    """Start and yield a cluster behind its router, and a Valkey with the same user."""
+    _reserve_descriptors(connections)
+    with secure_router() as ours, plain_valkey(find_engine(None)) as valkey:
+        with client(valkey.port) as admin:
+            admin.execute_command("ACL", "SETUSER", USER, "on", f">{PASSWORD}", "~*", "&*", "+@all")
+        yield PausedCluster(ours), replace(valkey, users=ours.users)
+
+
+def _open_connections(side: Side) -> _Opening:
+    pids = [pid for role in side.processes.values() for pid in role]
+    with _logged_in(side, 1, encode(b"SET", b"key", b"1"), _OK):
+        bytes_before, began = memory_bytes(pids), time.perf_counter()
+        with _logged_in(side, CONNECTIONS, encode(b"GET", b"key"), b"$1\r\n1\r\n"):
+            seconds = time.perf_counter() - began
+            return _Opening(seconds, (memory_bytes(pids) - bytes_before) / CONNECTIONS / 1000)
+
+
+def _fan_out(side: Side) -> float:
+    """Return the seconds in which all subscribers receive all bursts. Each burst waits for the last one."""
+    confirmation, text = b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n", b"x" * 100
+    with (
+        _logged_in(side, SUBSCRIBERS, encode(b"SUBSCRIBE", b"news"), confirmation) as subscribers,
+        _logged_in(side, 1, encode(b"SET", b"key", b"1"), _OK) as (publisher,),
+    ):
+        began = time.perf_counter()
+        for _ in range(BURSTS):
+            publisher.sendall(encode(b"PUBLISH", b"news", text) * MESSAGES_PER_BURST)
+            _expect(subscribers, encode(b"message", b"news", text) * MESSAGES_PER_BURST)
+        return time.perf_counter() - began
+
+
+@contextmanager
+def _logged_in(side: Side, count: int, command: bytes, reply: bytes) -> Iterator[list[socket.socket]]:
+    """Open `count` connections that each send AUTH and `command`, and yield them once all have `reply`."""
+    request = encode(b"AUTH", *side.users.encode().split(b":", 1)) + command
+    with ExitStack() as stack:
+        connections = []
+        try:
+            for _ in range(count):
+                connection = socket.create_connection(("127.0.0.1", side.port), REPLY_TIMEOUT_S)
+                connections.append(stack.enter_context(connection))
+                connection.sendall(request)
+            _expect(connections, _OK + reply)
+            yield connections
+        except OSError as error:
+            raise BenchError(f"a connection to {side.name} failed: {error.strerror or error}") from None
+    time.sleep(SETTLE_S_PER_CONNECTION * count)
+
+
+def _expect(connections: Sequence[socket.socket], expected: bytes) -> None:
+    """Wait until each connection has received `expected`. Raises BenchError if one receives anything else."""
+    with selectors.DefaultSelector() as selector:
+        missing = dict.fromkeys(connections, expected)
+        for connection in connections:
+            selector.register(connection, selectors.EVENT_READ, connection)
+        while missing:
+            if not (ready := selector.select(REPLY_TIMEOUT_S)):
+                raise BenchError(f"the server stopped answering {len(missing)} connections")
+            for connection in (key.data for key, _ in ready):
+                data = connection.recv(RECEIVE_BYTES)
+                if not (data and missing[connection].startswith(data)):
+                    raise BenchError(
+                        f"the server sent {data[:200]!r}" if data else "the server closed a connection"
+                    )
+                missing[connection] = missing[connection][len(data) :]
+                if not missing[connection]:
+                    del missing[connection]
+                    selector.unregister(connection)
