@@ -12,8 +12,8 @@ typedef struct {
     size_t batch_commands_max; /* on a lane, between two ROLE commands */
     size_t ordinary_reads_max; /* of a client's round on a shared lane other than the bulk lane */
     size_t ordinary_reply_bytes_max; /* after a larger reply, the client's next read uses the bulk lane */
-    size_t released_bytes_max; /* of a lane's replies in one turn of the data thread */
-    size_t uncopied_reply_bytes; /* a reply of this size is passed on without copying */
+    size_t released_bytes_max;       /* of a lane's replies in one turn of the data thread */
+    size_t uncopied_reply_bytes;     /* a reply of this size is passed on without copying */
     /* See multiplex.h. Both ends of a connection must have the same window. */
     size_t stream_window_bytes;
     size_t frame_payload_bytes_max; /* of the frames that this side sends */
