@@ -6,13 +6,10 @@ loss, because the pop is in doubt.
 """
 
 import random
-from collections.abc import Callable
 from functools import partial
 
-import hiredis
-
-from azimuth.cluster.sim.client import LOGIN
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.direct_connection import DirectConnection
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
@@ -21,42 +18,6 @@ from azimuth.cluster.sim.workloads.history import Violation
 LOST_ELEMENT = "lost_element"
 BLOCK_US = 30_000  # from the pop until the disconnect
 ROUND_US = 150_000
-
-
-class _Connection:
-    """A connection without delay to one process, which uses it as a `ClientTransport`."""
-
-    def __init__(self, process: SimProcess, on_replies: Callable[[list[object]], None]) -> None:
-        self._process = process
-        self._on_replies = on_replies
-        self._reader = hiredis.Reader()
-        self._replies: list[object] = []
-        self._session = process.connect(self, "consumer:1")
-        self.send(LOGIN if process.sim.config.users else pack([b"PING"]))
-
-    def send(self, data: bytes) -> None:
-        if self._session is not None:
-            self._session.receive(data)
-
-    def shut(self) -> None:
-        session, self._session = self._session, None
-        if session is not None:
-            self._process.disconnect(session)
-
-    def write(self, data: bytes) -> None:
-        self._reader.feed(data)
-        while (reply := self._reader.gets()) is not False:
-            self._replies.append(reply)
-            self._on_replies(self._replies[1:])
-
-    def close(self) -> None:
-        self._process.call_soon(self.shut)
-
-    abort = close
-
-    def pause_reading(self) -> None: ...
-    def resume_reading(self) -> None: ...
-    def on_process_ended(self, *, reset: bool) -> None: ...
 
 
 class ImpatientConsumer:
@@ -81,14 +42,16 @@ class ImpatientConsumer:
     def _block(self, process: SimProcess, key: bytes) -> None:
         node = process.node
         assert isinstance(node, AzimuthNode)
-        consumer = _Connection(process, lambda replies: None)
-        producer = _Connection(process, partial(self._check, node, node.raft.term, key))
+        consumer = DirectConnection(process, lambda replies: None)
+        producer = DirectConnection(process, partial(self._check, node, node.raft.term, key))
         # The native path leaves an inline command to Python, so the client may be blocked on either path.
         consumer.send(self._rng.choice((pack([b"BLPOP", key, b"0"]), b"BLPOP %b 0\r\n" % key)))
         process.after(BLOCK_US, partial(self._abandon, process, key, consumer, producer))
         process.after(10 * BLOCK_US, producer.shut)
 
-    def _abandon(self, process: SimProcess, key: bytes, consumer: _Connection, producer: _Connection) -> None:
+    def _abandon(
+        self, process: SimProcess, key: bytes, consumer: DirectConnection, producer: DirectConnection
+    ) -> None:
         engine = None if process.node is None else process.node.engine
         is_blocked = engine is not None and engine.has_blocked_client(key)
         consumer.shut()

@@ -24,6 +24,7 @@ from azimuth.cluster.sim.bursts import schedule_bursts
 from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.client import Driver, Listener, SimClient
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.early_reader import EarlyReader
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
@@ -200,6 +201,8 @@ class Simulation(SimCluster):
                 WaitingClient(self).start()
             if self.config.impatient_consumer and not self.config.sources:
                 ImpatientConsumer(self).start()
+            if self.config.early_reader:
+                EarlyReader(self).start()
             self.followers = start_followers(self)
             self._caches = start_forwarder_checks(self, self.router)
             if self.router is not None:

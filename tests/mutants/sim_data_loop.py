@@ -64,4 +64,12 @@ MUTANTS = (
         new="self.files.run(work, on_done)",
         test=DATA_LOOP_TESTS + "test_callbacks_of_file_work_see_the_progress_of_the_data_thread",
     ),
+    Mutant(
+        why="only the first key of an effect counts as uncommitted",
+        file="cluster/native/c/effects.c",
+        old="            uncommitted_add(uncommitted, key_hash(args[place].data, args[place].size),",
+        new="            if (place == ranges[i].first) uncommitted_add(uncommitted, "
+        "key_hash(args[place].data, args[place].size),",
+        test=DATA_LOOP_TESTS + "test_read_shows_no_key_of_an_uncommitted_command",
+    ),
 )

@@ -54,6 +54,16 @@ def test_no_element_is_popped_for_a_client_that_has_disconnected():
     assert outcome.marks["abandoned_pop_checked"] > 10
 
 
+def test_read_shows_no_key_of_an_uncommitted_command():
+    config = replace(BASE, early_reader=True, duration_us=3_000_000, sync_min_us=2_000, sync_max_us=4_000)
+    assert (
+        run(replace(config, workloads=(WorkloadConfig("list", 1, 10.0, keys=1),))).marks[
+            "shared_write_checked"
+        ]
+        > 5
+    )
+
+
 def test_leader_is_elected_after_all_followers_have_hung():
     config = profiles._hung_followers(random.Random(2), BASE)
     run(replace(config, plain=False, faults=config.faults[:1]))

@@ -84,6 +84,12 @@ def add_reference_clients(rng: random.Random, config: SimConfig) -> SimConfig:
     return replace(config, faults=faults, reference_load=replace(load, slots=slots))
 
 
+def add_early_reader(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with a client that reads the keys of uncommitted writes (sim/early_reader.py). A
+    migration's checker allows no further keys."""
+    return config if config.plot in QUIET_PROFILES or config.sources else replace(config, early_reader=True)
+
+
 def add_bursts(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` with a few bursts of concurrent operations (sim/bursts.py)."""
     return config if config.plot in QUIET_PROFILES else replace(config, bursts=rng.randint(2, 6))

@@ -27,6 +27,7 @@ VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("sessions", 0.5, inputs.add_sessions),
     Variation("subscribers", 0.4, inputs.add_subscribers),
     Variation("reference clients", 0.6, inputs.add_reference_clients),
+    Variation("early reader", 0.3, inputs.add_early_reader),
     Variation("limits", 0.85, inputs.lower_limits),
     Variation("kills between disk calls", 0.2, further_faults.add_kills_between_disk_calls),
     Variation("learners", 0.15, further_faults.add_learners),
