@@ -29,6 +29,7 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults.splitting import split_at_random
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
+from azimuth.cluster.sim.invariants.subscriber_disconnects import check_disconnect
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.machine.router import ROUTER
 from azimuth.cluster.sim.model.parser import CommandReader, pack
@@ -357,6 +358,7 @@ class Listener(Connection):
         self._pending = pending
         self._messages: list[bytes] = []
         self._leaving_us: int | None = None  # when the unsubscribe command was sent
+        self._is_closed_by_node = False
         op = pending.op
         self._prefix = b"S" if op.workload == "message" else b""
         names = [op.key.encode()]
@@ -395,7 +397,9 @@ class Listener(Connection):
 
     def close(self) -> None:
         is_subscribed = self.open and self._pending.op.subscribed_us is not None
-        Excuse.SUBSCRIBER_DISCONNECTED.count(self._sim.trace.marks, is_subscribed)
+        if is_subscribed and not self.dead and not self._is_closed_by_node:
+            check_disconnect(self._sim, self.machine.id, self._address, self._pending.op)
+        self._is_closed_by_node = True
         super().close()
 
     def _on_pushes(self, replies: list[Any]) -> None:

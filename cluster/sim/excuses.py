@@ -115,7 +115,7 @@ class Excuse(Enum):
     RELAYED_MESSAGE_LATE = _RELAYED, "Later messages can overtake a relayed message."
     SUBSCRIBER_DISCONNECTED = (
         "reference/messages.md#when-a-subscriber-is-disconnected",
-        "A subscriber behind a forwarder gets every message, or its connection is closed.",
+        "A forwarder disconnects a subscriber for which the log may lack a message.",
     )
 
     # The commands of one connection (invariants/ and forwarder_checks/).

@@ -115,6 +115,7 @@ class ReferenceClient(DialogueRunner):
         self._model = Keyspace(lambda members, count: members[:count])
         self._model.now_ms = _NOW_MS
         self._unchecked: Sequence[Request] = ()  # the latest pipeline
+        self._sent_us = 0
         self._has_created_keys = self._is_finishing = False
 
     def finish(self) -> None:
@@ -151,7 +152,7 @@ class ReferenceClient(DialogueRunner):
             yield 0 if self.has_seen_error else self.rng.randrange(2 * pause_us)
 
     def _send(self, requests: Sequence[Request]) -> Dialogue:
-        self._unchecked = requests
+        self._unchecked, self._sent_us = requests, self.sim.world.now
         yield [(self._spell(name), *rest) for request in requests for name, *rest in request]
         self._check_replies()
 
@@ -214,7 +215,10 @@ class ReferenceClient(DialogueRunner):
             if end > len(replies) or error_code(replies[end - 1]) == IN_DOUBT:
                 in_doubt.update(*(names.intersection(words) for words in commands if words[0] not in _READS))
             elif (reply := replies[end - 1]) is None and request[0][0] == "WATCH":
-                Excuse.REFERENCE_WATCH_LOST.count(self.sim.trace.marks)  # or its key has expired
+                if not Excuse.REFERENCE_WATCH_LOST.use_if(self._may_lose(request[0]), self.sim.trace.marks):
+                    self.report(
+                        WRONG_REPLY, f"EXEC after {request[0]} returned null, and nothing had changed"
+                    )
             elif not error_code(reply):
                 results = [reply] if len(request) == 1 else reply
                 if not isinstance(results, list) or len(results) != len(commands):
@@ -224,6 +228,21 @@ class ReferenceClient(DialogueRunner):
                     self._check(words, result, is_known=in_doubt.isdisjoint(words))
         for key in self._keys:
             key.generation += key.name in in_doubt
+
+    def _may_lose(self, watch: Words) -> bool:
+        """Return whether the command `watch` of the latest pipeline may make its transaction fail: because a
+        command has failed or a key can expire, or after a failover, a slot move or a lost connection."""
+        sim, since_us = self.sim, self._sent_us
+        if any(map(error_code, self.replies)) or any(
+            key.type == "expiring" for key in self._keys if key.name in watch
+        ):
+            return True
+        recent = itertools.takewhile(lambda noted: noted[0] >= since_us, reversed(sim.trace.noted))
+        if sim.owners.has_had_move(since_us) or any(event == "serving_changed" for _, _, event, _ in recent):
+            return True
+        return sim.settlement is not None and sim.settlement.has_lost_connection(
+            f"client-{self.number}", since_us
+        )
 
     def _check(self, words: Words, reply: object, *, is_known: bool) -> None:
         """Execute `words` in the model, and compare the replies. Without `is_known`, a key is in doubt."""

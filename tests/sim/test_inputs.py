@@ -10,6 +10,7 @@ from azimuth.cluster.sim.dialogue_runner import WRONG_REPLY
 from azimuth.cluster.sim.faults.swarm import DRAWN, draw_base_config, draw_config
 from azimuth.cluster.sim.kernel.config import LoweredLimit, PlannedFault, ReferenceLoad, SimConfig
 from azimuth.cluster.sim.limits import LIMITS, lowered
+from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import MS, SECOND
 
@@ -59,3 +60,10 @@ def test_reference_client_reports_a_key_that_has_lost_its_expiry(monkeypatch):
     monkeypatch.setattr(source, "Item", lambda key, expiry, value, item=source.Item: item(key, 0, value))
     violations = Simulation(SLOT_MOVE).run().violations
     assert any(one.kind == WRONG_REPLY and "PEXPIRETIME" in one.text for one in violations)
+
+
+def test_reference_client_reports_a_transaction_that_fails_without_a_cause(monkeypatch):
+    monkeypatch.setattr(ModelEngine, "_watch_broken", lambda self, lane: bool(lane.watched))
+    load = replace(SLOT_MOVE.reference_load, commands=400)
+    violations = Simulation(replace(SLOT_MOVE, shards=1, faults=(), reference_load=load)).run().violations
+    assert any("returned null, and nothing had changed" in one.text for one in violations)

@@ -4,6 +4,7 @@ that each must find."""
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.node.messages.service import MessageService
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
 
@@ -48,3 +49,9 @@ def test_subscribers_of_a_router_with_two_shards(seed):
 def test_subscribers_on_a_network_that_duplicates_messages():
     listeners = run(2, ("transfer",), shards=2, router=True, duplicate_percent=100.0)
     assert any(op.reply for op in listeners)
+
+
+def test_subscriber_that_is_disconnected_without_a_cause_is_reported(monkeypatch):
+    monkeypatch.setattr(MessageService, "_reason_against", lambda self, resumption: "for no reason")
+    with pytest.raises(AssertionError, match="although the log has all its messages"):
+        run(1, ("transfer",), shards=1, plain=True, router=True)

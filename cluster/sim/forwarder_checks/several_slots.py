@@ -1,7 +1,6 @@
 """The checks of commands and pipelines that reach several slots or shards."""
 
 from collections.abc import Sequence
-from typing import Final
 
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.cluster import SimCluster
@@ -12,13 +11,11 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.workloads.history import ORDER
 from azimuth.cluster.types import NodeId, Slot
 
-_SLOT_MOVES: Final = ("move_slots", "empty_shard")
-
 
 class KeylessCheck(DialogueClient):
     """A client that writes a key in each shard, and then lists these keys.
 
-    It stops when slots begin to move. The shards answer one after another, so KEYS may miss a moving key.
+    The shards answer one after another, so KEYS may miss a moving key, or name it twice.
     """
 
     kind = "keyless"
@@ -29,12 +26,12 @@ class KeylessCheck(DialogueClient):
         words = ("KEYS", f"*{self.kind}")
         while not any(map(error_code, replies)) and not self.sim.faults_are_permanent:
             yield self.rng.randrange(100_000)
+            sent_us = self.sim.world.now
             replies = yield [words]
-            have_slots_moved = any(text.startswith(_SLOT_MOVES) for _, text in self.sim.trace.faults)
-            if Excuse.KEYS_DURING_SLOT_MOVE.use_if(have_slots_moved, self.sim.trace.marks):
-                return
             found = sorted(map(bytes.decode, replies[0])) if isinstance(replies[0], list) else replies[0]
-            self.sim.trace.marks["keyless_checked"] += self.check_reply(words, found, keys)
+            is_moving = isinstance(found, list) and found != keys and self.sim.owners.has_had_move(sent_us)
+            if not Excuse.KEYS_DURING_SLOT_MOVE.use_if(is_moving, self.sim.trace.marks):
+                self.sim.trace.marks["keyless_checked"] += self.check_reply(words, found, keys)
 
 
 class SplitCheck(DialogueClient):

@@ -22,6 +22,7 @@ from azimuth.cluster.front.engine.close_reasons import CloseReason, Manner
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.session import closing
+from azimuth.cluster.front.session.outage_wait import TIMEOUT_APPLIES_US
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
 from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, CommandId
@@ -77,6 +78,15 @@ _NOT_FORWARDING: Final = (Excuse.LIMIT_REMOVED, Excuse.LIMIT_NEW_NODE, Excuse.LI
 _REFUSING: Final = (Excuse.LIMIT_FULL_NODE, *_EVIDENCE[CloseReason.KILLED])
 # A lost command that is not sent again gets REFUSED if the client is not disconnected for it.
 _NOT_RESENT: Final = (Excuse.LIMIT_RESENDS, *_EVIDENCE[CloseReason.OUTCOME_UNKNOWN])
+_WAITING: Final = (Excuse.LIMIT_PAUSED, Excuse.LIMIT_NO_PRIMARY, Excuse.LIMIT_OWN_ENGINE)
+_UNBOUND: Final = _EVIDENCE[CloseReason.CANNOT_SETTLE]
+_OUTAGE: Final = (*_WAITING, *_UNBOUND)  # a read that is not sent again gets such an error too
+_LIMITS_BY_ERROR: Final = {  # the other errors report an outage
+    "REFUSED": (*_REFUSING, *_NOT_RESENT),
+    "INDOUBT": (*_OUTAGE, *_REFUSING, *_NOT_RESENT),
+    "TRYAGAIN": (*_OUTAGE, *_NOT_RESENT),  # for a lost read in front of a write in doubt
+}
+_AFTER_OUTAGE: Final = (CloseReason.TEMPORARY_ERROR, CloseReason.DISMISSED)
 # The marks whose names are composed while a run counts them, so that a search of the source cannot find them
 COMPOSED_MARKS: Final = tuple(f"settlement_{name.lower()}" for name in ("recorded", *NoReply.__members__))
 
@@ -220,6 +230,22 @@ class SettlementCheck:
         given = f"with the reason {stated[-1][1].name.lower()}" if stated else "without a reason"
         self._report(node, op, f"disconnected {address} {given}")
 
+    def may_drop_subscriber(self, node: NodeId, address: str) -> bool:
+        """Return whether `node` may disconnect a subscriber for another cause than missed messages."""
+        since_us = self.sim.world.now - IN_TRANSIT_US_MAX
+        self._sample_own_state(node, address)
+        if any(self._has_applied(node, address, limit, since_us) for limit in _NOT_FORWARDING):
+            return True
+        reasons = {reason for at_us, reason in self._stated.get((node, address), ()) if at_us >= since_us}
+        has_outage = self._was_unreachable(node, IN_TRANSIT_US_MAX) or self._was_paused(
+            node, IN_TRANSIT_US_MAX
+        )
+        return has_outage and not reasons.isdisjoint(_AFTER_OUTAGE)
+
+    def has_lost_connection(self, address: str, since_us: int) -> bool:
+        """Return whether a connection with commands of a client has ended at or after the time `since_us`."""
+        return any(client == address and ends[-1] >= since_us for (_, client), ends in self._lost_us.items())
+
     def on_error(
         self, node: NodeId, address: str, op: Op, code: str, pipeline: Callable[[], tuple[Commands, int]]
     ) -> None:
@@ -238,7 +264,7 @@ class SettlementCheck:
             # A client that must go may send further commands until its connection is closed.
             stated = self._stated.get((node, address), ()) if code == "REFUSED" else ()
             since_us = min([op.began_us, *(at_us - IN_TRANSIT_US_MAX for at_us, _ in stated)])
-            limits = (*_REFUSING, *_NOT_RESENT) if code == "REFUSED" else Excuse
+            limits = _LIMITS_BY_ERROR.get(code, _OUTAGE)
             if not self._maybe_excuse(node, address, op, since_us, limits):
                 self._report(node, op, f"answered {code} to {address}")
 
@@ -251,7 +277,7 @@ class SettlementCheck:
             self.on_limit(node, address, Excuse.LIMIT_PAUSED)
         elif self._was_unreachable(node, REPLY_US_MAX):
             self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
-        if not self._maybe_excuse(node, address, op, self.sim.world.now - REPLY_US_MAX, Excuse):
+        if not self._maybe_excuse(node, address, op, self.sim.world.now - REPLY_US_MAX, _WAITING):
             self._report(node, op, f"never answered {address}")
 
     def _sample_own_state(self, node: NodeId, address: str) -> None:
@@ -290,7 +316,15 @@ class SettlementCheck:
         wait_us = config.primary_wait_us if node == ROUTER else config.unavailable_wait_us
         # Commands share the timeout of an earlier command that waited for a primary.
         within_us = self.sim.world.now - op.began_us + wait_us
-        if self._was_unreachable(node, within_us) or wait_us < WAIT_US_MIN:
+        since_us = op.began_us - TIMEOUT_APPLIES_US  # the rest of a pipeline does not wait again
+        has_timed_out = self._has_waited(node, op.began_us, wait_us) or self._has_applied(
+            node, address, Excuse.LIMIT_NO_PRIMARY, since_us
+        )
+        # A short wait can end during a handshake, and any wait while a settlement's primary is full.
+        may_not_connect = wait_us < WAIT_US_MIN or self._has_applied(
+            node, address, Excuse.LIMIT_FULL_NODE, since_us
+        )
+        if self._was_unreachable(node, within_us) or (has_timed_out and may_not_connect):
             self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
         elif self._has_applied(node, address, Excuse.LIMIT_PAUSED, op.began_us) or (
             self._was_paused(node, within_us) and self._has_waited(node, op.began_us, wait_us)

@@ -20,6 +20,8 @@ class SlotOwners:
         self._truth = Ownership()
         self._moves: set[MoveId] = set()
         self._changes: list[tuple[int, Change]] = []  # with their times, ascending
+        self._moving: set[ShardId] = set()  # the shards that hold keys of slots that they do not own
+        self._last_record_us = 0
 
     def owner(self, slot: Slot) -> ShardId:
         since = self._truth.since(slot)
@@ -31,6 +33,10 @@ class SlotOwners:
         `payload` is the content of the log entry.
         """
         record = decode_record(payload)
+        self._last_record_us = self._sim.world.now
+        self._moving.discard(shard)
+        if record.incoming is not None or record.leftovers:
+            self._moving.add(shard)
         # Check only a move's first record: slots that it has delivered may be given away again before it
         # ends.
         if record.incoming is not None and record.incoming.move not in self._moves:
@@ -45,6 +51,10 @@ class SlotOwners:
             )
             self._changes.append((self._sim.world.now, change))
         self._truth = self._truth.merged(ownership)
+
+    def has_had_move(self, since_us: int) -> bool:
+        """Return whether a slot move was under way at any time from `since_us` on."""
+        return bool(self._moving) or self._last_record_us >= since_us
 
     def may_answer(self, shard: ShardId, key: str, came_us: int) -> bool:
         """Return whether `shard` owned the key's slot at some time between `came_us` and now."""
