@@ -92,7 +92,8 @@ class LeaderTransfer:
             if only_journals:
                 return False  # the local engine will serve eventually; journal-only nodes never do
             if loads and self._all_load(successors):
-                return False  # no candidate is ahead; the first that is ready gets leadership
+                self.next_us = now_us  # the first candidate that is ready gets leadership at once
+                return False
         if self._stays_until_us == 0 and now_us > self._handed_over_us + TURN_US:
             # The last attempt was long ago, so those members may be able to serve now
             self._handed_to.clear()

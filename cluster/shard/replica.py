@@ -244,9 +244,9 @@ class ShardReplica:
         self.gate.advance(self.stream.offset)
         self._maybe_promote()
         self._maybe_finish_drain()
-        if self._leader_term is not None and (self.engine is None or self.outdated):
-            # The commit shows which members respond, and this node will have no engine: transfer leadership
-            # now.
+        if self._leader_term is not None and (self.engine is None or self.outdated or self.is_backing_off):
+            # The commit shows which members respond, and this node will have no engine soon: transfer
+            # leadership now.
             self.leader_transfer.next_us = self._clock.now_us()
 
     @property

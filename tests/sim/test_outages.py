@@ -28,6 +28,21 @@ def serving(*kinds: str, **settings) -> Stage:
     return stage
 
 
+@pytest.mark.parametrize("boot_us", [30 * MS, 250 * MS])
+def test_leader_that_waits_for_its_engines_restart_hands_over_to_the_first_ready_member(boot_us) -> None:
+    stage = serving(raft=QUICK, engine_boot_us=boot_us)
+    primary = stage.primary()
+    crashed, behind = stage.others(primary)
+    stage.kill(behind)
+    stage.acked(stage.set())
+    stage.node(crashed).engine.crash("killed")
+    stage.kill(primary)
+    stage.start(behind)
+    assert stage.until(lambda: stage.raft(crashed).is_leader, "the only complete log wins")
+    assert stage.until(lambda: not stage.replica(behind).is_loading, "the other engine is ready")
+    assert stage.primary(within_us=QUICK.election_timeout_min_ms * MS) is behind
+
+
 def test_only_engine_of_a_shard_restarts_without_a_backoff_unless_it_is_in_a_crash_loop() -> None:
     stage = serving(replicas=0)
     primary = stage.primary()
