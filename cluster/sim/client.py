@@ -205,6 +205,8 @@ class Connection:
             process.point("reply")
         if not self.open:
             return
+        if self._settlement is not None and (op := self._oldest_op) is not None:
+            self._settlement.on_answered(self.machine.id, self._address, op)
         replies: list[tuple[Pending, object]] = []
         for reply in self._read_replies(data):
             assert self.expected, f"a reply too many: {reply!r}"

@@ -7,6 +7,7 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import IN_DOUBT, Dialogue, Words, error_code
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
+from azimuth.cluster.sim.invariants.settlement import IN_TRANSIT_US_MAX
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.workloads.history import ORDER
 from azimuth.cluster.types import NodeId, Slot
@@ -26,10 +27,11 @@ class KeylessCheck(DialogueClient):
         words = ("KEYS", f"*{self.kind}")
         while not any(map(error_code, replies)) and not self.sim.faults_are_permanent:
             yield self.rng.randrange(100_000)
-            sent_us = self.sim.world.now
+            # A router asks a shard that had no slots only after its next poll.
+            since_us = self.sim.world.now - IN_TRANSIT_US_MAX * self.sim.owners.has_emptied_shard
             replies = yield [words]
             found = sorted(map(bytes.decode, replies[0])) if isinstance(replies[0], list) else replies[0]
-            is_moving = isinstance(found, list) and found != keys and self.sim.owners.has_had_move(sent_us)
+            is_moving = isinstance(found, list) and found != keys and self.sim.owners.has_had_move(since_us)
             if not Excuse.KEYS_DURING_SLOT_MOVE.use_if(is_moving, self.sim.trace.marks):
                 self.sim.trace.marks["keyless_checked"] += self.check_reply(words, found, keys)
 

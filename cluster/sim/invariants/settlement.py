@@ -86,7 +86,7 @@ _LIMITS_BY_ERROR: Final = {  # the other errors report an outage
     "INDOUBT": (*_OUTAGE, *_REFUSING, *_NOT_RESENT),
     "TRYAGAIN": (*_OUTAGE, *_NOT_RESENT),  # for a lost read in front of a write in doubt
 }
-_AFTER_OUTAGE: Final = (CloseReason.TEMPORARY_ERROR, CloseReason.DISMISSED)
+_AFTER_OUTAGE: Final = (CloseReason.NO_PRIMARY, CloseReason.TEMPORARY_ERROR, CloseReason.DISMISSED)
 # The marks whose names are composed while a run counts them, so that a search of the source cannot find them
 COMPOSED_MARKS: Final = tuple(f"settlement_{name.lower()}" for name in ("recorded", *NoReply.__members__))
 
@@ -115,6 +115,7 @@ class SettlementCheck:
         self._paused_us: dict[NodeId, int] = {}  # when a node was last paused, or its clock jumped
         self._stated: dict[tuple[NodeId, str], list[tuple[int, CloseReason]]] = {}  # until the disconnect
         self._errors: dict[tuple[NodeId, str], tuple[int, str]] = {}  # a client's last one, with its time
+        self._slow_reply_us: dict[tuple[NodeId, str], int] = {}  # the last one that took a whole wait
         self._clocks: dict[NodeId, int] = {}
         self._commits: dict[NodeId, tuple[int, int]] = {}  # a leader's commit index, and since when it waits
         sim.trace.on_debug.add(self._on_log_event)
@@ -131,6 +132,12 @@ class SettlementCheck:
 
     def on_connection_ended(self, node: NodeId, address: str, noticed_us: int) -> None:
         self._lost_us.setdefault((node, address), []).append(noticed_us)
+
+    def on_answered(self, node: NodeId, address: str, op: Op) -> None:
+        """Record whether `op` has waited as long as a command may. A timeout shows no error in a transaction
+        that has already failed."""
+        if self._has_waited(node, op.began_us, self._outage_wait_us(node)):
+            self._slow_reply_us[node, address] = self.sim.world.now
 
     def on_refused(self, node: NodeId, address: str) -> None:
         self._refused_us[node, address] = self.sim.world.now
@@ -240,7 +247,8 @@ class SettlementCheck:
         has_outage = self._was_unreachable(node, IN_TRANSIT_US_MAX) or self._was_paused(
             node, IN_TRANSIT_US_MAX
         )
-        return has_outage and not reasons.isdisjoint(_AFTER_OUTAGE)
+        may_time_out = self._outage_wait_us(node) < WAIT_US_MIN and CloseReason.TEMPORARY_ERROR in reasons
+        return may_time_out or (has_outage and not reasons.isdisjoint(_AFTER_OUTAGE))
 
     def has_lost_connection(self, address: str, since_us: int) -> bool:
         """Return whether a connection with commands of a client has ended at or after the time `since_us`."""
@@ -312,13 +320,12 @@ class SettlementCheck:
 
     def _sample_outage(self, node: NodeId, address: str, op: Op) -> None:
         """Record the limit, if any, for which `op` may have found no primary."""
-        config = self.sim.config
-        wait_us = config.primary_wait_us if node == ROUTER else config.unavailable_wait_us
+        wait_us = self._outage_wait_us(node)
         # Commands share the timeout of an earlier command that waited for a primary.
         within_us = self.sim.world.now - op.began_us + wait_us
         since_us = op.began_us - TIMEOUT_APPLIES_US  # the rest of a pipeline does not wait again
-        has_timed_out = self._has_waited(node, op.began_us, wait_us) or self._has_applied(
-            node, address, Excuse.LIMIT_NO_PRIMARY, since_us
+        has_timed_out = self._has_waited(node, op.began_us, wait_us) or (
+            self._slow_reply_us.get((node, address), 0) >= since_us
         )
         # A short wait can end during a handshake, and any wait while a settlement's primary is full.
         may_not_connect = wait_us < WAIT_US_MIN or self._has_applied(
@@ -330,6 +337,9 @@ class SettlementCheck:
             self._was_paused(node, within_us) and self._has_waited(node, op.began_us, wait_us)
         ):
             self.on_limit(node, address, Excuse.LIMIT_PAUSED)
+
+    def _outage_wait_us(self, node: NodeId) -> int:
+        return self.sim.config.primary_wait_us if node == ROUTER else self.sim.config.unavailable_wait_us
 
     def _has_waited(self, node: NodeId, since_us: int, wait_us: int) -> bool:
         """Return whether `wait_us` may have passed since `since_us` on the clock of `node`."""

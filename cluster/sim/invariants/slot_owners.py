@@ -7,11 +7,13 @@
 17. **No keys move into a slot that is being emptied**: they would be deleted with its leftovers.
 """
 
+from collections import Counter
+
 from azimuth.cluster.shard.routing.slot_ownership import Change, MoveId, Ownership, decode_record
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.types import ShardId, Slot
+from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
 
 class SlotOwners:
@@ -22,6 +24,8 @@ class SlotOwners:
         self._changes: list[tuple[int, Change]] = []  # with their times, ascending
         self._moving: set[ShardId] = set()  # the shards that hold keys of slots that they do not own
         self._last_record_us = 0
+        self._slot_counts = Counter[ShardId]()  # filled at the first change
+        self.has_emptied_shard = False  # at any time
 
     def owner(self, slot: Slot) -> ShardId:
         since = self._truth.since(slot)
@@ -50,7 +54,15 @@ class SlotOwners:
                 f"{shard} gives away slot {change.first}, which is {owner}'s (15)"
             )
             self._changes.append((self._sim.world.now, change))
+            self._count_slots(change, shard)
         self._truth = self._truth.merged(ownership)
+
+    def _count_slots(self, change: Change, source: ShardId) -> None:
+        if not self._slot_counts:
+            self._slot_counts.update(self.owner(Slot(slot)) for slot in range(SLOT_COUNT))
+        self._slot_counts[source] -= change.last - change.first + 1
+        self._slot_counts[change.since.shard] += change.last - change.first + 1
+        self.has_emptied_shard |= not self._slot_counts[source]
 
     def has_had_move(self, since_us: int) -> bool:
         """Return whether a slot move was under way at any time from `since_us` on."""

@@ -4,10 +4,12 @@ docs/reference/messages.md lists the causes. The check finds those that a run ca
 records, and leaves the limits that apply to every client of a forwarder to settlement.py.
 """
 
+from azimuth.cluster.front.session.output import PUSHED_BYTES_MAX
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.settlement import UNSETTLED
 from azimuth.cluster.sim.workloads.history import Op, Violation
+from azimuth.cluster.sim.workloads.values import size_of
 from azimuth.cluster.types import NodeId
 
 
@@ -30,6 +32,9 @@ def _may_miss_messages(sim: SimCluster, listen: Op) -> bool:
         or known.loads
         or sim.config.old_release_percent
     ):
+        return True
+    published = (op.argument for op in sim.history if op.workload == listen.workload)
+    if sum(map(size_of, published)) > PUSHED_BYTES_MAX or sim.owners.has_emptied_shard:
         return True
     if len(sim.shards) == 1:
         return False
