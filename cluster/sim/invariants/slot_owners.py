@@ -7,13 +7,11 @@
 17. **No keys move into a slot that is being emptied**: they would be deleted with its leftovers.
 """
 
-from collections import Counter
-
 from azimuth.cluster.shard.routing.slot_ownership import Change, MoveId, Ownership, decode_record
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
+from azimuth.cluster.types import ShardId, Slot
 
 
 class SlotOwners:
@@ -24,7 +22,9 @@ class SlotOwners:
         self._changes: list[tuple[int, Change]] = []  # with their times, ascending
         self._moving: set[ShardId] = set()  # the shards that hold keys of slots that they do not own
         self._last_record_us = 0
-        self._slot_counts = Counter[ShardId]()  # filled at the first change
+        self._slot_counts = {
+            shard.id: sum(part.last - part.first + 1 for part in shard.slots) for shard in sim.topology.shards
+        }
         self.has_emptied_shard = False  # at any time
 
     def owner(self, slot: Slot) -> ShardId:
@@ -58,8 +58,6 @@ class SlotOwners:
         self._truth = self._truth.merged(ownership)
 
     def _count_slots(self, change: Change, source: ShardId) -> None:
-        if not self._slot_counts:
-            self._slot_counts.update(self.owner(Slot(slot)) for slot in range(SLOT_COUNT))
         self._slot_counts[source] -= change.last - change.first + 1
         self._slot_counts[change.since.shard] += change.last - change.first + 1
         self.has_emptied_shard |= not self._slot_counts[source]
