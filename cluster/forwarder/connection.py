@@ -17,13 +17,12 @@ from itertools import count
 from typing import Final, Protocol
 
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.forwarder.handshake import LastGreeting, LeaderFront
+from azimuth.cluster.forwarder.handshake import BindRequest, LeaderFront
 from azimuth.cluster.forwarder.states import TRANSITIONS, Event, State
 from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.forwarded import Request, RequestKind
 from azimuth.cluster.front.engine.upstreams import Upstream
-from azimuth.cluster.front.protocol.resp import encode_command
-from azimuth.cluster.front.settlement.protocol import SESSION, Bound, parse_bound, with_number
+from azimuth.cluster.front.settlement.protocol import Bound, parse_bound, with_number
 
 HOLDS_SHARED_STATE = True
 
@@ -119,8 +118,7 @@ class Connection:
 
     def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
         """Connect to the primary, and send the handshake. `on_data` receives all later replies."""
-        binding = LastGreeting(encode_command([SESSION, self.key]), self._on_accepted)
-        lane = self._front.open_lane(on_data, on_closed, binding)
+        lane = self._front.open_lane(on_data, on_closed, BindRequest(self.key, self._on_accepted))
         self.upstream = lane if isinstance(lane, Upstream) else None
         return lane
 

@@ -24,7 +24,13 @@ from typing import Final, NamedTuple, Protocol
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ClientRefused, ClusterDown, Loading
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane, ScriptObserver
-from azimuth.cluster.forwarder.handshake import Guest, LeaderFront, Refusal, greeting_commands, login_commands
+from azimuth.cluster.forwarder.handshake import (
+    Guest,
+    LeaderFront,
+    Refusal,
+    greeting_for,
+    greeting_for_settlement,
+)
 from azimuth.cluster.forwarder.pause_detector import PauseDetector
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.forwarder.settler import Settler
@@ -107,8 +113,8 @@ class ClusterView(Protocol):
         """Return the special reply with which a node disconnects a client that came with `token`."""
         ...
 
-    def has_final_farewell(self, node: NodeId) -> bool:
-        """Return whether `node` sends its farewell only if the client must go, and never for a failure."""
+    def accepts_opening(self, node: NodeId) -> bool:
+        """Return whether `node` knows AZIMUTH.OPEN. An older node also sends its farewell for a failure."""
         ...
 
     def new_secret(self) -> bytes:
@@ -285,13 +291,14 @@ class Forwarder:
             if upstreams is None or kind is None
             else upstreams.to_leader(session, kind, view.connect, shard),
             guest,
-            lambda: greeting_commands(session, token, view.ticket_for(session, node)),
+            lambda: greeting_for(
+                session, token, view.ticket_for(session, node), may_open=view.accepts_opening(node)
+            ),
             partial(self._on_unreached, node),
             view.farewell(token),
-            lambda settling: [
-                *login_commands(session, view.ticket_for(session, settling)),
-                *session.lanes.settings_for_settlement(),
-            ],
+            lambda settling: greeting_for_settlement(
+                session, view.ticket_for(session, settling), session.lanes.settings_for_settlement()
+            ),
             view.identity_of,
             on_refused=lambda refusal: call_for(session, self._on_refused, session, node, kind, refusal),
             on_farewell=partial(call_for, session, self._on_farewell, session, node),
@@ -304,7 +311,7 @@ class Forwarder:
         is_reading = any(
             lane.has_only_reads and (lane.busy or self.has_commands_in_c(session)) for lane in lanes
         )
-        may_be_failure = is_reading and not self._view.has_final_farewell(node)
+        may_be_failure = is_reading and not self._view.accepts_opening(node)
         session.give_up(CloseReason.READS_INTERRUPTED if may_be_failure else CloseReason.KILLED)
 
     def _on_refused(

@@ -1,12 +1,13 @@
 """Opens a forwarder's connections to a primary for one client.
 
 Each connection begins with a check of the leader's identity (front/engine/identity.py), and an introduction
-of the client, which needs a node's token (front/engine/node_tokens.py). No data command is sent until both
-are answered, so a command is in doubt only if the leader may have seen it.
+of the client, which needs a node's token (front/engine/node_tokens.py). One command carries both, unless the
+leader is too old (front/engine/opening.py). No data command is sent until the handshake is answered, so a
+command is in doubt only if the leader may have seen it.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -22,7 +23,10 @@ from azimuth.cluster.front.engine.forwarding import (
     returned_reply,
 )
 from azimuth.cluster.front.engine.identity import CONFIRMED, Check, Identify, NodeIdentity
+from azimuth.cluster.front.engine.opening import Opening
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.session.command_queue import BEFORE_AUTH
+from azimuth.cluster.front.settlement.protocol import SESSION, UNBOUND
 from azimuth.cluster.types import NodeId
 
 HOLDS_SHARED_STATE = False
@@ -47,28 +51,37 @@ class ForwardedClient(Protocol):
     def database(self) -> int: ...
 
 
-def login_commands(client: ForwardedClient, ticket: bytes, introduction: Sequence[bytes] = ()) -> list[bytes]:
-    """Encode the commands that give a connection the client's user and database, around `introduction`.
-    Without a `ticket` (front/commands/tickets.py), the client's password must still be valid."""
+class Greeting(NamedTuple):
+    """The commands that give a connection its client's state."""
+
+    login: list[bytes]  # empty if the client needs none
+    introduction: list[bytes]  # empty for the temporary connection of a settlement
+    settings: Sequence[bytes] = ()  # further commands, already encoded. Each must have a one-line reply.
+    may_open: bool = False  # the node knows AZIMUTH.OPEN
+
+
+def greeting_for_settlement(client: ForwardedClient, ticket: bytes, settings: Sequence[bytes]) -> Greeting:
+    """Return the commands that give a connection the client's user, database and `settings`. Without a
+    `ticket` (front/commands/tickets.py), the client's password must still be valid."""
     command = [RESUME, ticket] if ticket else [b"AUTH"]
     credentials = client.credentials or (NO_PASSWORD if ticket else None)
-    login = [encode_command([*command, *credentials])] if credentials else []
     selects = [encode_command([b"SELECT", b"%d" % client.database])] if client.database else []
-    return [*login, *introduction, *selects]
+    return Greeting([*command, *credentials] if credentials else [], [], [*selects, *settings])
 
 
-def greeting_commands(client: ForwardedClient, token: bytes, ticket: bytes) -> list[bytes]:
-    """Encode the commands that give a connection the client's user, identity and database."""
+def greeting_for(client: ForwardedClient, token: bytes, ticket: bytes, *, may_open: bool) -> Greeting:
+    """Return the commands that give a connection the client's user, identity and database."""
     library = [client.library.get(field, b"") for field in (b"lib-name", b"lib-ver")]
     identity = [ACCEPTS_RETURNS + b"%d" % client.client_id, client.address.encode(), client.name, *library]
-    return login_commands(client, ticket, [encode_command([INTRODUCTION, token, *identity])])
+    greeting = greeting_for_settlement(client, ticket, ())
+    return greeting._replace(introduction=[INTRODUCTION, token, *identity], may_open=may_open)
 
 
-class LastGreeting(NamedTuple):
-    """A command at the end of the handshake that an older node may not know. `on_reply` gets the line of its
-    reply. After any other error, the node counts as unreached."""
+class BindRequest(NamedTuple):
+    """The request to bind a connection with `key`. At the end of the handshake, `on_reply` gets the line of
+    the node's answer, which is an error if the node is too old."""
 
-    command: bytes
+    key: bytes
     on_reply: Callable[[bytes], None]
 
 
@@ -98,10 +111,11 @@ class _Step(NamedTuple):
 
     command: bytes
     judge: Callable[[bytes], _Verdict]
+    binds: bool = False  # its reply answers the `BindRequest`
 
 
-def _has_ticket(steps: Iterable[_Step]) -> bool:
-    return any(step.command.split(b"\r\n", 3)[2:3] == [RESUME] for step in steps)
+def _has_ticket(greeting: Greeting) -> bool:
+    return greeting.login[:1] == [RESUME]
 
 
 def _judge_confirmation(line: bytes) -> _Verdict:
@@ -125,11 +139,16 @@ def _judge_greeting(line: bytes) -> _Verdict:
     return _Verdict.CLIENT_REFUSED if line[:1] == b"-" else _Verdict.ACCEPTED
 
 
-def _judge_last(last: LastGreeting, line: bytes) -> _Verdict:
-    if line[:1] == b"-" and not line.startswith(_UNKNOWN):  # the node does not lead
-        return _Verdict.UNREACHED
-    last.on_reply(line)
-    return _Verdict.ACCEPTED
+def _judge_opening(line: bytes) -> _Verdict:
+    if line.startswith((b"+bound ", UNBOUND.rstrip(), CONFIRMED.rstrip())):
+        return _Verdict.ACCEPTED
+    # Any other reply may come from another server, or from a node that now runs an older release.
+    return _Verdict.CLIENT_REFUSED if line.startswith((b"-WRONGPASS ", b"-NOPERM ")) else _Verdict.UNREACHED
+
+
+def _judge_binding(line: bytes) -> _Verdict:
+    does_not_lead = line[:1] == b"-" and not line.startswith(_UNKNOWN)
+    return _Verdict.UNREACHED if does_not_lead else _Verdict.ACCEPTED
 
 
 class Guest(Protocol):
@@ -154,10 +173,10 @@ class LeaderFront:
         node: NodeId,
         connect: Connect,
         guest: Guest,
-        greeting: Callable[[], Sequence[bytes]],
+        greeting: Callable[[], Greeting],
         on_unreached: Callable[[], None],
         farewell: bytes,
-        login: Callable[[NodeId], Sequence[bytes]],
+        login: Callable[[NodeId], Greeting],
         identify: Identify,
         *,
         on_refused: Callable[[Refusal], None],
@@ -166,7 +185,7 @@ class LeaderFront:
         """Set up the forwarding of a client's commands to the leader `node`.
 
         * `guest` is the client's session.
-        * `greeting` returns the handshake commands for each new connection. Each must have a one-line reply.
+        * `greeting` returns the handshake commands for each new connection.
         * `on_unreached` is called if a connection closes during the handshake, reaches another node, or
           the token is refused.
         * `farewell` is the special reply with which the leader asks this node to disconnect the client.
@@ -192,17 +211,17 @@ class LeaderFront:
         self,
         on_data: Callable[[bytes], None],
         on_closed: Callable[[], None],
-        last: LastGreeting | None = None,
+        bind: BindRequest | None = None,
     ) -> Lane:
         """Open a connection to the leader, and send the handshake. `on_data` receives all later replies."""
-        steps = deque(self._handshake(last))
-        had_ticket = _has_ticket(steps)
-        early = b""
+        greeting = self._greeting()
+        steps = deque(self._handshake(greeting, b"" if bind is None else bind.key))
+        early = binding = b""
         tail, size = b"", len(self._farewell)  # the farewell may arrive in pieces
         has_farewell = False
 
         def on_leader_data(data: bytes) -> None:
-            nonlocal early, tail, has_farewell
+            nonlocal early, binding, tail, has_farewell
             if has_farewell:
                 return
             if (at := data.find(self._farewell)) >= 0 or self._farewell in tail + data[:size]:
@@ -222,18 +241,20 @@ class LeaderFront:
                     continue
                 verdict = _Verdict.CLIENT_REFUSED if line.startswith(_FULL) else steps[0].judge(line)
                 if verdict is _Verdict.ACCEPTED:
-                    steps.popleft()
+                    binding = line if steps.popleft().binds else binding
                     continue
                 lane.close()
                 # A follower's client can get its ticket, and lose its password, during the handshake.
-                lacked_ticket = line.startswith(b"-WRONGPASS") and not had_ticket
-                can_resume = lacked_ticket and _has_ticket(self._handshake(last))
+                lacked_ticket = line.startswith(b"-WRONGPASS") and not _has_ticket(greeting)
+                can_resume = lacked_ticket and _has_ticket(self._greeting())
                 if verdict is _Verdict.CLIENT_REFUSED and not can_resume:
                     steps.clear()
                     self._on_refused(Refusal.from_reply(self.node, line))
                 end()
                 return
             if not steps:
+                if bind is not None:
+                    bind.on_reply(binding)
                 if early:
                     on_data(early)
                 self.guest.retry()
@@ -247,12 +268,18 @@ class LeaderFront:
         lane.write(b"".join(step.command for step in steps))
         return lane
 
-    def _handshake(self, last: LastGreeting | None) -> list[_Step]:
-        """Return the commands with which a connection begins. The node is identified before `last`."""
+    def _handshake(self, greeting: Greeting, key: bytes) -> list[_Step]:
+        """Return the commands with which a connection begins. With a `key`, they bind the connection."""
         expected = self.identify(self.node)
-        steps = [_Step(command, _judge_greeting) for command in self._greeting()]
+        settings = [_Step(command, _judge_greeting) for command in greeting.settings]
+        opening = Opening(expected.words, greeting.introduction, key, greeting.login).args
+        fits = max(map(len, opening)) <= BEFORE_AUTH.bulk_bytes_max  # a client's name may be longer
+        if greeting.may_open and expected.check is Check.EXPECT and fits:
+            return [_Step(encode_command(opening), _judge_opening, binds=True), *settings]
+        commands = filter(None, [greeting.login, greeting.introduction])
+        steps = [*(_Step(encode_command(words), _judge_greeting) for words in commands), *settings]
         if expected.check is Check.EXPECT:
             steps.insert(0, _Step(expected.command, _judge_confirmation))
         elif expected.check is Check.REPORT:
             steps.append(_Step(encode_command([ROUTES, b"-"]), partial(_judge_report, expected)))
-        return steps if last is None else [*steps, _Step(last.command, partial(_judge_last, last))]
+        return [*steps, _Step(encode_command([SESSION, key]), _judge_binding, binds=True)] if key else steps

@@ -39,7 +39,7 @@ class Feature(StrEnum):
     IDENTITY = "identity"  # front/engine/identity.py
     PUBLICATIONS = "publications"  # messages/confirmations.py
     TICKETS = "tickets"  # tickets/
-    FINAL_FAREWELL = "final-farewell"  # front/engine/forwarding.py
+    OPENING = "opening"  # front/engine/opening.py
     ENVELOPES = "envelopes"  # shard/envelope.py
 
 

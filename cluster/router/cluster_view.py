@@ -60,9 +60,9 @@ class RouterView:
     def farewell(self, token: bytes) -> bytes:
         return farewell_for(token)
 
-    def has_final_farewell(self, node: NodeId) -> bool:
+    def accepts_opening(self, node: NodeId) -> bool:
         report = self._routes.reports.get(node)
-        return report is None or report.has_final_farewell
+        return report is not None and report.accepts_opening
 
     def new_secret(self) -> bytes:
         return self._rng.randbytes(16).hex().encode()

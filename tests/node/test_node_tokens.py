@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from azimuth.cluster.forwarder.handshake import LeaderFront
+from azimuth.cluster.forwarder.handshake import Greeting, LeaderFront
 from azimuth.cluster.front.engine.identity import Check, NodeIdentity
 from azimuth.cluster.front.engine.node_tokens import NodeTokens, legacy_token
 from azimuth.cluster.node import legacy
@@ -131,7 +131,7 @@ def test_farewell_is_recognized_however_it_is_split(seed: int) -> None:
         NEW,
         connect,
         guest,
-        lambda: [b"hello"],
+        lambda: Greeting([b"hello"], []),
         list,
         farewell,
         list,

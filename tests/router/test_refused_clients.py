@@ -203,7 +203,7 @@ def test_reads_are_repeated_at_the_next_primary_after_an_engine_crash(kind, is_o
     if is_old:  # as in release 0.5.0
         monkeypatch.setattr(Session, "on_replies_lost", Session._send_farewell)
         for view in (FollowerView, RouterView):
-            monkeypatch.setattr(view, "has_final_farewell", lambda self, node: False)
+            monkeypatch.setattr(view, "accepts_opening", lambda self, node: False)
     on_next_reads(monkeypatch, primary, key + "read", lambda: primary.node.on_died("crashed"), times=1)
     world.run(MOMENT)
     client = cluster.client()

@@ -53,7 +53,7 @@ class NodeReport(NamedTuple):
     accepts_tickets: bool = False  # it has users, and knows tickets.py, which release 0.5.0 does not
     idle_timeout_s: int = 0  # the parameter `timeout`. A node that does not send it applies it to the links.
     revocations_version: int = 0  # changes when all tickets of a user may have been revoked
-    has_final_farewell: bool = False  # it sends no farewell for a failure (front/engine/forwarding.py)
+    accepts_opening: bool = False  # it knows AZIMUTH.OPEN (front/engine/opening.py)
 
 
 def layout_of(shard_map: ShardMap) -> Layout:

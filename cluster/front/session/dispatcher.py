@@ -37,6 +37,7 @@ from azimuth.cluster.front.engine.forwarded import is_data_command
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.identity import CONFIRMED, EXPECT, Check, WrongNode
 from azimuth.cluster.front.engine.lane import ReplyTo
+from azimuth.cluster.front.engine.opening import OPEN, parse_opening
 from azimuth.cluster.front.engine.reply_rewriting import Rewritten
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
@@ -193,7 +194,7 @@ class Dispatcher:
 
     def _pass_to_handler(self, command: Command) -> None:
         host = self._host
-        if self._pipeline.commands.parsed == 1 and self._maybe_confirm_identity(command.args):
+        if self._pipeline.commands.parsed == 1 and self._maybe_greet_forwarder(command):
             return
         if host.table is None:  # the engine has not reported its commands yet
             self._pipeline.wait_for_primary(command)
@@ -260,20 +261,40 @@ class Dispatcher:
             case _:
                 assert_never(disposition)
 
-    def _maybe_confirm_identity(self, args: list[bytes]) -> bool:
-        """Answer a connection's first command if it is AZIMUTH.EXPECT, and return whether it is. Closes the
-        connection if the command names another node."""
-        own = self._host.server_state.identity
-        if own is None or own.check is not Check.EXPECT or len(args) != 4 or args[0].upper() != EXPECT:
+    def _maybe_greet_forwarder(self, command: Command) -> bool:
+        """Handle a connection's first command if it is AZIMUTH.EXPECT or AZIMUTH.OPEN, and return whether it
+        is. Closes the connection if the command names another node."""
+        own, args = self._host.server_state.identity, command.args
+        name = args[0].upper()
+        is_greeting = len(args) == 4 if name == EXPECT else name == OPEN
+        if own is None or own.check is not Check.EXPECT or not is_greeting:
             return False
-        if mismatch := own.mismatch(args[1:]):
+        if len(args) >= 4 and (mismatch := own.mismatch(args[1:4])):
             self._replies.add_reply(WrongNode(mismatch).resp())
             self._pipeline.close_when_drained()
+        elif name == OPEN:
+            try:
+                self._open(command)
+            except ReplyError as error:
+                self.reject(error)
+                self._pipeline.close_when_drained()
         else:
             self._pipeline.commands.parsed -= 1  # AZIMUTH.CLIENT must be the first command but for a login
             self._pipeline.commands.is_control = True
             self._replies.add_reply(CONFIRMED)
         return True
+
+    def _open(self, command: Command) -> None:
+        """Answer AZIMUTH.OPEN, or hold it until all its steps can run. Raises ReplyError if one fails."""
+        host, opening = self._host, parse_opening(command.args)
+        settlement = host.server_state.settlement
+        is_paused = host.engine_host is not None and host.engine_host.holds_all
+        if not self._client.user and host.table is not None and self._maybe_wait_for_users(command):
+            return
+        if host.table is None or is_paused or (opening.key and settlement and settlement.awaits_promotion):
+            self._pipeline.wait_for_primary(command)
+        else:
+            self._node_commands.open(opening, host.table)
 
     def _maybe_wait_for_users(self, command: Command) -> bool:
         """Hold the command of a client that has not logged in, if this node has just started and does not

@@ -8,13 +8,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from azimuth.cluster.errors import Err, Loading, NoPermission, ReadOnly, ReplyError
+from azimuth.cluster.errors import Err, Loading, NoAuth, NoPermission, ReadOnly, ReplyError
 from azimuth.cluster.front.commands.changed_keys import parse_since
 from azimuth.cluster.front.commands.wait import replica_error, wanted
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.identity import CONFIRMED
+from azimuth.cluster.front.engine.opening import Opening
 from azimuth.cluster.front.engine.reply_rewriting import is_busy
 from azimuth.cluster.front.protocol import command_sets
-from azimuth.cluster.front.protocol.command_table import CommandSpec, unknown_command
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk
 from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.lane_selector import LaneSelector
@@ -25,7 +27,7 @@ from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import StateChange
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.session.tracking import Tracking
-from azimuth.cluster.front.settlement.protocol import parse_query
+from azimuth.cluster.front.settlement.protocol import SESSION, parse_query
 
 
 class NodeCommands:
@@ -118,6 +120,22 @@ class NodeCommands:
             self._host.errors[error.code] += 1
             return error.resp()
 
+    def open(self, opening: Opening, table: CommandTable) -> None:
+        """Log a forwarder's connection in, give it its client's identity, bind it, and send the reply. Raises
+        ReplyError if a step fails."""
+
+        def run(args: list[bytes]) -> bytes:
+            return self._answer(table.lookup(args), args)
+
+        self._pipeline.end_wait()
+        if opening.login:
+            run(opening.login)
+            self._pipeline.commands.parsed += 1  # the introduction must directly follow the login
+        run(opening.introduction)
+        if opening.key and not self._client.user:
+            raise NoAuth("Authentication required.")
+        self._pipeline.replies.add_reply(run([SESSION, opening.key]) if opening.key else CONFIRMED)
+
     def close_after_reply(self) -> None:
         """Close the connection after the reply to the current command, a CLIENT KILL of the client itself."""
         if self._pipeline.replies:
@@ -168,8 +186,7 @@ class NodeCommands:
         return True
 
     def _find_changes(self, command: Command) -> None:
-        """Start an AZIMUTH.CHANGES. It counts as a write, because a forwarder's client would be disconnected
-        if a read were lost with the engine."""
+        """Start an AZIMUTH.CHANGES. Like the other requests of a forwarder, it counts as a write."""
         changes, lane, since = (
             self._host.server_state.changes,
             self._lanes.dedicated,

@@ -57,8 +57,8 @@ class FollowerView:
     def token_for(self, node: NodeId | None) -> bytes:
         return self._tokens.own if node is None else self._tokens.to_present(node)
 
-    def has_final_farewell(self, node: NodeId) -> bool:
-        return self._context.features.has(node, Feature.FINAL_FAREWELL)
+    def accepts_opening(self, node: NodeId) -> bool:
+        return self._context.features.has(node, Feature.OPENING)
 
     def new_secret(self) -> bytes:
         return self._tokens.own  # a plain cluster has one shard

@@ -30,7 +30,7 @@ class RouteReports:
             commit_index=context.raft.commit_index,
             layout=None if layout.id.encode() == known_layout_id else layout,
             checks_identity=context.features.has(context.node_id, Feature.IDENTITY),
-            has_final_farewell=Feature.FINAL_FAREWELL in context.settings.features,
+            accepts_opening=Feature.OPENING in context.settings.features,
             accepts_tickets=Feature.TICKETS in context.settings.features and not context.users.is_open,
             command_bytes_max=context.settings.command_bytes_max,
             client_memory_bytes_max=context.settings.client_memory_bytes_max,

@@ -21,6 +21,7 @@ import hiredis
 from azimuth.cluster.front.engine.close_reasons import CloseReason, Manner
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.native_path import lost_replies
+from azimuth.cluster.front.engine.opening import OPEN, parse_opening
 from azimuth.cluster.front.session import closing
 from azimuth.cluster.front.session.outage_wait import TIMEOUT_APPLIES_US
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
@@ -439,7 +440,7 @@ class _ObservedLink(LinkObserver):
                 self._awaited.append(partial(self._on_outcomes, query))
             elif name == NEXT:
                 self._number = int(args[1])
-            elif name != b"HELLO":
+            elif name != b"HELLO" and (name != b"SELECT" or self._has_commands):  # these end the handshake
                 self._on_command(name, args)
 
     def _on_command(self, name: bytes, args: list[bytes]) -> None:
@@ -461,13 +462,16 @@ class _ObservedLink(LinkObserver):
         self._is_watching = name == b"WATCH" or (self._is_watching and name not in (b"EXEC", b"UNWATCH"))
 
     def _on_greeting(self, name: bytes, args: list[bytes]) -> None:
-        if name == INTRODUCTION:
-            self._address, self._is_temporary = args[3].decode(), False
-        elif name == SESSION:
-            self._key = args[1]
-            self._check.links[self._key] = self
+        introduction, key = args if name == INTRODUCTION else [], args[1] if name == SESSION else b""
+        if name == OPEN:
+            _, introduction, key, _ = parse_opening(args)
+        if introduction:
+            self._address, self._is_temporary = introduction[3].decode(), False
+        if key:
+            self._key = key
+            self._check.links[key] = self
             self._lacked_handshakes = self._lacks_handshakes
-        self._awaited.append(self._on_bound if name == SESSION else None)
+        self._awaited.append(self._on_bound if key else None)
 
     def on_reply(self, data: bytes) -> None:
         self._bytes_before_c += len(data)
