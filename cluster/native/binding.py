@@ -1,6 +1,6 @@
 """The C extension as a Python object, implementing `Core` of cluster/front/engine/native_core.py.
 
-C does the work for each command and entry. Work that happens once per process, connection or handoff is done
+C does the work for each command and entry. Work that happens once per process, session or handoff is done
 here, directly on the C structs, whose fields the headers document. The extension holds no Python objects, and
 pointers into its buffers are used only under its thread's lock. This module has the methods for clients and
 the data thread; lane_binding.py, table_binding.py and log_binding.py have the others.
@@ -11,9 +11,10 @@ import os
 import select
 import struct
 import sys
-from collections import deque
 
+from azimuth.cluster.front.engine.client_record import RecordFields
 from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
+from azimuth.cluster.front.engine.native_admission import SessionlessFilter
 from azimuth.cluster.front.engine.native_core import (
     ClientEvent,
     ClientMemory,
@@ -29,6 +30,7 @@ from azimuth.cluster.front.engine.native_core import (
 )
 from azimuth.cluster.front.engine.native_path import NATIVE_COMMAND_BYTES_MAX
 from azimuth.cluster.native._native import ffi, lib
+from azimuth.cluster.native.admission_binding import AdmissionBinding, take_fields
 from azimuth.cluster.native.calls import (
     HAS_OPENSSL,
     HAS_TLS,
@@ -58,7 +60,6 @@ from azimuth.cluster.types import Slot
 __all__ = ["HAS_OPENSSL", "HAS_TLS", "Front", "create_tls", "ffi", "inject_faults", "lib"]
 
 EVENTS_MAX = 64  # clients per `take_events` call, so the event loop is not starved
-PLACE_BITS = 32  # the low bits of a client id are its index in the client table
 _CALLER = struct.Struct("QQQ")
 _SLOW = struct.Struct("=QQ")  # a client id, and the size of the command that follows
 _NO_STATE = ClientStatus()
@@ -94,12 +95,9 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self._has_threads = False
         self._descriptors: list[int] = []  # used by the threads
         self._hangups = 0  # disconnects of blocked clients that `take_events` has reported
-        self._clients: dict[int, Pointer] = {}  # owns the clients' memory
-        self._departed: deque[Pointer] = deque()  # closed clients, kept while a reply points to them
+        self._clients: dict[int, Pointer] = {}  # those that Python must close
         self._client_tls: dict[int, object] = {}  # keeps alive what their wires point to
-        self._places: Pointer = ffi.NULL  # the `clients` array of the C front
-        self._free_places: list[int] = []
-        self._opened = 0
+        self.admission = AdmissionBinding(self, self._clients, self._client_tls)
         self.upstreams = UpstreamBinding(self)
         self.ledger = LedgerBinding(self)
 
@@ -108,8 +106,11 @@ class Front(HandoffLog, LaneCalls, TableCalls):
             self._stop_threads(self._thread)
         self._thread.runs = False
         self.lose(LostReplies(b"", b""))
+        for number in self.admission.find(SessionlessFilter.ALL):
+            self.admission.take(number)
         for number in list(self._clients):
             self.close(number)
+        lib.front_free_clients(self._front)
         self.upstreams.release()
         self.ledger.release()
         self._end_handoff()
@@ -135,7 +136,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         """Set the policy. Holding commands also empties the reply cache, because the node holds them while
         it changes permissions."""
         if policy.holds_commands:
-            self._forget_replies()
+            self.forget_replies()
         mark = b"%d" % policy.cursor_mark if policy.cursor_mark else b""
         self._front.policy = {**policy._asdict(), "cursor_mark": mark}
 
@@ -162,9 +163,11 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         disconnected instead of getting an error."""
         with as_lost(lost) as errors:
             lib.front_close_lanes(self._front, errors)
-        self._forget_replies()  # the next engine may reject a user's rules
+        self.forget_replies()  # the next engine may reject a user's rules
         self._on_lanes_closed()
-        return [number for number, client in self._clients.items() if client.must_close]
+        sessionless = self.admission.find(SessionlessFilter.WITH_STATE)
+        clients = [*self._clients.values(), *(lib.client_find(self._front, one) for one in sessionless)]
+        return [client.id for client in clients if client.must_close]
 
     @locked
     def advance(self, committed: int, lease_until_us: int, proven: int) -> None:
@@ -262,33 +265,23 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         The extension takes ownership of `socket`. Python handles the client's commands until it calls
         `resume`. Raises OSError if epoll refuses the socket.
         """
-        client = ffi.new(
-            "Client *", {"wire": as_wire(socket, tls), "holder": lib.HANDED_OFF, "python_notified": True}
-        )
-        if not self._free_places:
-            self._add_places()
-        self._opened = self._opened % (1 << PLACE_BITS - 1) + 1
-        client.id = number = self._opened << PLACE_BITS | self._free_places[-1]
+        wire, client = as_wire(socket, tls), lib.client_allocate(self._front)
+        client.wire, client.holder, client.python_notified = wire, lib.HANDED_OFF, True
         if socket >= 0:
             client.received_us = lib.now_us()
             if not lib.thread_watch(self._thread, client):
-                raise OSError(ffi.errno, os.strerror(ffi.errno))
+                error = OSError(ffi.errno, os.strerror(ffi.errno))
+                lib.client_close(self._front, client)
+                lib.client_release(self._front, client)
+                raise error
         if tls is not None:
-            self._client_tls[number] = tls
-        self._clients[number] = self._places[self._free_places.pop()] = client
-        return number
-
-    def _add_places(self) -> None:
-        before = self._front.clients_capacity
-        places = ffi.new("Client *[]", max(64, 2 * before))
-        ffi.memmove(places, self._places, before * ffi.sizeof("Client *"))
-        self._places = self._front.clients = places
-        self._front.clients_capacity = len(places)
-        self._free_places += range(before, len(places))
+            self._client_tls[client.id] = tls
+        self._clients[client.id] = client
+        return int(client.id)
 
     @locked
     def close(self, number: int) -> None:
-        client, place = self._clients.pop(number), number % (1 << PLACE_BITS)
+        client = self._clients.pop(number)
         self.upstreams.release_client(client)
         has_lane = bool(client.dedicated)
         lib.client_close(self._front, client)
@@ -296,11 +289,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
             self._on_lanes_closed()
         close_wire(client.wire)
         self._client_tls.pop(number, None)
-        self._places[place] = ffi.NULL
-        self._free_places.append(place)
-        self._departed.append(client)
-        while self._departed and not self._departed[0].inflight:
-            self._departed.popleft()
+        lib.client_release(self._front, client)
 
     def status(self, number: int) -> ClientStatus:
         client = self._clients[number]
@@ -432,14 +421,14 @@ class Front(HandoffLog, LaneCalls, TableCalls):
             clients.append(client.id)
         return clients
 
-    def take_name_commands(self, number: int) -> list[list[bytes]]:
-        """Remove and return the client's CLIENT SETNAME and SETINFO commands that C has answered."""
-        commands = self._clients[number].name_commands
-        return self._take_commands(commands) if commands.end else []  # checked without the lock
+    def take_record_fields(self, number: int) -> RecordFields | None:
+        """Remove and return the fields of the client's record that C has set, or None if there are none."""
+        client = self._clients[number]
+        return self._take_fields(client) if client.record.has_fields else None  # checked without the lock
 
     @locked
-    def _take_commands(self, commands: Pointer) -> list[list[bytes]]:
-        return parse_all(take(commands))
+    def _take_fields(self, client: Pointer) -> RecordFields:
+        return take_fields(client)
 
     @locked
     def take_handoff_reason(self, number: int) -> str:
@@ -528,6 +517,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         client = self._clients[number]
         client.readonly, client.accepts_indoubt = profile.readonly, profile.accepts_indoubt
         client.is_restricted, client.forwards = profile.is_restricted, profile.forwards
+        client.needs_login = profile.needs_login
         client.may_not_transact, client.is_forwarded = profile.may_not_transact, profile.is_forwarded
         client.is_bound, client.id_of_command.key = bool(profile.session_key), profile.session_key
         if take(client.greeting) != profile.greeting:
@@ -619,6 +609,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         noted = ffi.addressof(self._thread.noted)
         while len(events) < EVENTS_MAX and (client := lib.client_next(self._front, noted)):
             client.noted = False
+            lib.admission_hand_over(self._front, client)
             has_input = _maybe_announce_input(client)
             events.append(ClientEvent(client.id, has_input, client.backpressured, client.ended, client.lost))
         if not size_of(self._thread.noted):  # otherwise leave the eventfd signalled

@@ -176,7 +176,12 @@ class InlineConnection:
         self._transport = transport
         self._is_lost = False
         self.socket = core.open_socket(self._write, self._close)
-        self.session: Session | None = None  # None if the client was refused
+        self.session: Session | None = None  # None if the client was refused, or has not needed one yet
+        self.client_in_c = 0  # its id there, if C has admitted the client without a session
+        self.on_closed = Subscribers[[]]()
+
+    def set_session(self, session: Session) -> None:
+        self.session = session
 
     def receive(self, data: bytes) -> None:
         self.socket.put(data)
@@ -204,6 +209,7 @@ class InlineConnection:
             self._transport.write(data)
 
     def _close(self) -> None:
+        self.on_closed.notify()
         if self._is_lost:
             return
         if not self.socket.is_reading and self.session is not None and self.session.output.is_aborted:
@@ -223,9 +229,14 @@ class InlineClients:
 
     def open_session(self, transport: Transport, address: str) -> InlineConnection:
         connection = InlineConnection(self._core, transport)
-        connection.session = adopt_client(
-            self._native_path, self._owner, address, connection.socket.descriptor
-        )
+        socket, sessionless = connection.socket.descriptor, self._native_path.sessionless
+        if sessionless is not None and (
+            number := sessionless.maybe_admit(self._owner, address, socket, None, b"")
+        ):
+            connection.client_in_c = number
+            connection.on_closed.add(sessionless.when_opened(number, connection.set_session))
+        else:
+            connection.session = adopt_client(self._native_path, self._owner, address, socket)
         return connection
 
     def close_session(self, connection: InlineConnection) -> None:

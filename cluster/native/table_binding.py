@@ -1,14 +1,25 @@
-"""Python methods that fill the C extension's tables of commands (commands.h), scripts (scripts.h) and replies
-(reply_cache.h)."""
+"""Python methods that fill the C extension's tables of commands (commands.h), scripts (scripts.h), replies
+(reply_cache.h) and known hosts (admission.h)."""
 
 from collections import Counter
 from collections.abc import Mapping
 
+from azimuth.cluster.front.engine.native_admission import KnownHost, RecordChange
 from azimuth.cluster.front.engine.native_core import CachedReply, Kind, NativeCommand, NativeScript
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import Guarded, Pointer, as_slice, clear, locked
 
 SCRIPT_BYTES_MAX = 16 << 20  # of all scripts in the table
+LOGIN_COMMANDS = ("auth", "hello")  # as in reply_cache.c
+
+
+def _as_optional_slice(data: bytes | None) -> tuple[Pointer, int]:
+    return (ffi.NULL, 0) if data is None else as_slice(data)
+
+
+def _as_change(change: RecordChange) -> tuple[object, ...]:
+    fields = [_as_optional_slice(field) for field in change.fields]
+    return fields, _as_optional_slice(change.greeting), change.may_not_transact
 
 
 class TableCalls(Guarded):
@@ -21,6 +32,7 @@ class TableCalls(Guarded):
         self._script_bytes = 0
         self._replies: dict[CachedReply, Pointer] = {}  # each with its bucket
         self._cached_calls = Counter[str]()
+        self._hosts: dict[bytes, KnownHost] = {}
 
     @locked
     def learn(self, command: NativeCommand) -> bool:
@@ -99,16 +111,43 @@ class TableCalls(Guarded):
         if cached.name not in self._commands:  # CLIENT LIST shows a subcommand as the client's last command
             self.learn(NativeCommand(cached.name, -1, kind=Kind.PYTHON, key_specs=()))
         spec = table.places + lib.table_place(table, name, len(name))
-        if len(self._replies) >= lib.CACHED_REPLIES_MAX // 2:
-            self._forget_replies()
-        texts = {field: as_slice(getattr(cached, field)) for field in ("greeting", "command", "reply")}
         cache = ffi.addressof(self._front, "cache")
-        place = lib.reply_cache_place(cache, texts["greeting"], texts["command"])
+        if len(self._replies) >= lib.CACHED_REPLIES_MAX // 2 or cache.logins_count == lib.CACHED_LOGINS_MAX:
+            self._empty_cache()
+        texts = {field: as_slice(getattr(cached, field)) for field in ("greeting", "command", "reply")}
+        if is_login := cached.name in LOGIN_COMMANDS:
+            place = cache.logins + cache.logins_count
+        else:
+            place = lib.reply_cache_place(cache, texts["greeting"], texts["command"])
         if spec.name_size and not place.spec:
-            place[0] = {"spec": spec, "sets_name": cached.sets_name, **texts}
+            place[0] = {"spec": spec, "id_at": cached.id_at, "change": _as_change(cached.change), **texts}
+            cache.logins_count += is_login
             self._replies[cached] = place
 
-    def _forget_replies(self) -> None:
+    def knows_host(self, host: bytes) -> bool:
+        return host in self._hosts
+
+    @locked
+    def learn_host(self, known: KnownHost) -> None:
+        """Add a host that is not in the table. A full table is emptied."""
+        if len(self._hosts) >= lib.KNOWN_HOSTS_MAX // 2:
+            self._forget_hosts()
+        place = lib.admission_host_place(ffi.addressof(self._front, "admission"), as_slice(known.host))
+        place[0] = as_slice(known.host), known.clients_max, _as_change(known.first)
+        self._hosts[known.host] = known
+
+    @locked
+    def forget_replies(self) -> None:
+        """Empty the reply cache, which includes the logins, and forget the known hosts."""
+        self._empty_cache()
+        self._forget_hosts()
+
+    def _forget_hosts(self) -> None:
+        if self._hosts:
+            clear(self._front.admission.hosts)
+            self._hosts = {}
+
+    def _empty_cache(self) -> None:
         """Empty the reply cache, but keep its counts of calls. The caller must hold the lock."""
         if self._replies:
             self._collect_calls()

@@ -88,7 +88,7 @@ from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.forwarding import FrontLinks
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen
-from azimuth.cluster.runtime.net.native_sockets import ThreadIo, adopt_socket
+from azimuth.cluster.runtime.net.native_sockets import ThreadAcceptor, ThreadIo, adopt_socket
 from azimuth.cluster.runtime.net.peer_transport import CONNECTIONS_A_PEER, PeerTransport
 from azimuth.cluster.runtime.security.node_keys import NodeKeys
 from azimuth.cluster.runtime.security.tls import Reloaded, caller
@@ -536,14 +536,15 @@ class NodeProcess:
         context = self._client_tls = None if own is None else Reloaded(own, own.client_port, self.log)
         listen(bound)
         clients = self.node.clients
-        native_path, adopt = clients.native_path, None
+        native_path, adopt, acceptor = clients.native_path, None, None
         if native_path is not None and isinstance(native_path.io, ThreadIo):
             adopt = partial(
                 adopt_socket, native_path, _AdmittedClients(clients, self.settings.network.admits)
             )
+            acceptor = ThreadAcceptor(native_path)
         make = partial(ClientConnection, self._accept_inline(clients) if self._accept_inline else clients)
         check = clients.connection_limit.check
-        return Listener(bound, make, check, context, self.log, adopt, self.settings.network.admits)
+        return Listener(bound, make, check, context, self.log, adopt, self.settings.network.admits, acceptor)
 
     # -- time ------------------------------------------------------------------------------------------
 
@@ -705,8 +706,8 @@ class NodeProcess:
         native_path = clients.native_path
         _, waited, waited_us = (0, 0, 0) if native_path is None else native_path.core.counters()
         return {
-            "sessions": len(self.node.clients.sessions),
-            "sessions_opened": self.node.clients.info.totals.sessions_opened,
+            "sessions": clients.info.connections_open(),
+            "sessions_opened": clients.info.connections_received(),
             "client_memory_bytes": clients.memory_budget.held_bytes,
             "clients_evicted": clients.memory_budget.evicted + clients.open_sessions.pending_logins.evicted,
             "commands": self.node.clients.info.commands_seen(),

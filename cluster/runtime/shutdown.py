@@ -41,10 +41,10 @@ async def leave(node: Node, listener: Listener | None, *, has_active_clients: bo
     clients.dismiss_all()
     if has_active_clients:
         await _until_quiet(clients)
-    opened = clients.info.totals.sessions_opened
+    opened = clients.info.connections_received()
     if listener is not None:
         await listener.close_gently()
-    if has_active_clients or clients.info.totals.sessions_opened != opened:
+    if has_active_clients or clients.info.connections_received() != opened:
         await _until_quiet(clients)
     for _ in range(round(GOODBYE_S / POLL_S)):
         for session in list(clients.sessions.values()):

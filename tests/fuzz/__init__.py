@@ -2,7 +2,7 @@
 port. `python -m tests.fuzz` runs them.
 
 An input of a parser is `SPLIT_BYTES` bytes that give the sizes of the reads, used in a cycle, and then a
-client's stream. native_front.c and native_multiplex.c describe their own inputs.
+client's stream. native_front.c, native_login.c and native_multiplex.c describe their own inputs.
 """
 
 from collections.abc import Collection
@@ -11,7 +11,18 @@ from pathlib import Path
 SPLIT_BYTES = 4  # as in native_parser.c
 NATIVE = Path(__file__).parents[2] / "cluster" / "native"
 # The files of the C extension that do I/O or handle the log. The targets are built with all others.
-NOT_IN_FRONT = {"disk", "encrypt", "log", "memory_system", "messages", "proxy", "system", "thread", "tls"}
+NOT_IN_FRONT = {
+    "acceptor",
+    "disk",
+    "encrypt",
+    "log",
+    "memory_system",
+    "messages",
+    "proxy",
+    "system",
+    "thread",
+    "tls",
+}
 
 
 def compiler_arguments(*names: str, only: Collection[str] = ()) -> list[str]:

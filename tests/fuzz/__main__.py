@@ -1,5 +1,5 @@
-"""Runs the coverage-guided fuzzers of both command parsers, of the whole C front, of a multiplexed connection
-and of the peer port's HTTP/2 stream, each for a limited time.
+"""Runs the coverage-guided fuzzers of both command parsers, of the whole C front, of its logins, of a
+multiplexed connection and of the peer port's HTTP/2 stream, each for a limited time.
 
 The Python targets need atheris (`pip install atheris`), the C targets clang with libFuzzer (Debian: `clang`
 and `libclang-rt-dev`). Exits with 1 if a fuzzer finds a failing input, which it saves in the current
@@ -52,6 +52,7 @@ FUZZERS = {
     "peer": partial(python_fuzzer, "peer_stream"),
     "native": partial(native_fuzzer, "native_parser"),
     "front": partial(native_fuzzer, "native_front"),
+    "login": partial(native_fuzzer, "native_login"),
     "multiplex": partial(native_fuzzer, "native_multiplex"),
 }
 
@@ -61,7 +62,7 @@ def write_corpus(name: str, directory: Path) -> None:
     directory.mkdir()
     rng = random.Random(0)
     for number in range(30):
-        if name in ("front", "multiplex", "peer"):
+        if name in ("front", "login", "multiplex", "peer"):
             (directory / str(number)).write_bytes(rng.randbytes(20 * number))
             continue
         stream = encode_command([rng.choice((b"SET", b"DEL")), b"k", *random_values(rng)])

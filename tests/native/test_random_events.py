@@ -1,5 +1,5 @@
-"""The C front keeps its rules under random events. This runs the fuzzers' targets, tests/fuzz/native_front.c
-and native_multiplex.c, on seeded inputs, so it needs no libFuzzer."""
+"""The C front keeps its rules under random events. This runs the fuzzers' targets, tests/fuzz/native_front.c,
+native_login.c and native_multiplex.c, on seeded inputs, so it needs no libFuzzer."""
 
 import subprocess
 
@@ -40,6 +40,11 @@ def test_connection_without_login_cannot_use_up_memory(flags, inputs, tmp_path):
         "native_multiplex", "random_inputs", only={"buffer_limits", "bytes", "fatal", "multiplex"}
     )
     run_target(arguments, flags, inputs, tmp_path)
+
+
+@pytest.mark.nightly
+def test_only_the_exact_bytes_of_a_cached_login_log_a_client_in(tmp_path):
+    run_target(compiler_arguments("native_login", "random_inputs"), SANITIZE, 10_000, tmp_path)
 
 
 def run_target(arguments, flags, inputs, tmp_path):

@@ -23,7 +23,7 @@ def table():
 
 def front_with_ping(table, **policy):
     front = ScriptedFront(table, **policy)
-    front.core.cache_reply(CachedReply("ping", b"", encode("PING"), PONG, sets_name=False))
+    front.core.cache_reply(CachedReply("ping", b"", encode("PING"), PONG))
     return front
 
 

@@ -95,7 +95,7 @@ def test_read_of_a_clean_key_does_not_overtake_an_invalidation(table):
 @pytest.mark.parametrize("command", ["PING", "BLPOP q 0", "CLIENT CACHING yes"])
 def test_lane_returns_to_python_with_the_invalidations_that_were_not_sent(table, command):
     front, client, lane = tracking_client(table)
-    front.core.cache_reply(CachedReply("ping", b"", encode("PING"), b"+PONG\r\n", sets_name=False))
+    front.core.cache_reply(CachedReply("ping", b"", encode("PING"), b"+PONG\r\n"))
     front.answer(lane, invalidation(b"a"))
     front.answer(lane, role(30) + invalidation(b"b") + invalidation(b"c")[:9])
     front.send(client, command)

@@ -215,7 +215,7 @@ def test_client_that_disconnects_with_commands_in_flight_is_released(world, keys
         world.run(MOMENT)
         client.hang_up()
     world.run(MOMENT)
-    assert not (router.router.sessions or router.router.native_path.core._departed)
+    assert not (router.router.sessions or router.router.native_path.core._front.departed.end)
 
 
 def test_input_is_read_while_the_client_reads_no_replies(world, keys):

@@ -68,9 +68,18 @@ class Client:
         self._reader = hiredis.Reader()
         self._clients = member.clients
         self.connection = self._clients.open_session(self, address)  # it gets the client's input
-        self.session = getattr(self.connection, "session", self.connection)
-        if self.session is None:
+        self._native_path = getattr(self._clients, "_native_path", None)
+        if self._native_path is not None and not (self.connection.session or self.connection.client_in_c):
             raise Err(str(self.replies[0]))
+
+    @property
+    def session(self):
+        """The client's session. A client that C has admitted without one gets it now."""
+        if self._native_path is None:
+            return self.connection
+        if self.connection.session is None:
+            self._native_path.sessionless.open_session(self.connection.client_in_c)
+        return self.connection.session
 
     def write(self, data: bytes) -> None:
         self.raw += data
@@ -92,8 +101,7 @@ class Client:
 
     def let_node_read(self) -> None:
         """Let the node read and start what the client has sent, before any other event of the world."""
-        if self.connection is not self.session:
-            native_path = self.session._host.native_path
+        if (native_path := self._native_path) is not None:
             core = native_path.core
             while (has_input := core.poll()) or core.wakes_python:
                 if has_input:
@@ -104,7 +112,7 @@ class Client:
     def hang_up(self) -> None:
         """Reset the connection, and let the node notice it."""
         self._clients.close_session(self.connection)
-        if self.connection is not self.session:
+        if self._native_path is not None:
             self.connection.socket.reset()
             self.world.run(0)
 

@@ -289,7 +289,7 @@ async def _stop_if_tls(host: LoopHost, seeds: tuple[Address, ...], stopped: "asy
 
 def _attach_data_thread(
     router: Router, host: LoopHost, settings: RouterSettings, tls: RouterTls, log: Log
-) -> Callable[[socket.socket, str, Tls | None], None] | None:
+) -> Callable[[socket.socket, str, Tls | None], bool] | None:
     """Give the router a native path with a data thread. Returns the function that passes a client's socket
     to it, or None if that is not possible.
 

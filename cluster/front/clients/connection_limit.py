@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Sized
 
 from azimuth.cluster.front.clients.pending_logins import PendingLogins
+from azimuth.cluster.front.session.sessionless import SessionlessClients
 
 HOLDS_SHARED_STATE = True
 
@@ -14,6 +15,7 @@ class ConnectionLimit:
     def __init__(
         self, sessions_max: Callable[[], int], sessions: Sized, pending_logins: PendingLogins
     ) -> None:
+        self.sessionless: SessionlessClients | None = None  # only at a node; they count too
         self._sessions_max = sessions_max
         self._sessions = sessions
         self._pending_logins = pending_logins
@@ -26,6 +28,10 @@ class ConnectionLimit:
         if not self._hosts[host]:
             del self._hosts[host]
 
+    def unlimited_below(self, host: str) -> int:
+        """Return the total number of clients below which no limit applies to a new client from `host`."""
+        return self._sessions_max() if is_loopback(host) else self._sessions_max() // 2
+
     def check(self, host: str, arriving: int = 0, arriving_from_there: int = 0) -> str:
         """Check the limits for a new client from `host`. Returns an error message, or "" if the client may
         connect.
@@ -35,9 +41,17 @@ class ConnectionLimit:
         has not logged in, if that makes room.
         """
         sessions_max = self._sessions_max()
+        sessionless = self.sessionless
+        total = len(self._sessions) + arriving + (0 if sessionless is None else len(sessionless))
+        if total < self.unlimited_below(host):
+            return ""
+        is_full = total >= sessions_max
+        if sessionless is not None and is_full:
+            sessionless.open_those_with_timeouts()  # so that those without a login can be closed
         from_there = self._hosts.get(host, 0) + arriving_from_there
+        if sessionless is not None and not is_loopback(host):
+            from_there += sessionless.count_from(host)
         has_its_share = from_there * 2 >= sessions_max and not is_loopback(host)
-        is_full = len(self._sessions) + arriving >= sessions_max
         if is_full and (has_its_share or not self._pending_logins.maybe_evict_oldest()):
             return "max number of clients reached"
         return "max number of clients from one address reached" if has_its_share else ""

@@ -7,7 +7,7 @@ subscriptions are not copied: each exists on one connection, which session/watch
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from azimuth.cluster.front.protocol.resp import encode_command
 
@@ -16,6 +16,22 @@ HOLDS_SHARED_STATE = False
 SETTINGS: Final = frozenset({"client|no-touch", "client|tracking", "select"})  # the engine must accept these
 LIBRARY_FIELDS: Final = (b"lib-name", b"lib-ver")
 _TRACKING_OFF: Final = encode_command([b"CLIENT", b"TRACKING", b"OFF"])
+
+
+class RecordFields(NamedTuple):
+    """The fields of a record that C can set (cluster/native/include/client_record.h). None means not set."""
+
+    user: bytes | None = None
+    password: bytes | None = None
+    protocol: bytes | None = None
+    database: bytes | None = None
+    name: bytes | None = None
+    library_name: bytes | None = None
+    library_version: bytes | None = None
+
+    def __repr__(self) -> str:
+        """Name only the user, so that no log message or traceback shows the password."""
+        return f"RecordFields(user={self.user!r}, ...)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +62,20 @@ class ClientRecord:
         return (
             self if raw in self.tracking else replace(self, tracking=(*self.tracking, raw))
         )  # more prefixes
+
+    def with_fields(self, fields: RecordFields) -> "ClientRecord":
+        """Return the record with the `fields` that are set."""
+        user, password = fields.user, fields.password
+        library = zip(LIBRARY_FIELDS, (fields.library_name, fields.library_version), strict=True)
+        return replace(
+            self,
+            user=self.user if user is None else user.decode(),
+            credentials=self.credentials if user is None or password is None else (user, password),
+            protocol=int(fields.protocol or self.protocol),
+            database=int(fields.database or self.database),
+            name=self.name if fields.name is None else fields.name,
+            library={**self.library, **{key: value for key, value in library if value is not None}},
+        )
 
     def without_engine_settings(self) -> "ClientRecord":
         """Return the record without CLIENT TRACKING and NO-TOUCH, which is what a new connection has."""

@@ -13,7 +13,7 @@ The sockets and the turns of C's data thread come from a `NativeIo` (native_io.p
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Protocol
+from typing import Any, Protocol
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.engine.protocol import OpensLanes
@@ -129,6 +129,16 @@ class NativeClient(Protocol):
     def maybe_give_back(self) -> None: ...
 
 
+class Sessionless(Protocol):
+    """The clients that C has admitted, and that have no session yet (front/session/sessionless.py)."""
+
+    def when_opened(self, number: int, callback: Callable[[Any], None]) -> Callable[[], None]: ...
+    def maybe_admit(self, owner: Any, address: str, socket: int, tls: object, first: bytes) -> int: ...
+    def open_session(self, number: int) -> None: ...
+    def open_those_with_state(self) -> None: ...
+    def open_all(self) -> None: ...
+
+
 class Proof(Protocol):
     """The part of `RaftNode` that proves leadership: the lease and ReadIndex rounds."""
 
@@ -172,6 +182,7 @@ class NativePath:
         self.upstreams = MultiplexedUpstreams(io, host.now_us)
         self.users_without_transactions: frozenset[str] = frozenset()
         self.clients: dict[int, NativeClient] = {}  # by their ids in C
+        self.sessionless: Sessionless | None = None  # only at a node
         self.before_events = Subscribers[[int]]()  # gets the bytes that C holds (node/grace.py)
         self.on_woken = Subscribers[[]]()
         self._host = host
@@ -226,6 +237,11 @@ class NativePath:
     def serves(self) -> bool:
         return not (self.closed or self._policy.holds_commands)
 
+    @property
+    def admits_clients(self) -> bool:
+        """Whether C may admit clients and repeat their logins now, without a session."""
+        return self.sessionless is not None and self.serves and self.route is NativeRoute.PRIMARY
+
     def lose(self, why: str, undone: tuple[Offset, bytes] | None = None) -> None:
         """Close all lanes, fail their commands in flight, and handle all clients in Python again.
 
@@ -247,13 +263,14 @@ class NativePath:
     def _on_replies_lost(self, must_close: list[int]) -> None:
         self._report_lost_settings()
         for client in must_close:
+            self._ensure_session(client)
             if client in self.clients:
                 self.clients[client].on_replies_lost()
         self.wake()
 
     def _report_lost_settings(self) -> None:
         for client in self.core.take_settings_lost():
-            self._engine_host.on_settings_lost(self._session_of(client))
+            self._engine_host.on_settings_lost(self.session_of(client))
 
     def _on_lost(self) -> None:
         self._next_try_us = self._host.now_us() + RECONNECT_US
@@ -386,7 +403,7 @@ class NativePath:
         self._handle_client_events()
         if grown := self.core.take_grown():
             for client, held_bytes in grown:
-                self._host.memory_budget.on_native_growth(self._session_of(client), held_bytes)
+                self._host.memory_budget.on_native_growth(self.session_of(client), held_bytes)
             self._memory_limits = None  # C has subtracted the growth from them
             self._pass_memory_limits()
         if self.closed:
@@ -401,7 +418,7 @@ class NativePath:
             self._serve_lanes()
         if standing.has_slow:
             self._engine_host.on_slow(
-                [(self._session_of(client), raw) for client, raw in self.core.take_slow()]
+                [(self.session_of(client), raw) for client, raw in self.core.take_slow()]
             )
         if standing.has_strays:
             self._engine_host.on_stray_keys(self.core.take_strays())
@@ -455,6 +472,8 @@ class NativePath:
     def _handle_client_events(self) -> None:
         self.upstreams.handle_events()  # so that a session does not send commands on a lost upstream
         events = self.core.take_events()  # take the events first, so that later ones wake the loop again
+        for event in events:  # before any other work, because C no longer lists these clients as sessionless
+            self._ensure_session(event.client)
         self.before_events.notify(self.core.held_bytes())
         self.on_woken.notify()
         for number, has_input, backpressured, ended, lost in events:
@@ -473,10 +492,16 @@ class NativePath:
             self.before_events.notify(RESTORED_COMMAND_BYTES * len(state.queued or ()))
             self._report_lost_settings()
             connection = self.io.to_lane(state.socket) if state.lane else None
-            self._host.restore_client(self._session_of(client), state, connection)
+            self._host.restore_client(self.session_of(client), state, connection)
 
-    def _session_of(self, client: int) -> object:
-        """Return the session for a client ID of the C extension, or None if the client has disconnected."""
+    def _ensure_session(self, client: int) -> None:
+        if client not in self.clients and self.sessionless is not None:
+            self.sessionless.open_session(client)
+
+    def session_of(self, client: int) -> object:
+        """Return the session for a client ID of the C extension, or None if the client has disconnected. A
+        client that has no session gets one."""
+        self._ensure_session(client)
         return self.clients[client].session if client in self.clients else None
 
     def take_back(self, client: int) -> None:

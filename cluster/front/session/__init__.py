@@ -21,6 +21,8 @@ Each part owns its state, and uses only the parts above it in this table. Of the
 | `TransactionCommands` | the open `Transaction` |
 | `Dispatcher` | the choice among these handlers, and rejected commands |
 | `NativeLink` | the client's state on the native path |
+
+A primary's client has no session as long as C can serve it alone (sessionless.py).
 """
 
 HOLDS_SHARED_STATE = False  # in all modules of this package

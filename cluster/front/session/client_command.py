@@ -18,8 +18,9 @@ from azimuth.cluster.front.protocol.resp import (
     encode_verbatim,
     strict_integer,
 )
-from azimuth.cluster.front.session.client_list import ClientsView, Selection, merge_lines, own_lines
+from azimuth.cluster.front.session.client_list import ClientsView, Listed, Selection, merge_lines, own_lines
 from azimuth.cluster.front.session.client_list import describe as describe
+from azimuth.cluster.front.session.recorded_client import recorded_clients
 from azimuth.cluster.front.session.session import Session
 
 _NAME_BYTES: Final = bytes(range(33, 127))
@@ -45,7 +46,7 @@ def checked_name(name: bytes, what: str = "Client names") -> bytes:
 def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
     """Run CLIENT KILL with `address:port` or with filters. Filters skip the caller unless SKIPME is `no`."""
     if len(args) == 1:
-        found = [one for one in view.sessions.values() if one.address.encode() == args[0]]
+        found = _at_address(args[0], view)
         if not found:
             raise Err("No such client")
         _end(session, found)
@@ -58,7 +59,25 @@ def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
 def _chosen(session: Session, words: list[bytes], view: ClientsView) -> list[Session]:
     """Return all sessions of the clients that match the filters `words` of a CLIENT KILL."""
     clients = Selection(words, view, skip_me=True).own_clients(session)
-    return [link for links in clients.values() for link in links]
+    return _sessions_of([link for links in clients.values() for link in links], view)
+
+
+def _at_address(address: bytes, view: ClientsView) -> list[Session]:
+    connections: list[Listed] = [*recorded_clients(view.native_path), *view.sessions.values()]
+    return _sessions_of([one for one in connections if one.address.encode() == address], view)
+
+
+def _sessions_of(connections: list[Listed], view: ClientsView) -> list[Session]:
+    """Return the sessions of the `connections` that are still open, and create those that are missing."""
+    sessions = []
+    for one in connections:
+        if isinstance(one, Session):
+            sessions.append(one)
+        elif (path := view.native_path) is not None and isinstance(
+            new := path.session_of(one.number), Session
+        ):
+            sessions.append(new)
+    return sessions
 
 
 def _end(session: Session, ended: list[Session]) -> None:
@@ -78,13 +97,13 @@ def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tu
     Used when all nodes forward their clients' commands to the leader, so that the leader also knows the
     clients of other nodes.
     """
-    local_ids = {one.client_id for one in view.sessions.values()}
+    local_ids = {one.client_id for one in view.sessions.values()}  # other clients have no link to the leader
     if args[1].lower() == b"list":
         selection = Selection(args[2:], view, skip_me=False)
         merged = partial(merge_lines, own_lines(session, selection, view), local_ids, selection)
         return encode_command([*args[:2], *selection.link_words]), partial(change_text, change=merged)
     if len(args) == 3:
-        ended = [one for one in view.sessions.values() if one.address.encode() == args[2]]
+        ended = _at_address(args[2], view)
     else:
         ended = _chosen(session, args[2:], view)
     # The leader must not judge this node's clients by their links, which may be idle while they are not.

@@ -31,9 +31,9 @@ def links_by_client(sessions: Iterable[Session]) -> dict[int, list[Session]]:
     return found
 
 
-def client_counts(sessions: Iterable[Session]) -> dict[str, object]:
+def client_counts(sessions: Iterable[Session], without_session: int = 0) -> dict[str, object]:
     """Return the fields of INFO that count clients: in total, and for each forwarder."""
-    clients, tracking = Counter[bytes](), Counter[bytes]()
+    clients, tracking = Counter[bytes]({b"": without_session}), Counter[bytes]()
     for links in links_by_client(sessions).values():
         clients[links[0].farewell] += 1
         tracking[links[0].farewell] += any(link.tracking.is_on for link in links)

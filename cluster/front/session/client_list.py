@@ -9,12 +9,14 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import as_error_text
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.front.session.client_links import links_by_client
 from azimuth.cluster.front.session.memory_usage import memory_usage
+from azimuth.cluster.front.session.recorded_client import RecordedClient, recorded_clients
 from azimuth.cluster.front.session.session import Session
 
 _FLAGS: Final = b"OSMPxbtRBdcuAUreTIN"
@@ -22,6 +24,7 @@ _FLAGS: Final = b"OSMPxbtRBdcuAUreTIN"
 _TYPES: Final = ("normal", "pubsub", "master", "primary", "replica", "slave")
 _CAPABILITIES: Final = b"r"
 FILTER_WORK: Final = 4  # per client (front/engine/work_budget.py)
+RECORD_WORK: Final = 30  # to read the record of a client without a session
 LINE_WORK: Final = 50
 # How the numbers of a client's connections are combined. Other fields come from the first connection.
 _COMBINED: Final[dict[bytes, Callable[[Iterable[int]], int]]] = {
@@ -47,17 +50,48 @@ class ClientsView(Protocol):
         """The number of databases that a client may select."""
         ...
 
+    @property
+    def native_path(self) -> NativePath | None: ...
     def now_us(self) -> int: ...
     def may_have_user(self, name: str) -> bool:
         """Return False if the cluster is known to have no user `name`."""
         ...
 
 
-def describe(session: Session, view: ClientsView, asker: Session | None = None) -> bytes:
-    """Return the session's line of CLIENT LIST."""
-    subscriptions = session.subscriptions
-    usage, transaction = session.usage(), session.transactions.current
-    channels, patterns, shard_channels = (0, 0, 0) if subscriptions is None else subscriptions.counts
+Listed = Session | RecordedClient
+
+
+class _Resources(NamedTuple):
+    """The fields of a line that show what a client holds."""
+
+    held_bytes: int
+    unsent_bytes: int
+    unparsed_bytes: int = 0
+    subscriptions: tuple[int, int, int] = (0, 0, 0)  # channels, patterns and shard channels
+    queued: int = -1
+    watched: int = 0
+    redirects_to: int = -1
+
+
+def _resources_of(client: Listed) -> _Resources:
+    if isinstance(client, RecordedClient):
+        return _Resources(client.held_bytes, client.unsent_bytes)
+    subscriptions, transaction = client.subscriptions, client.transactions.current
+    return _Resources(
+        unsent_bytes=client.output.send_progress().unsent,
+        held_bytes=memory_usage(client).held_bytes,
+        unparsed_bytes=client.input.buffered,
+        subscriptions=(0, 0, 0) if subscriptions is None else subscriptions.counts,
+        queued=client.native.status.queued if transaction is None else len(transaction.queued),
+        watched=client.watched,
+        redirects_to=client.tracking.redirects_to,
+    )
+
+
+def describe(session: Listed, view: ClientsView, asker: Session | None = None) -> bytes:
+    """Return the line of CLIENT LIST for one connection."""
+    usage, resources = session.usage(), _resources_of(session)
+    channels, patterns, shard_channels = resources.subscriptions
     fields = {
         "id": session.client_id,
         "addr": session.address,
@@ -72,9 +106,9 @@ def describe(session: Session, view: ClientsView, asker: Session | None = None) 
         "sub": channels,
         "psub": patterns,
         "ssub": shard_channels,
-        "multi": session.native.status.queued if transaction is None else len(transaction.queued),
-        "watch": session.watched,
-        "qbuf": session.input.buffered,
+        "multi": resources.queued,
+        "watch": resources.watched,
+        "qbuf": resources.unparsed_bytes,
         "qbuf-free": 0,
         "argv-mem": 0,
         "multi-mem": 0,
@@ -82,12 +116,12 @@ def describe(session: Session, view: ClientsView, asker: Session | None = None) 
         "rbp": 0,
         "obl": 0,
         "oll": 0,
-        "omem": session.output.send_progress().unsent,
-        "tot-mem": memory_usage(session).held_bytes,
+        "omem": resources.unsent_bytes,
+        "tot-mem": resources.held_bytes,
         "events": "r",
         "cmd": usage.last_command or "NULL",
         "user": session.user,
-        "redir": session.tracking.redirects_to,
+        "redir": resources.redirects_to,
         "resp": session.protocol,
         "lib-name": _library(session, b"lib-name"),
         "lib-ver": _library(session, b"lib-ver"),
@@ -98,14 +132,14 @@ def describe(session: Session, view: ClientsView, asker: Session | None = None) 
     return " ".join(f"{name}={value}" for name, value in fields.items()).encode()
 
 
-def _library(session: Session, field: bytes) -> str:
+def _library(session: Listed, field: bytes) -> str:
     return session.library.get(field, b"").decode(errors="replace")
 
 
 # -- filters of CLIENT LIST and KILL --------------------------------------------------------------------
 
 # A filter runs once for each client, so its work must not grow with the size of its argument.
-Matches = Callable[[Session], bool]
+Matches = Callable[[Listed], bool]
 
 
 class _Activity(NamedTuple):
@@ -170,7 +204,7 @@ def _by_type(value: bytes) -> MatchesActivity:
     return lambda one: "S" not in one.flags and ("pubsub" if "P" in one.flags else "normal") == kind
 
 
-def _by_text(text_of: Callable[[Session, ClientsView], str]) -> Callable[[bytes, ClientsView], Matches]:
+def _by_text(text_of: Callable[[Listed, ClientsView], str]) -> Callable[[bytes, ClientsView], Matches]:
     """Return a filter that compares a text. An empty value does not match the clients that lack the text."""
 
     def create_filter(value: bytes, view: ClientsView) -> Matches:
@@ -261,13 +295,17 @@ class Selection:
         else:
             raise Err("syntax error")
 
-    def own_clients(self, caller: Session) -> dict[int, list[Session]]:
-        """Return the sessions of the matching clients of this node or router, by client ID."""
+    def own_clients(self, caller: Session) -> dict[int, Sequence[Listed]]:
+        """Return the connections of the matching clients of this node or router, by client ID."""
         view, ids, filters = self._view, self._ids, self._filters.values()
-        view.turns.spend(FILTER_WORK * len(view.sessions))
+        clients: dict[int, Sequence[Listed]] = {
+            one.client_id: [one] for one in recorded_clients(view.native_path)
+        }
+        view.turns.spend(FILTER_WORK * len(view.sessions) + RECORD_WORK * len(clients))
+        clients.update(links_by_client(view.sessions.values()))
         return {
             number: links
-            for number, links in sorted(links_by_client(view.sessions.values()).items())
+            for number, links in sorted(clients.items())
             if (number != caller.client_id or not self._skips_caller)
             and (b"ID" not in ids or number in ids[b"ID"])
             and number not in ids.get(b"NOT-ID", ())
@@ -286,7 +324,7 @@ class Selection:
         return all(matches(activity) for matches in self._activity_filters.values())
 
 
-def _activity_of(links: Sequence[Session], now_us: int) -> _Activity:
+def _activity_of(links: Sequence[Listed], now_us: int) -> _Activity:
     return _Activity(
         _all_flags("".join(link.flags for link in links)),
         (now_us - min(link.since_us for link in links)) // 1_000_000,

@@ -3,15 +3,12 @@
 The native path owns the socket, and the session receives only the input that needs Python (native_client.py).
 """
 
-from typing import Final, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
-from azimuth.cluster.front.engine.native_core import CachedReply, ClientMemory, ClientProfile, ClientStatus
+from azimuth.cluster.front.engine.client_record import RecordFields
+from azimuth.cluster.front.engine.native_admission import RecordChange, SessionlessClient
+from azimuth.cluster.front.engine.native_core import ClientMemory, ClientProfile, ClientStatus
 from azimuth.cluster.front.engine.native_path import NativePath
-
-NAME_COMMANDS: Final = frozenset({"client|setinfo", "client|setname"})
-# C may repeat the reply to these. It depends only on the arguments and the user, and a repetition changes
-# nothing but the client's names: SELECT is cached for the database that it has selected.
-CACHED_COMMANDS: Final = NAME_COMMANDS | {"ping", "select"}
 
 
 class Usage(NamedTuple):
@@ -37,6 +34,13 @@ class NativeLink:
         self._client = client
         self.client_id = 0  # set once the native path has the socket
         self._profile = ClientProfile()  # the one that C has
+
+    def attach(self, number: int, client: SessionlessClient) -> None:
+        """Link the session to the client with the id `number`, which C has served without a session."""
+        self.client_id = number
+        self._profile = ClientProfile(
+            client.greeting, may_not_transact=client.may_not_transact, needs_login=not client.user
+        )
 
     @property
     def can_take_back(self) -> bool:
@@ -82,11 +86,15 @@ class NativeLink:
             return ClientMemory()
         return self._native_path.core.measure_memory(self.client_id)
 
+    @property
+    def _may_not_transact(self) -> bool:
+        assert self._native_path is not None
+        return self._client.user in self._native_path.users_without_transactions
+
     def set_profile(self, profile: ClientProfile) -> None:
         """Pass the client's settings to the native path, before the client switches to it."""
         assert self._native_path is not None
-        is_denied = self._client.user in self._native_path.users_without_transactions
-        profile = profile._replace(may_not_transact=is_denied)
+        profile = profile._replace(may_not_transact=self._may_not_transact, needs_login=not self._client.user)
         if profile != self._profile:
             self._profile = profile
             self._native_path.core.introduce(self.client_id, profile)
@@ -96,17 +104,15 @@ class NativeLink:
         if self._native_path is not None and self.client_id:
             self.set_profile(self._profile)
 
-    def cache_reply(self, name: str, greeting: bytes, command: bytes, reply: bytes) -> None:
-        """Let C give `reply` to all clients with this `greeting` that send the same `command`."""
-        if self._native_path is not None and self._native_path.serves:
-            cached = CachedReply(name, greeting, command, reply, sets_name=name in NAME_COMMANDS)
-            self._native_path.core.cache_reply(cached)
+    def switch_to(self, fields: RecordFields, greeting: bytes) -> RecordChange:
+        """Return the change that sets `fields`, and gives a client this one's user and its `greeting`."""
+        return RecordChange(fields, greeting, self._may_not_transact)
 
-    def take_name_commands(self) -> list[list[bytes]]:
-        """Remove and return the CLIENT SETNAME and SETINFO commands that C has answered, oldest first."""
+    def take_record_fields(self) -> RecordFields | None:
+        """Remove and return the fields that C has set by repeating a command, or None if there are none."""
         if self._native_path is None or not self.client_id:
-            return []
-        return self._native_path.core.take_name_commands(self.client_id)
+            return None
+        return self._native_path.core.take_record_fields(self.client_id)
 
     def begin_unblock(self) -> int:
         """Record that the node is about to interrupt the client's blocking command in C. Returns the client

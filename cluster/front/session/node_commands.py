@@ -11,6 +11,7 @@ from functools import partial
 from azimuth.cluster.errors import Err, Loading, NoAuth, NoPermission, ReadOnly, ReplyError
 from azimuth.cluster.front.commands.changed_keys import parse_since
 from azimuth.cluster.front.commands.wait import replica_error, wanted
+from azimuth.cluster.front.engine.client_record import ClientRecord
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.identity import CONFIRMED
 from azimuth.cluster.front.engine.opening import Opening
@@ -18,9 +19,9 @@ from azimuth.cluster.front.engine.reply_rewriting import is_busy
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk
+from azimuth.cluster.front.session.cached_replies import CACHED_COMMANDS
 from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.lane_selector import LaneSelector
-from azimuth.cluster.front.session.native_link import CACHED_COMMANDS
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.reply_queue import BlockingCommand, Effect
 from azimuth.cluster.front.session.sender import Sender
@@ -45,10 +46,10 @@ class NodeCommands:
         subscriber: Subscriber,
         state_change: StateChange,
         answer: Callable[[CommandSpec, list[bytes]], bytes],
-        cache_reply: Callable[[str, bytes, bytes], None],
+        cache_reply: Callable[[str, Command, bytes, ClientRecord], None],
     ) -> None:
         """Create the handler. `answer(spec, args)` computes a command's reply, or raises ReplyError.
-        `cache_reply(name, command, reply)` lets the native path repeat a reply."""
+        `cache_reply(name, command, reply, record_before)` lets the native path repeat a command."""
         self._client = client
         self._host = host
         self._pipeline = pipeline
@@ -105,9 +106,10 @@ class NodeCommands:
         if spec.name == "ping" and self._maybe_ping_engine(command, spec):
             return
         pipeline.end_wait()
+        record_before = self._client.record
         reply = self.reply_to(command, spec)
         if spec.full_name in CACHED_COMMANDS and reply[:1] != b"-" and not self._subscriber.is_restricted:
-            self._cache_reply(spec.full_name, command.raw, reply)
+            self._cache_reply(spec.full_name, command, reply, record_before)
         pipeline.replies.add_reply(reply)
         if spec.name == "quit" or self._closes_after_reply:
             pipeline.close_when_drained()

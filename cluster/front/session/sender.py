@@ -266,6 +266,9 @@ class Sender:
         number = strict_integer(command.args[redirect_at(command.args) + 1])
         if number is None:
             raise Err("value is not an integer or out of range")
+        native_path = self._host.native_path
+        if number not in self._host.sessions and native_path and native_path.sessionless is not None:
+            native_path.sessionless.open_all()
         listener = self._host.sessions.get(number)
         if listener is None:
             raise Err("The client ID you want redirect to does not exist")

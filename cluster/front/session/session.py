@@ -20,12 +20,14 @@ from azimuth.cluster.front.engine.close_reasons import LOST_TOO_OFTEN, CloseReas
 from azimuth.cluster.front.engine.forwarding import OtherNode, returned_reply
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, FlowControl, MemoryMeter
-from azimuth.cluster.front.engine.native_core import ClientProfile
+from azimuth.cluster.front.engine.native_admission import RecordChange
+from azimuth.cluster.front.engine.native_core import CachedReply, ClientProfile
 from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, greeting
 from azimuth.cluster.front.engine.pubsub import Subscriptions
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX, Command
 from azimuth.cluster.front.session.blocking_timeout import BlockingTimeout
+from azimuth.cluster.front.session.cached_replies import SWITCHING_COMMANDS, fields_set_by, without_client_id
 from azimuth.cluster.front.session.closing import Closing
 from azimuth.cluster.front.session.command_queue import CommandQueue
 from azimuth.cluster.front.session.dispatcher import Dispatcher
@@ -189,33 +191,30 @@ class Session:
     @property
     def name(self) -> bytes:
         """The name from CLIENT SETNAME."""
-        self._apply_name_commands()
+        self._read_names_from_c()
         return self.record.name
 
     @name.setter
     def name(self, name: bytes) -> None:
-        self._apply_name_commands()
+        self._read_names_from_c()
         self.change_record(replace(self.record, name=name))
 
     @property
     def library(self) -> Mapping[bytes, bytes]:
         """The fields from CLIENT SETINFO."""
-        self._apply_name_commands()
+        self._read_names_from_c()
         return self.record.library
 
     @library.setter
     def library(self, library: Mapping[bytes, bytes]) -> None:
-        self._apply_name_commands()
+        self._read_names_from_c()
         self.change_record(replace(self.record, library=library))
 
-    def _apply_name_commands(self) -> None:
-        """Apply the CLIENT SETNAME and SETINFO commands that the native path has answered from its cache. It
-        does so only while the client has no connection to another node."""
-        for _, subcommand, *args in self.native.take_name_commands():
-            if subcommand.lower() == b"setname":
-                self.record = replace(self.record, name=args[0])
-            else:
-                self.record = replace(self.record, library={**self.record.library, args[0].lower(): args[1]})
+    def _read_names_from_c(self) -> None:
+        """Apply the names that C has set by repeating CLIENT SETNAME and SETINFO. It does so only while the
+        client has no connection to another node."""
+        if (fields := self.native.take_record_fields()) is not None:
+            self.record = self.record.with_fields(fields)
 
     def change_record(self, record: ClientRecord) -> None:
         """Replace the client's record after a command has succeeded, and update its connections. No command
@@ -449,21 +448,44 @@ class Session:
         lane = self.lanes.dedicated if self.lanes.is_at_leader else None
         forwards = lane is not None and self.lanes.leader_agrees and not lane.busy
         is_restricted = self.subscriber.is_restricted
-        profile = ClientProfile(self._greeting, self.readonly, self.accepts_indoubt, is_restricted, forwards)
+        profile = ClientProfile(self.greeting, self.readonly, self.accepts_indoubt, is_restricted, forwards)
         key = b"" if (binding := self.pipeline.binding) is None else binding.key
         self.native.set_profile(profile._replace(is_forwarded=bool(self.farewell), session_key=key))
         if self.lanes.has_settings:
             self.native.adopt_lane(*self.lanes.detach())
 
     @property
-    def _greeting(self) -> bytes:
+    def greeting(self) -> bytes:
+        """The commands that give a new lane this client's database, user and RESP version."""
+        return self._greeting_for(self.record)
+
+    def _greeting_for(self, record: ClientRecord) -> bytes:
         node = self._host.engine_host
         return greeting(
-            self.protocol, None if node is None else node.users.engine_user(self.user), self.database
+            record.protocol, None if node is None else node.users.engine_user(record.user), record.database
         )
 
-    def _cache_reply(self, name: str, command: bytes, reply: bytes) -> None:
-        self.native.cache_reply(name, self._greeting, command, reply)
+    def _cache_reply(self, name: str, command: Command, reply: bytes, before: ClientRecord) -> None:
+        """Let C repeat a command of `CACHED_COMMANDS`, which has succeeded for the record `before`."""
+        native_path = self._host.native_path
+        if native_path is None or not native_path.serves:
+            return
+        fields = fields_set_by(name, command.args, self.record)
+        cached = CachedReply(name, self.greeting, command.raw, reply)
+        if name == "select":  # its repetition changes nothing, so C may also answer a client with a session
+            native_path.core.cache_reply(cached)
+        if name not in SWITCHING_COMMANDS:
+            native_path.core.cache_reply(cached._replace(change=RecordChange(fields)))
+        elif (
+            native_path.admits_clients
+            and not self.login_ends_us
+            and (name != "select" or before.database != self.database)
+        ):
+            reply, id_at = without_client_id(reply, self.id) if name == "hello" else (reply, 0)
+            change = self.native.switch_to(fields, self.greeting)
+            native_path.core.cache_reply(
+                CachedReply(name, self._greeting_for(before), command.raw, reply, change, id_at)
+            )
 
     def return_to_native_path(self) -> None:
         """Switch to the native path now if that is possible, instead of at the client's next input."""

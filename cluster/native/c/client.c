@@ -71,7 +71,7 @@ void client_close(Front *front, Client *client) {
     buffer_free(&client->out);
     buffer_free(&client->greeting);
     buffer_free(&client->cached_replies);
-    buffer_free(&client->name_commands);
+    client_record_free(&client->record);
     buffer_free(&client->transaction.commands);
     buffer_free(&client->watch.commands);
 }

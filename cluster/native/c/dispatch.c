@@ -31,7 +31,7 @@ static bool has_python_option(const Request *request) {
 HandoffReason classify_request(Front *front, const Client *client, Request *request) {
     int count = request->count;
     const CommandSpec *spec = request->spec = table_find(&front->table, request->args, count);
-    if (spec == NULL || spec->kind == KIND_PYTHON)
+    if (spec == NULL || spec->kind == KIND_PYTHON || client->needs_login)
         return REASON_COMMAND;
     if ((spec->arity > 0 ? count != spec->arity : count < -spec->arity) || has_python_option(request))
         return REASON_ARGUMENTS;
@@ -142,6 +142,8 @@ static bool take_command(Front *front, Client *client) {
         reason = REASON_SIZE;
     else if (length == INCOMPLETE && request.bytes.size >= LARGE_REPLY_BYTES && memory_is_short(front))
         reason = REASON_BACKLOG;
+    else if (length == INCOMPLETE && request.bytes.size > 0 && client->needs_login)
+        reason = REASON_PROTOCOL; /* Python has the stricter limits that apply before a login */
     else if (length == INCOMPLETE && !client->ended)
         return false;
     else if (length == INCOMPLETE)

@@ -2,8 +2,10 @@
 
 #include "front.h"
 
-/* Limits for each client. Beyond them, its next command goes to Python. */
-enum { WAITING_BYTES_MAX = 4 << 10, NAME_COMMANDS_BYTES_MAX = 1 << 10 };
+#include <inttypes.h>
+#include <stdio.h>
+
+enum { WAITING_BYTES_MAX = 4 << 10 }; /* for each client; beyond it, the next command goes to Python */
 
 /* The header of a reply in `Client.cached_replies`. */
 typedef struct {
@@ -11,18 +13,76 @@ typedef struct {
     size_t size;
 } WaitingReply;
 
-static bool is_equal(Slice one, Slice other) {
-    return one.size == other.size && memcmp(one.data, other.data, one.size) == 0;
-}
-
 CachedReply *reply_cache_place(ReplyCache *cache, Slice greeting, Slice command) {
     uint64_t hash = key_hash(command.data, command.size) + 31 * key_hash(greeting.data, greeting.size);
     for (size_t place = hash >> 16;; place++) {
         CachedReply *cached = &cache->places[place % CACHED_REPLIES_MAX];
         if (cached->spec == NULL ||
-            (is_equal(cached->command, command) && is_equal(cached->greeting, greeting)))
+            (slices_are_equal(cached->command, command) && slices_are_equal(cached->greeting, greeting)))
             return cached;
     }
+}
+
+/* Return the entry for an AUTH or HELLO, or NULL. The time does not depend on how much of a password matches.
+ */
+static CachedReply *find_login(ReplyCache *cache, Slice greeting, Slice command) {
+    char padded[CACHED_COMMAND_BYTES_MAX] = {0};
+    CachedReply *found = NULL;
+    memcpy(padded, command.data, command.size);
+    for (CachedReply *cached = cache->logins; cached < cache->logins + cache->logins_count; cached++) {
+        volatile uint8_t difference = cached->command.size != command.size; /* so the loop cannot end early */
+        for (size_t at = 0; at < cached->command.size; at++)
+            difference |= (uint8_t)(cached->command.data[at] ^ padded[at]);
+        if (difference == 0 && slices_are_equal(cached->greeting, greeting))
+            found = cached;
+    }
+    return found;
+}
+
+static CachedReply *find_reply(ReplyCache *cache, Slice greeting, const Request *request) {
+    if (request->count > 0 && (slice_is(request->args[0], "auth") || slice_is(request->args[0], "hello")))
+        return find_login(cache, greeting, request->bytes);
+    CachedReply *cached = reply_cache_place(cache, greeting, request->bytes);
+    return cached->spec != NULL ? cached : NULL;
+}
+
+static bool sets_any_field(const RecordChange *change) {
+    for (int field = 0; field < CLIENT_FIELDS; field++)
+        if (change->fields[field].data != NULL)
+            return true;
+    return false;
+}
+
+/* Return whether C can repeat a command with the effect `change` for this client now. */
+static bool may_apply_change(const Client *client, const RecordChange *change) {
+    if (client->needs_login && change->fields[FIELD_PASSWORD].data == NULL)
+        return false;
+    if (change->greeting.data != NULL) /* a session would have to change its own connections too */
+        return client->lacks_session && client->inflight == 0 && !client_needs_session(client);
+    /* The leader must learn a new name. Forwarded reads may be sent again, which would reorder replies. */
+    bool has_upstream = client->upstreams[UPSTREAM_COMMANDS] != NULL || client->sharded.links_count > 0;
+    return !has_upstream || (client->inflight == 0 && !sets_any_field(change));
+}
+
+void client_apply_change(Client *client, const RecordChange *change) {
+    client_record_set_fields(&client->record, change);
+    client->record.logins += change->fields[FIELD_PASSWORD].data != NULL;
+    if (change->fields[FIELD_USER].data != NULL)
+        client->needs_login = change->fields[FIELD_USER].size == 0;
+    if (change->greeting.data != NULL) {
+        buffer_clear(&client->greeting);
+        append_slice(&client->greeting, change->greeting);
+        client->may_not_transact = change->may_not_transact;
+        client->shared_lane = 0;
+    }
+}
+
+static void send_with_client_id(Front *front, Client *client, const CachedReply *cached) {
+    char line[32];
+    int size = snprintf(line, sizeof line, ":%" PRIu64 "\r\n", client->record.id);
+    client_send(front, client, cached->reply.data, cached->id_at);
+    client_send(front, client, line, (size_t)size);
+    client_send(front, client, cached->reply.data + cached->id_at, cached->reply.size - cached->id_at);
 }
 
 /* Return whether the node and the client are in the state in which Python gave the cached replies. */
@@ -39,17 +99,16 @@ static bool may_use_cache(const Front *front, const Client *client) {
 bool maybe_answer_from_cache(Front *front, Client *client, Request *request) {
     if (request->bytes.size > CACHED_COMMAND_BYTES_MAX || !may_use_cache(front, client))
         return false;
-    CachedReply *cached = reply_cache_place(&front->cache, buffer_slice(&client->greeting), request->bytes);
-    if (cached->spec == NULL || buffer_size(&client->cached_replies) > WAITING_BYTES_MAX ||
-        (cached->sets_name && buffer_size(&client->name_commands) > NAME_COMMANDS_BYTES_MAX))
+    CachedReply *cached = find_reply(&front->cache, buffer_slice(&client->greeting), request);
+    if (cached == NULL || buffer_size(&client->cached_replies) > WAITING_BYTES_MAX ||
+        !may_apply_change(client, &cached->change))
         return false;
-    /* The leader must learn a new name. Forwarded reads may be sent again, which would reorder replies. */
-    bool has_upstream = client->upstreams[UPSTREAM_COMMANDS] != NULL || client->sharded.links_count > 0;
-    if (has_upstream && (cached->sets_name || client->inflight > 0))
-        return false;
-    if (cached->sets_name)
-        append_slice(&client->name_commands, request->bytes);
-    if (client->inflight == 0) {
+    client_apply_change(client, &cached->change);
+    if (cached->id_at > 0) {
+        INVARIANT(client->lacks_session && client->inflight == 0,
+                  "C knows the id, and need not delay the reply");
+        send_with_client_id(front, client, cached);
+    } else if (client->inflight == 0) {
         client_send(front, client, cached->reply.data, cached->reply.size);
     } else {
         WaitingReply waiting = {client->answered + client->inflight, cached->reply.size};

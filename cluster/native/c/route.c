@@ -14,7 +14,7 @@ static bool runs_on_replica(const Client *client, const Request *request) {
 }
 
 HandoffReason route_request(const Front *front, const Client *client, const Request *request) {
-    if (front->route == ROUTE_NONE || front->broken)
+    if (front->route == ROUTE_NONE || front->broken || (client->lacks_session && front->route != ROUTE_PRIMARY))
         return REASON_UNAVAILABLE;
     if (front->policy.holds_commands)
         return REASON_HELD;

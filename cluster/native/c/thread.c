@@ -165,6 +165,10 @@ static void serve_client(DataThread *thread, Client *client) {
     front_take_commands(&thread->front, client);
     client_compact_input(&thread->front, client);
     send_replies(thread, client);
+    if (acceptor_maybe_close(thread, client))
+        return;
+    if (client->lacks_session && client_needs_session(client))
+        note(thread, client);
     bool has_input = unannounced_size(client) > 0 || buffer_size(&client->sharded.returned) > 0;
     if (client->holder == HANDED_OFF && !client->python_notified && (has_input || client->ended))
         note(thread, client);
@@ -369,8 +373,10 @@ static void take_events(DataThread *thread, const struct pollfd *watched) {
         Client *client = client_find(&thread->front, events[i].data.u64);
         if (client != NULL)
             on_client(thread, client, events[i].events);
-        else
+        else if (events[i].data.u64 != LISTENER_ID)
             proxy_on_event(&thread->proxy, &thread->front, events[i].data.u64, events[i].events);
+        else if (!acceptor_turn(thread))
+            wake_python(thread);
     }
     uint32_t stream_events;
     for (Client *client; (client = proxy_next_client(&thread->proxy, &thread->front, &stream_events)) != NULL;)

@@ -76,6 +76,9 @@ int key_slot(const char *key, size_t size); /* must match cluster/shard/routing/
 
 /* Return whether `text` equals `word` in any letter case. `word` must be in lower case. */
 bool slice_is(Slice text, const char *word);
+static inline bool slices_are_equal(Slice one, Slice other) {
+    return one.size == other.size && memcmp(one.data, other.data, one.size) == 0;
+}
 static inline bool starts_with(Slice text, const char *start) {
     return text.size >= strlen(start) && memcmp(text.data, start, strlen(start)) == 0;
 }

@@ -9,6 +9,7 @@
 #pragma once
 
 #include "buffer_limits.h"
+#include "client_record.h"
 #include "commands.h"
 #include "ledger.h"
 #include "sharding.h"
@@ -114,7 +115,10 @@ typedef struct {
     Buffer input;         /* starts with the first command that was not accepted, or with the blocking command */
     size_t announced;     /* the bytes at the start of `input` that Python knows of and may borrow */
     Buffer out;           /* unsent replies */
-    /* Set by Python: */
+    ClientRecord record;
+    bool lacks_session; /* C has admitted the client, and Python does not know it yet (admission.h) */
+    /* Set by Python, or by a cached command: */
+    bool needs_login; /* the client may run nothing but a cached login */
     Buffer greeting; /* the commands that give a new lane this client's database, user and RESP version */
     bool readonly;   /* the client has sent READONLY */
     bool accepts_indoubt;
@@ -139,7 +143,6 @@ typedef struct {
     LargeRequest large;
     /* See reply_cache.c: */
     Buffer cached_replies; /* those that wait for the replies to commands in flight */
-    Buffer name_commands;  /* CLIENT SETNAME and SETINFO that are answered, until Python applies them */
     /* See client_memory.c: */
     size_t reply_bytes;    /* of large replies that are still in a lane */
     size_t reported_bytes; /* the client's memory as Python last learnt it */

@@ -12,14 +12,16 @@
 
    On a follower of a plain cluster, forward.c replaces steps 3 to 5. pubsub.c delivers messages (forward.h).
    At a router in front of a sharded cluster, sharding.c chooses the connection for forward.c.
-   reply_cache.c answers commands such as PING without the engine. completions.c and ledger.c record the replies to
-   forwarded commands, so that they can be settled after a failover.
+   reply_cache.c answers commands such as PING and AUTH without the engine. completions.c and ledger.c record the replies
+   to forwarded commands, so that they can be settled after a failover. admission.c opens and closes clients that need no
+   Python session.
 
    The Python path is the specification: cluster/front/session/, cluster/front/engine/lane.py and
    cluster/shard/gate.py explain the rules. */
 
 #pragma once
 
+#include "admission.h"
 #include "lane.h"
 #include "reply_cache.h"
 #include "scripts.h"
@@ -75,6 +77,7 @@ typedef struct {
     CommandTable table;
     ScriptTable scripts;
     ReplyCache cache;
+    Admission admission;
     Policy policy;
     MemoryLimits memory_limits;
     MemoryUse memory_use;
@@ -84,7 +87,9 @@ typedef struct {
     bool broken; /* a shared lane has failed: Python must close all lanes */
     /* Clients and lanes are indexed by the low 32 bits of their id. The high bits differ each time an index is used. */
     Client **clients;
-    uint32_t clients_capacity;
+    uint32_t clients_capacity, clients_count, clients_opened;
+    Buffer free_client_places; /* the free indexes of `clients` */
+    Buffer departed;           /* closed clients to which a reply may still point, as `Client *` items */
     Buffer lanes;       /* `Lane *` items; NULL at a free index */
     Buffer free_places; /* the free indexes of `lanes` */
     Buffer shared;      /* the shared lanes, as `Lane *` items */
@@ -142,6 +147,21 @@ typedef struct {
 
 static inline bool is_forwarder(const Front *front) { return front->route == ROUTE_LEADER || front->route == ROUTE_SHARDS; }
 static inline bool has_slot(const uint8_t *bitmap, int slot) { return bitmap[slot / 8] >> (slot % 8) & 1; }
+
+/* -- client_table.c -- */
+Client *client_allocate(Front *front);             /* returns a client without a socket */
+void client_release(Front *front, Client *client); /* after `client_close`; frees it once no reply points to it */
+void front_free_clients(Front *front);             /* after all clients are released, and all lanes are closed */
+
+/* -- admission.c -- */
+Client *admission_open(Front *front, Slice address);    /* returns NULL if Python must decide on this host:port */
+void admission_hand_over(Front *front, Client *client); /* records that Python gives the client a session */
+bool client_needs_session(const Client *client);        /* whether it has state on which Python may have to act */
+bool admission_may_close(const Front *front, const Client *client); /* whether it has left, and needs no Python */
+void admission_close(Front *front, Client *client);                 /* also releases the client */
+void admission_find(const Front *front, SessionlessFilter filter, Buffer *ids); /* appends the clients' ids */
+uint32_t admission_count_from(const Front *front, Slice host);
+SessionlessTotals admission_totals(const Front *front); /* with the bytes of the open clients too */
 
 /* -- client.c -- */
 Client *client_find(const Front *front, uint64_t id); /* returns NULL if the client is closed */
@@ -215,6 +235,7 @@ HandoffReason route_request(const Front *front, const Client *client, const Requ
 /* Answer a command that only Python implements, if its reply is cached. Returns whether it did, and then sets the
    request's `spec`. */
 bool maybe_answer_from_cache(Front *front, Client *client, Request *request);
+void client_apply_change(Client *client, const RecordChange *change);
 void send_cached_replies(Front *front, Client *client); /* sends those that no longer wait for an earlier reply */
 
 /* -- translation.c -- */

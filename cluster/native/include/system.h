@@ -37,6 +37,8 @@ enum { WRITE_DSYNC = 2 }; /* the value of RWF_DSYNC, which only Linux defines */
 /* Each entry behaves like the call of that name. One that the system lacks fails with ENOSYS. */
 typedef struct {
     int64_t (*boot_time_ns)(void);
+    /* Accepts a TCP client on a nonblocking socket, and writes its host:port to `address`. NULL in memory. */
+    int (*accept)(int listener, char *address, size_t size);
     ssize_t (*recv)(int socket, void *data, size_t size, int flags);
     ssize_t (*send)(int socket, const void *data, size_t size, int flags);
     int (*shutdown)(int socket, int how);

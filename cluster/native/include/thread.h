@@ -17,6 +17,17 @@
 #include "system.h"
 
 enum { WATCHED = 10, CALLS_NESTED_MAX = 16 };
+enum { LISTENER_ID = 1 }; /* in the clients' epoll set; the id of a client has high bits */
+
+/* The listening socket, while Python lets the data thread accept on it. The thread stops at the first client that it
+   cannot admit (admission.h), and at any error. */
+typedef struct {
+    bool runs;
+    int listener;
+    bool has_socket; /* Python must decide on the client with `socket` and `address` */
+    int socket;
+    char address[ADDRESS_BYTES_MAX];
+} Acceptor;
 
 typedef struct {
     SystemCalls *system;
@@ -28,6 +39,7 @@ typedef struct {
     int64_t due_us; /* 0 if no timer is pending */
     Front front;
     Proxy proxy;
+    Acceptor acceptor;
     pthread_mutex_t lock;
     pthread_mutex_t turnstile; /* Python holds this while it waits for `lock`, so the thread lets Python go first */
     bool runs, stops;
@@ -78,3 +90,10 @@ int thread_release_disk(DataThread *thread); /* see `disk_release` */
 /* Runs `log_turn` and passes the commit offset and lease to the front */
 void thread_turn_log(DataThread *thread, int64_t now_us);
 bool thread_log_needs_fetch(const DataThread *thread, int64_t now_us); /* whether Python should fetch the log's progress */
+
+/* -- acceptor.c; call these with the lock held -- */
+Client *acceptor_admit(DataThread *thread, Wire wire, Slice address); /* returns NULL if Python must decide */
+bool acceptor_maybe_close(DataThread *thread, Client *client); /* closes and frees it if it has left and has no session */
+bool acceptor_start(DataThread *thread, int listener);         /* returns false if epoll refuses the socket */
+void acceptor_stop(DataThread *thread);
+bool acceptor_turn(DataThread *thread); /* accepts some clients; returns false if Python must take the listener back */

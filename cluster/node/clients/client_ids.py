@@ -22,12 +22,14 @@ class ClientIds:
         self._in_use = in_use
         self._last = 0
 
-    def take(self) -> int:
-        """Return a new id that is greater than the earlier ones, and not in use."""
+    def take(self, reserve: Callable[[int], int] = int) -> int:
+        """Return a new id that is greater than the earlier ones, and not in use. If C also gives out ids,
+        `reserve(at_least)` must return the first one from `at_least` on that C will not use."""
         self._last += 1
         if self._node_number is not None:
             now = self._wall_ms() * IDS_PER_MS % (1 << TIME_BITS)
             self._last = max(self._last, self._node_number << TIME_BITS | now)
         while self._last in self._in_use:
             self._last += 1
+        self._last = reserve(self._last)
         return self._last

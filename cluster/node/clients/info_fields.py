@@ -13,6 +13,7 @@ from azimuth.cluster.front.commands.info import Answered, Counters, Rates
 from azimuth.cluster.front.engine.fallbacks import Fallbacks
 from azimuth.cluster.front.session.client_links import client_counts
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.sessionless import SessionlessClients
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
 
@@ -44,6 +45,7 @@ class Facts:
         self,
         context: NodeContext,
         sessions: Mapping[int, Session],
+        sessionless: SessionlessClients,
         pause: Pause,
         lanes: Lanes,
         memory_budget: MemoryBudget,
@@ -55,6 +57,7 @@ class Facts:
         self.fallbacks = Fallbacks()
         self._process_facts = process_facts
         self._sessions = sessions
+        self._sessionless = sessionless
         self._pause = pause
         self._memory_budget = memory_budget
         self._lanes = lanes
@@ -76,6 +79,15 @@ class Facts:
         """Return the number of client commands since startup, including those of closed connections."""
         parsed = sum(one.input.parsed for one in self._sessions.values())
         return self.totals.commands_of_closed + parsed + self._native_commands()
+
+    def connections_open(self) -> int:
+        """Return the number of client connections, with or without a session."""
+        return len(self._sessions) + len(self._sessionless)
+
+    def connections_received(self) -> int:
+        """Return the number of client connections since startup, with or without a session."""
+        in_c = self._sessionless.totals()
+        return self.totals.sessions_opened + in_c.open + in_c.closed
 
     def _native_commands(self) -> int:
         native_path = self._lanes.native_path
@@ -128,13 +140,15 @@ class Facts:
         """Return the current INFO fields about this node and its clients. They replace the engine's own
         values, because the engine does not see the real clients."""
         totals, context, spec = self.totals, self._context, self._context.spec
+        self._sessionless.open_those_with_state()
+        in_c = self._sessionless.totals()
         sessions, now_us = self._sessions.values(), context.host.now_us()
         special = [one.flags for one in sessions if not one.is_ordinary]
         usages = [session.usage() for session in sessions]
         unsent = (one.output.send_progress().unsent for one in sessions if one.output.is_backpressured)
         commands = self.commands_seen()
-        bytes_in = totals.bytes_in_of_closed + sum(usage.bytes_in for usage in usages)
-        bytes_out = totals.bytes_out_of_closed + sum(usage.bytes_out for usage in usages)
+        bytes_in = totals.bytes_in_of_closed + in_c.bytes_in + sum(usage.bytes_in for usage in usages)
+        bytes_out = totals.bytes_out_of_closed + in_c.bytes_out + sum(usage.bytes_out for usage in usages)
         uptime_s = (now_us - self._since_us) // 1_000_000
         paused_ms = max(0, self._pause.until_us - now_us) // 1000
         facts = {
@@ -148,7 +162,7 @@ class Facts:
             "total_net_output_bytes": bytes_out,
             **self._rates.since_last(now_us, commands, bytes_in, bytes_out),
             "rejected_connections": totals.sessions_refused,
-            **client_counts(sessions),
+            **client_counts(sessions, in_c.open),
             "maxclients": context.settings.sessions_max,
             "blocked_clients": sum("b" in flags for flags in special),
             "pubsub_clients": sum("P" in flags for flags in special),
@@ -156,7 +170,7 @@ class Facts:
             "paused_reason": "client_pause" if paused_ms else "none",
             "paused_actions": ("all" if self._pause.holds_reads else "write") if paused_ms else "none",
             "paused_timeout_milliseconds": paused_ms,
-            "total_connections_received": totals.sessions_opened,
+            "total_connections_received": self.connections_received(),
             "acl_access_denied_auth": context.users.logins_refused,
             "master_last_io_seconds_ago": -1 if context.raft.leader is None else 0,  # heartbeats, not pings
             "second_repl_offset": -1,

@@ -29,6 +29,7 @@ from azimuth.cluster.front.engine.forwarding import parse_introduction
 from azimuth.cluster.front.engine.lane import ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
 from azimuth.cluster.front.engine.message_batches import BatchSource
+from azimuth.cluster.front.engine.native_admission import SessionlessClient
 from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, Policy
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS, ROUTER_TOKEN_PREFIX, NodeTokens
@@ -51,6 +52,7 @@ from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.outage_wait import Outages
 from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.sessionless import SessionlessClients, continue_in
 from azimuth.cluster.node.applied_indexes import AppliedIndexes
 from azimuth.cluster.node.clients.availability import Availability
 from azimuth.cluster.node.clients.client_ids import ClientIds
@@ -175,7 +177,11 @@ class Clients(Part):
         )
         self.memory_budget = self.open_sessions.memory_budget
         self.connection_limit = self.open_sessions.connection_limit
-        self.info = Facts(context, sessions, self._pause, lanes, self.memory_budget, process_facts)
+        self.sessionless = SessionlessClients(turns, host.call_soon, self._open_session_for)
+        self.connection_limit.sessionless = self.sessionless
+        self.info = Facts(
+            context, sessions, self.sessionless, self._pause, lanes, self.memory_budget, process_facts
+        )
         self.errors = self.info.errors
         self._waiting = HeldClients(self._conditions)
         self._no_timeout_until_us = 0  # waiting commands do not time out while blocked clients are unblocked
@@ -234,12 +240,31 @@ class Clients(Part):
         contained error, and ClusterDown if this node was removed."""
         if self._context.roster.was_removed:
             raise ClusterDown("This node was removed from the cluster")
-        if crowded := self.connection_limit.check(address.rpartition(":")[0]):
+        host = address.rpartition(":")[0]
+        if crowded := self.connection_limit.check(host):
             self.info.totals.sessions_refused += 1
             raise Err(crowded)
-        session_id, limit = self._ids.take(), self._context.settings.command_bytes_max
+        session = self._add_session(self._ids.take(self.sessionless.reserve_id), transport, address)
+        if self.users.is_known:
+            self.sessionless.remember_host(session, self.connection_limit.unlimited_below(host))
+        return session
+
+    def _open_session_for(self, transport: Transport, client: SessionlessClient) -> Session:
+        """Create the session of a client that C has admitted. Raises Err after a contained error."""
+        is_taken = client.id in self.sessions  # by a forwarded client from an earlier run of this node
+        session_id = self._ids.take(self.sessionless.reserve_id) if is_taken else client.id
+        session = self._add_session(session_id, transport, client.address, client)
+        self.info.totals.commands_of_closed -= client.logins  # both C and the session have counted them
+        self._tickets.on_session_continued(session)
+        return session
+
+    def _add_session(
+        self, session_id: int, transport: Transport, address: str, admitted: SessionlessClient | None = None
+    ) -> Session:
         try:
-            session = Session(session_id, self, transport, address, limit)
+            session = Session(session_id, self, transport, address, self._context.settings.command_bytes_max)
+            if admitted is not None:
+                continue_in(session, admitted)
         except Exception as error:
             self.server_state.client_errors.record(error, session_id, address)
             raise Err("the connection could not be set up; see the node's log") from None
@@ -265,6 +290,7 @@ class Clients(Part):
         self._tickets.forget(session)
 
     def sweep(self) -> None:
+        self.sessionless.sweep(needs_all=self._idle_timeout_s > 0 or self._tickets.forwards_logins)
         self.open_sessions.sweep(self._check_login_expiry, self._idle_timeout_s)
         self._disconnect_legacy_introductions()
         self._follow_scripts()
@@ -281,6 +307,24 @@ class Clients(Part):
         if session.login_ends_us and self.now_us() > session.login_ends_us:
             session.give_up(CloseReason.ACCESS_ENDED)
 
+    def before_users_change(self) -> None:
+        """End the logins that C repeats, and let the clients that C has admitted get their tickets while
+        their passwords are still valid."""
+        self.sessionless.forget_decisions()
+        if self._tickets.forwards_logins:
+            self.sessionless.open_all()
+
+    def set_users_without_transactions(self, denied: frozenset[str]) -> None:
+        """Pass the users that lack MULTI, EXEC or UNWATCH to the native path, for all clients."""
+        native_path = self.native_path
+        if native_path is None or not (changed := denied ^ native_path.users_without_transactions):
+            return
+        native_path.users_without_transactions = denied
+        self.sessionless.forget_decisions()
+        self.sessionless.open_where(lambda client: client.user in changed)
+        for session in self.sessions.values():
+            session.native.on_users_changed()
+
     def disconnect_unauthorized(self, *, all_clients: bool) -> None:
         """Disconnect the clients whose ACL user may no longer log in.
 
@@ -288,6 +332,7 @@ class Clients(Part):
         existing connections would keep their old permissions.
         """
         users = self.users
+        self.sessionless.open_where(lambda client: all_clients or not users.may_stay(client.user))
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
             if all_clients or not users.may_stay(session.user):
@@ -300,6 +345,8 @@ class Clients(Part):
         def is_refused(address: str) -> bool:
             return may_not_stay(address.rpartition(":")[0])
 
+        self.sessionless.forget_decisions()
+        self.sessionless.open_where(lambda client: is_refused(client.address))
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
             if is_refused(session.address):
@@ -311,10 +358,12 @@ class Clients(Part):
         """Close each client's connection after its next reply, because this node is about to stop serving.
         This also applies to clients that connect later."""
         self._dismisses = True
+        self.sessionless.open_all()
         for session in self.sessions.values():
             session.pipeline.dismiss()
 
     def disconnect_all(self) -> None:
+        self.sessionless.open_all()
         self.open_sessions.disconnect_all()
 
     def monitor(self, session: Session) -> None:
@@ -461,6 +510,7 @@ class Clients(Part):
         return 0 if session is None else session.lanes.engine_client_id or session.native.status.engine_client
 
     def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        self.sessionless.open_those_with_state()
         lane = self.shared_lane(Route.PRIMARY if self.is_primary else Route.REPLICA, 2, session.user, 0)
         unblock(session, lane, self.sessions, self.replicas.reply_now, words, on_done)
 
@@ -771,6 +821,7 @@ class Clients(Part):
         """Interrupt blocking commands such as BLPOP before a planned failover or a slot migration. Otherwise
         their outcome would be unknown to the client. With `slots`, only the clients blocked on those slots
         are interrupted."""
+        self.sessionless.open_those_with_state()
         self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
         if slots is None:
             self._unblock_queue.start(lambda session: self._context.replica.draining_to is not None)
@@ -796,6 +847,7 @@ class Clients(Part):
         self._context.raft.reclaim_log()  # during a handoff, Python is not notified when replies are released
         lanes: list[Carries] = [*self.lanes.of_primary()]
         if self.native_path is not None and not self.native_path.closed:
+            self.sessionless.open_those_with_state()
             self.native_path.lose_watches(slots)
             lanes.append(self.native_path)
         for session in self.sessions.values():
@@ -820,6 +872,7 @@ class Clients(Part):
         """Create and return the native path, and use it from now on. The node's shard replica must exist."""
         native_path = make(NativeHost(self._context, self.lanes, self.cross_shard, self.memory_budget))
         self.lanes.native_path = native_path
+        self.sessionless.attach(native_path)
         self._context.script_cache.on_outdated.add(native_path.core.forget_scripts)
         if self.forwarder is not None:
             self.forwarder.upstreams = native_path.upstreams

@@ -217,16 +217,22 @@ class Tickets(Part):
     def on_login_changed(self, session: Session) -> None:
         """Drop the ticket of a session that has logged in or out. In a plain cluster, give it a new one."""
         self.forget(session)
-        if self._forwards_logins and session.credentials:
+        if self.forwards_logins and session.credentials:
+            self._grant_when_confirmed(session)
+
+    def on_session_continued(self, session: Session) -> None:
+        """Give a ticket to a client that C has logged in before it had a session, if it may be forwarded."""
+        if self.forwards_logins and session.user:
             self._grant_when_confirmed(session)
 
     @property
-    def _forwards_logins(self) -> bool:
+    def forwards_logins(self) -> bool:
+        """Whether this node's own clients need tickets, because it may have to forward their commands."""
         return self.is_enabled and not (self._context.cluster_enabled or self._context.users.is_open)
 
     def _grant_to_default_user(self) -> None:
         """Give tickets to the clients that have needed no login, in case `default` gets a password."""
-        if self._forwards_logins and self._context.users.first_user():
+        if self.forwards_logins and self._context.users.first_user():
             for session in self._sessions.values():
                 if session.user and not (session.credentials or session in self._held):
                     self._grant_when_confirmed(session)

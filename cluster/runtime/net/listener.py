@@ -15,7 +15,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
@@ -52,6 +52,20 @@ def cork(descriptor: int, corked: bool) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, corked)
 
 
+class OtherAcceptor(Protocol):
+    """A thread that can accept on a listening TCP socket, as long as it can admit the clients by itself."""
+
+    def maybe_start(self, listening: int, on_stopped: Callable[[], None]) -> bool:
+        """Begin to accept, and return whether that is possible. `on_stopped` is called when the thread has
+        met an error or a client that it cannot admit. The caller must then call `stop`."""
+        ...
+
+    def stop(self) -> tuple[int, str] | None:
+        """Stop accepting. Returns the descriptor and the host:port of a client that is accepted but not
+        admitted, or None."""
+        ...
+
+
 class Listener:
     """An accept loop on a listening socket, with optional TLS."""
 
@@ -62,8 +76,9 @@ class Listener:
         crowded: Callable[[str, int, int], str],
         context: Callable[[], ssl.SSLContext] | None,
         log: Log,
-        adopt: Callable[[socket.socket, str, Tls | None], None] | None = None,
+        adopt: Callable[[socket.socket, str, Tls | None], bool] | None = None,
         admits: Callable[[str], bool] = lambda host: True,
+        other: OtherAcceptor | None = None,
     ) -> None:
         """Start accepting connections on the socket `listening`, which `listen` has set up.
 
@@ -71,6 +86,7 @@ class Listener:
           it. `total` counts all TLS handshakes in progress, and `from_host` counts those from `host`.
         * `context()` returns the TLS context for the next connection.
         * `adopt(connection, address, tls)`, if given, takes over each accepted socket instead of asyncio.
+          It returns whether `other` could have admitted that client, and `other` then gets the socket.
         * `admits(host)` returns whether `host` is on the allowlist. Other hosts are disconnected immediately.
         """
         listening.setblocking(False)
@@ -81,6 +97,8 @@ class Listener:
         self._context = context
         self._adopt = adopt
         self._admits = admits
+        self._other = other
+        self._is_watching = False  # the event loop waits for connections
         self._log = log
         self.on_accept_failed = Subscribers[[]]()  # for lack of descriptors or memory, at each retry
         self._arriving: Counter[str] = Counter()
@@ -120,14 +138,32 @@ class Listener:
     def _watch(self) -> None:
         if self._listening.fileno() >= 0:
             self._loop.add_reader(self._listening.fileno(), self._on_readable)
+            self._is_watching = True
 
     def _unwatch(self) -> None:
+        self._is_watching = False
         if self._listening.fileno() >= 0:
             self._loop.remove_reader(self._listening.fileno())
+        if self._other is not None and (left := self._other.stop()) is not None:
+            host, _, port = left[1].rpartition(":")
+            self._take(socket.socket(fileno=left[0]), host, int(port))
 
     def _on_readable(self) -> None:
+        is_admitted_by_other = False
         for connection, address in self._accepted(ACCEPTED_A_ROUND):
-            self._take(connection, *address[:2])
+            is_admitted_by_other = self._take(connection, *address[:2])
+        if is_admitted_by_other and self._is_watching and self._other is not None:
+            self._hand_over(self._other)
+
+    def _hand_over(self, other: OtherAcceptor) -> None:
+        """Let `other` accept instead of the event loop."""
+        self._unwatch()
+        if not other.maybe_start(self._listening.fileno(), self._take_back):
+            self._watch()
+
+    def _take_back(self) -> None:
+        self._unwatch()
+        self._watch()
 
     def _accepted(self, most: int) -> list[tuple[socket.socket, Any]]:
         accepted = []
@@ -144,24 +180,25 @@ class Listener:
                 break
         return accepted
 
-    def _take(self, connection: socket.socket, host: str, port: int) -> None:
+    def _take(self, connection: socket.socket, host: str, port: int) -> bool:
+        """Set up or refuse an accepted connection. Returns whether `other` could have admitted it."""
         if not self._admits(host) or (self._context and not self._maybe_make_room(host)):
             connection.close()
-            return
+            return False
         try:
             connection.setblocking(False)
             if not INHERITS_OPTIONS:
                 prepare(connection)
         except OSError:  # the client has already gone
             connection.close()
-            return
+            return False
         if self._adopt is not None and self._context is None:
-            self._adopt(connection, f"{host}:{port}", None)
-            return
+            return self._adopt(connection, f"{host}:{port}", None)
         self._arriving[host] += 1
         task = self._loop.create_task(self._establish(connection, host, port))
         self._tasks[task] = self._loop.time()
         task.add_done_callback(lambda done: self._tasks.pop(done, None))
+        return False
 
     def _maybe_make_room(self, host: str) -> bool:
         """Return whether a TLS handshake with `host` may start. If necessary, cancels the oldest handshake,

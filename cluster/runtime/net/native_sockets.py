@@ -101,12 +101,39 @@ def _set_tcp_options(descriptor: int) -> None:
 
 def adopt_socket(
     native_path: NativePath, owner: SessionOwner, connection: socket.socket, address: str, tls: Tls | None
-) -> None:
-    """Give a new client's socket to the data thread. If `tls` is given, its handshake must be complete."""
+) -> bool:
+    """Give a new client's socket to the data thread, and return whether C has admitted that client without a
+    session. If `tls` is given, its handshake must be complete."""
     first = b"" if tls is None else tls.decrypt(b"")
     if tls is not None and tls.has_ended:
         connection.shutdown(socket.SHUT_RD)  # so that the data thread finds the end of the input
-    adopt_client(native_path, owner, address, connection.detach(), tls and tls.for_core, first)
+    client, sessionless = (address, connection.detach(), tls and tls.for_core, first), native_path.sessionless
+    if sessionless is not None and sessionless.maybe_admit(owner, *client):
+        return True
+    adopt_client(native_path, owner, *client)
+    return False
+
+
+class ThreadAcceptor:
+    """The data thread as a listener's `OtherAcceptor`."""
+
+    def __init__(self, native_path: NativePath) -> None:
+        self._admission = native_path.core.admission
+        self._on_stopped: Callable[[], None] | None = None  # None unless the thread has the socket
+        native_path.on_woken.add(self._report_stop)
+
+    def maybe_start(self, listening: int, on_stopped: Callable[[], None]) -> bool:
+        if self._admission.start_accepting(listening):
+            self._on_stopped = on_stopped
+        return self._on_stopped is not None
+
+    def stop(self) -> tuple[int, str] | None:
+        on_stopped, self._on_stopped = self._on_stopped, None
+        return None if on_stopped is None else self._admission.stop_accepting()
+
+    def _report_stop(self) -> None:
+        if self._on_stopped is not None and not self._admission.is_accepting:
+            self._on_stopped()
 
 
 class SocketDialer:

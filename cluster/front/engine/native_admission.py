@@ -1,0 +1,86 @@
+"""The interface between Python and the C code that admits clients without a session
+(cluster/native/include/admission.h), and the records that cross it."""
+
+from enum import Enum
+from typing import NamedTuple, Protocol
+
+from azimuth.cluster.front.engine.client_record import RecordFields
+
+HOLDS_SHARED_STATE = False
+
+SessionlessFilter = Enum("SessionlessFilter", "ALL WITH_STATE WITH_TIMEOUT")  # admission.h explains them
+
+
+class RecordChange(NamedTuple):
+    """The effect of a command on its connection, which C can repeat."""
+
+    fields: RecordFields = RecordFields()
+    greeting: bytes | None = None  # the new one, if the command sets the user, the protocol or the database
+    may_not_transact: bool = False  # valid together with `greeting`
+
+
+class KnownHost(NamedTuple):
+    """A host whose further clients C may admit."""
+
+    host: bytes
+    clients_max: int  # no connection limit applies to the host while the node has fewer clients in total
+    first: RecordChange  # the state of a new connection
+
+
+class SessionlessActivity(NamedTuple):
+    """The counters of a client without a session."""
+
+    commands: int
+    last_command: str
+    bytes_in: int
+    bytes_out: int
+    received_us: int
+    held_bytes: int
+    unsent_bytes: int
+
+
+class SessionlessClient(NamedTuple):
+    """The record of a client that C has admitted."""
+
+    id: int  # as CLIENT LIST shows it
+    address: str
+    since_us: int
+    fields: RecordFields
+    logins: int  # that C has repeated
+    greeting: bytes
+    may_not_transact: bool
+    activity: SessionlessActivity
+    socket: int
+    tls: object = None
+
+    @property
+    def user(self) -> str:
+        """The client's user, or "" if it has not logged in."""
+        return (self.fields.user or b"").decode()
+
+
+class SessionlessTotals(NamedTuple):
+    """The totals of the clients that have not got a session."""
+
+    open: int = 0
+    closed: int = 0
+    bytes_in: int = 0  # of both
+    bytes_out: int = 0
+
+
+class AdmissionCore(Protocol):
+    """The C extension's interface for these clients. cluster/native/admission_binding.py documents it."""
+
+    @property
+    def count(self) -> int: ...
+    @property
+    def is_accepting(self) -> bool: ...
+    def reserve_id(self, at_least: int, /) -> int: ...
+    def admit(self, socket: int, tls: object, address: str, first: bytes, /) -> int: ...
+    def count_from(self, host: str, /) -> int: ...
+    def totals(self) -> SessionlessTotals: ...
+    def find(self, which: SessionlessFilter, /) -> list[int]: ...
+    def read(self, client: int, /) -> SessionlessClient | None: ...
+    def take(self, client: int, /) -> SessionlessClient | None: ...
+    def start_accepting(self, listener: int, /) -> bool: ...
+    def stop_accepting(self) -> tuple[int, str] | None: ...

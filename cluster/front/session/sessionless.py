@@ -1,0 +1,172 @@
+"""The clients of a primary that have no session (cluster/native/include/admission.h).
+
+C admits a client from a host that Python has admitted before, repeats the cached replies to its handshake,
+runs its data commands and closes it. Such a client has only a record in C, and commands in flight on a shared
+lane. It gets its session at its first event, such as a command that only Python implements, or when the node
+must act on it. A client never loses its session.
+
+So code that loops over the sessions may ignore these clients if it looks for subscriptions, settings or
+commands in Python. Other code must first open the sessions that it needs.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from azimuth.cluster.errors import ReplyError
+from azimuth.cluster.front.engine.client_record import ClientRecord, RecordFields
+from azimuth.cluster.front.engine.native_admission import (
+    KnownHost,
+    SessionlessClient,
+    SessionlessFilter,
+    SessionlessTotals,
+)
+from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.session.host import Transport
+from azimuth.cluster.front.session.native_client import SessionOwner, ThreadClient
+from azimuth.cluster.front.session.session import Session
+
+OPENED_PER_TURN_MAX: Final = 128  # by a sweep
+WORK_BYTES_PER_SESSION: Final = 8192  # to request a grace period for opening many (node/grace.py)
+
+
+class SessionlessClients:
+    """A node's view of its clients without a session. Without a native path there are none."""
+
+    def __init__(
+        self,
+        turns: Turns,
+        call_soon: Callable[[Callable[[], None]], None],
+        create_session: Callable[[Transport, SessionlessClient], Session],
+    ) -> None:
+        """Start without a native path. `create_session(transport, client)` must create and register the
+        session of a client that C has admitted, or raise ReplyError."""
+        self._on_opened: dict[int, Callable[[Session], None]] = {}  # by the client's id in C; called once
+        self._turns = turns
+        self._call_soon = call_soon
+        self._create_session = create_session
+        self._native_path: NativePath | None = None
+        self._owner: SessionOwner | None = None
+
+    def attach(self, native_path: NativePath) -> None:
+        self._native_path, native_path.sessionless = native_path, self
+
+    # -- admitting -----------------------------------------------------------------------------------------
+
+    def remember_host(self, session: Session, clients_max: int) -> None:
+        """Let C admit further clients from the host of a new `session`, in the same state, while the node has
+        fewer than `clients_max` clients."""
+        native_path, host = self._native_path, session.address.rpartition(":")[0].encode()
+        if native_path is not None and native_path.admits_clients and not native_path.core.knows_host(host):
+            first = session.native.switch_to(RecordFields(user=session.user.encode()), session.greeting)
+            native_path.core.learn_host(KnownHost(host, clients_max, first))
+
+    def forget_decisions(self) -> None:
+        """Stop C from repeating admissions and logins. The caller must call this whenever the users or the
+        network rules change, and before it looks for the affected clients."""
+        if self._native_path is not None:
+            self._native_path.core.forget_replies()
+
+    def maybe_admit(self, owner: SessionOwner, address: str, socket: int, tls: object, first: bytes) -> int:
+        """Offer C a new connection, whose input begins with `first`. Returns the client's id in C, or 0 if
+        the caller must open a session. `owner` closes the sessions that such clients get later."""
+        assert self._native_path is not None, "only the native path offers connections"
+        self._owner = owner
+        return self._native_path.core.admission.admit(socket, tls, address, first)
+
+    def reserve_id(self, at_least: int) -> int:
+        """Return the first client id from `at_least` on that C has not given out, and will not."""
+        return (
+            at_least if self._native_path is None else self._native_path.core.admission.reserve_id(at_least)
+        )
+
+    # -- counting ------------------------------------------------------------------------------------------
+
+    def __len__(self) -> int:
+        return 0 if self._native_path is None else self._native_path.core.admission.count
+
+    def count_from(self, host: str) -> int:
+        """Return how many of these clients are connected from `host`."""
+        return 0 if self._native_path is None else self._native_path.core.admission.count_from(host)
+
+    def totals(self) -> SessionlessTotals:
+        native_path = self._native_path
+        return SessionlessTotals() if native_path is None else native_path.core.admission.totals()
+
+    # -- opening sessions ----------------------------------------------------------------------------------
+
+    def open_session(self, number: int) -> None:
+        """Give the client with the id `number` in C a session, unless it has one or is closed."""
+        native_path = self._native_path
+        assert native_path is not None, "the client belongs to the native path"
+        if (client := native_path.core.admission.take(number)) is None:
+            return
+        assert self._owner is not None, "C accepts clients only after it has been offered one"
+        transport = ThreadClient(native_path, number, self._owner, client.address, client.socket, client.tls)
+        try:
+            session = transport.session = self._create_session(transport, client)
+        except ReplyError:  # an internal error, which is logged
+            transport.abort()
+            return
+        session.input.lender = transport
+        session.native.attach(number, client)
+        if (on_opened := self._on_opened.pop(number, None)) is not None:
+            on_opened(session)
+
+    def when_opened(self, number: int, callback: Callable[[Session], None]) -> Callable[[], None]:
+        """Pass the session of the client with the id `number` in C to `callback`, if it ever gets one.
+        Returns a function that cancels this."""
+
+        def cancel() -> None:
+            self._on_opened.pop(number, None)
+
+        self._on_opened[number] = callback
+        return cancel
+
+    def open_all(self) -> None:
+        self._open(self._find(SessionlessFilter.ALL))
+
+    def open_those_with_state(self) -> None:
+        """Give a session to the clients that are blocked, watch keys or are in a transaction. C has reported
+        them, but Python may not have handled that event yet."""
+        self._open(self._find(SessionlessFilter.WITH_STATE))
+
+    def open_those_with_timeouts(self) -> None:
+        """Give a session to the clients that have not logged in, or have sent only a part of a command."""
+        self._open(self._find(SessionlessFilter.WITH_TIMEOUT))
+
+    def open_where(self, is_affected: Callable[[SessionlessClient], bool]) -> None:
+        """Give a session to the clients whose record `is_affected`."""
+        if self._native_path is not None:
+            read, numbers = self._native_path.core.admission.read, self._find(SessionlessFilter.ALL)
+            self._open([one for one in numbers if (client := read(one)) is not None and is_affected(client)])
+
+    def sweep(self, *, needs_all: bool) -> None:
+        """Give a session to the clients to which a timeout applies, or to all if the node `needs_all`. The
+        work is spread over several iterations of the event loop. The caller must call this once a second."""
+        self._open_gradually(
+            self._find(SessionlessFilter.ALL if needs_all else SessionlessFilter.WITH_TIMEOUT)
+        )
+
+    def _open_gradually(self, numbers: list[int]) -> None:
+        for number in numbers[:OPENED_PER_TURN_MAX]:
+            self.open_session(number)
+        if len(numbers) > OPENED_PER_TURN_MAX:
+            self._call_soon(partial(self._open_gradually, numbers[OPENED_PER_TURN_MAX:]))
+
+    def _find(self, which: SessionlessFilter) -> list[int]:
+        return self._native_path.core.admission.find(which) if self._native_path and len(self) else []
+
+    def _open(self, numbers: list[int]) -> None:
+        if len(numbers) > OPENED_PER_TURN_MAX:
+            self._turns.expect(len(numbers) * WORK_BYTES_PER_SESSION)
+        for number in numbers:
+            self.open_session(number)
+
+
+def continue_in(session: Session, client: SessionlessClient) -> None:
+    """Give a new session the age and the record of the client that C has admitted."""
+    session.since_us = client.since_us
+    session.input.parsed = client.logins  # a forwarder's handshake must know whether a login came first
+    session.change_record(ClientRecord().with_fields(client.fields))

@@ -1,0 +1,154 @@
+"""The part of the binding for clients without a session (include/admission.h). It implements `AdmissionCore`
+of cluster/front/engine/native_admission.py."""
+
+from azimuth.cluster.front.engine.client_record import RecordFields
+from azimuth.cluster.front.engine.native_admission import (
+    SessionlessActivity,
+    SessionlessClient,
+    SessionlessFilter,
+    SessionlessTotals,
+)
+from azimuth.cluster.native._native import ffi, lib
+from azimuth.cluster.native.calls import (
+    Guarded,
+    Pointer,
+    append,
+    as_slice,
+    as_wire,
+    contents,
+    locked,
+    size_of,
+    take,
+)
+
+
+def _text(text: Pointer) -> bytes | None:
+    return ffi.unpack(text.data, text.size) if text.data else None
+
+
+def _fields(client: Pointer) -> RecordFields:
+    return RecordFields(*map(_text, client.record.fields))
+
+
+def take_fields(client: Pointer) -> RecordFields:
+    """Remove and return the fields that C has set in a client's record. The caller must hold the lock."""
+    fields = _fields(client)
+    lib.client_record_clear_fields(ffi.addressof(client, "record"))
+    return fields
+
+
+def _describe(client: Pointer, fields: RecordFields) -> SessionlessClient:
+    record = client.record
+    return SessionlessClient(
+        id=record.id,
+        address=ffi.unpack(record.address.data, record.address.size).decode(),
+        since_us=record.since_us,
+        fields=fields,
+        logins=record.logins,
+        greeting=contents(client.greeting),
+        may_not_transact=client.may_not_transact,
+        activity=SessionlessActivity(
+            commands=client.commands,
+            last_command=ffi.string(client.last_command.name).decode() if client.last_command else "",
+            bytes_in=client.bytes_in,
+            bytes_out=client.bytes_out,
+            received_us=client.received_us,
+            held_bytes=lib.client_memory(client),
+            unsent_bytes=size_of(client.out),
+        ),
+        socket=client.wire.socket,
+    )
+
+
+class AdmissionBinding(Guarded):
+    def __init__(self, front: Guarded, clients: dict[int, Pointer], client_tls: dict[int, object]) -> None:
+        """Share the front's tables of the clients that Python knows, and of all clients' TLS connections."""
+        self._share(front)
+        self._clients, self._client_tls = clients, client_tls
+        self._admission = ffi.addressof(self._front, "admission")
+        self._acceptor = ffi.addressof(self._thread, "acceptor")
+
+    @locked
+    def reserve_id(self, at_least: int) -> int:
+        """Return a client id, as CLIENT LIST shows it, that is greater than all which C has given out."""
+        self._admission.last_id = reserved = max(at_least, int(self._admission.last_id) + 1)
+        return reserved
+
+    @locked
+    def admit(self, socket: int, tls: object, address: str, first: bytes) -> int:
+        """Offer C a new connection, whose input begins with `first`. Returns the client's id in C, which then
+        owns `socket`, or 0 if Python must decide."""
+        wire = (*as_wire(socket, tls), ffi.NULL)  # cffi does not zero the omitted fields of an argument
+        client = lib.acceptor_admit(self._thread, wire, as_slice(address.encode()))
+        if not client:
+            return 0
+        if tls is not None:
+            self._client_tls[client.id] = tls
+        if first:
+            append(client.input, first)
+            lib.client_has_events(self._front, client)
+            lib.thread_wake(self._thread)
+        return int(client.id)
+
+    @property
+    def count(self) -> int:
+        """The number of open clients without a session. It is read without the lock."""
+        return int(self._admission.totals.open)
+
+    @locked
+    def count_from(self, host: str) -> int:
+        """Return how many clients without a session are connected from `host`."""
+        return int(lib.admission_count_from(self._front, as_slice(host.encode())))
+
+    @locked
+    def totals(self) -> SessionlessTotals:
+        totals = lib.admission_totals(self._front)
+        return SessionlessTotals(totals.open, totals.closed, totals.bytes_in, totals.bytes_out)
+
+    @locked
+    def find(self, which: SessionlessFilter) -> list[int]:
+        """Return the ids in C of the clients without a session that match `which`, the oldest first."""
+        ids = ffi.new("Buffer *")
+        lib.admission_find(self._front, getattr(lib, f"SESSIONLESS_{which.name}"), ids)
+        found = memoryview(take(ids[0])).cast("Q")
+        lib.buffer_free(ids)
+        return sorted(found)
+
+    @locked
+    def read(self, number: int) -> SessionlessClient | None:
+        """Return the record of a client without a session, or None if there is no such client any more."""
+        client = lib.client_find(self._front, number)
+        return _describe(client, _fields(client)) if client and client.lacks_session else None
+
+    @locked
+    def take(self, number: int) -> SessionlessClient | None:
+        """Return the record of a client for its new session. The caller must close that client in the end.
+        Returns None if the client is closed, or if Python has it already."""
+        client = lib.client_find(self._front, number)
+        if not client or number in self._clients:
+            return None
+        lib.admission_hand_over(self._front, client)
+        self._clients[number] = client
+        client.commands -= client.record.logins  # the session counts them
+        return _describe(client, take_fields(client))._replace(tls=self._client_tls.get(number))
+
+    # -- the listening socket ------------------------------------------------------------------------------
+
+    @locked
+    def start_accepting(self, listener: int) -> bool:
+        """Let the data thread accept the clients of a TCP socket. Returns False if epoll refuses it."""
+        return bool(lib.acceptor_start(self._thread, listener))
+
+    @property
+    def is_accepting(self) -> bool:
+        """Whether the data thread still accepts clients. It wakes Python when it stops."""
+        return bool(self._acceptor.runs)
+
+    @locked
+    def stop_accepting(self) -> tuple[int, str] | None:
+        """Take the listening socket back. Returns the socket and the address of a client that C has accepted
+        but not admitted, or None. The caller owns that socket."""
+        lib.acceptor_stop(self._thread)
+        acceptor = self._acceptor
+        has_socket, acceptor.has_socket = acceptor.has_socket, False
+        return (acceptor.socket, ffi.string(acceptor.address).decode()) if has_socket else None

@@ -1,0 +1,59 @@
+/* Accepts and closes the sockets of clients without a session (admission.h). */
+
+#include "thread.h"
+
+enum { ACCEPTED_PER_TURN_MAX = 16 }; /* to limit how long the lock is held */
+
+Client *acceptor_admit(DataThread *thread, Wire wire, Slice address) {
+    Client *client = admission_open(&thread->front, address);
+    if (client == NULL)
+        return NULL;
+    struct epoll_event event = {.events = EPOLLIN, .data.u64 = client->id};
+    if (sys()->epoll_ctl(thread->epoll, EPOLL_CTL_ADD, wire.socket, &event) != 0) {
+        admission_close(&thread->front, client);
+        return NULL;
+    }
+    client->wire = wire;
+    client->interest = EPOLLIN;
+    return client;
+}
+
+bool acceptor_maybe_close(DataThread *thread, Client *client) {
+    if (!admission_may_close(&thread->front, client))
+        return false;
+    if (!client->lost) /* a child process that is starting may have a copy of the descriptor */
+        sys()->epoll_ctl(thread->epoll, EPOLL_CTL_DEL, client->wire.socket, NULL);
+    sys()->close(client->wire.socket);
+    admission_close(&thread->front, client);
+    return true;
+}
+
+bool acceptor_start(DataThread *thread, int listener) {
+    Acceptor *acceptor = &thread->acceptor;
+    struct epoll_event event = {.events = EPOLLIN, .data.u64 = LISTENER_ID};
+    INVARIANT(!acceptor->runs && !acceptor->has_socket, "Python has taken the last listener back");
+    acceptor->listener = listener;
+    return acceptor->runs = sys()->epoll_ctl(thread->epoll, EPOLL_CTL_ADD, listener, &event) == 0;
+}
+
+void acceptor_stop(DataThread *thread) {
+    if (thread->acceptor.runs)
+        sys()->epoll_ctl(thread->epoll, EPOLL_CTL_DEL, thread->acceptor.listener, NULL);
+    thread->acceptor.runs = false;
+}
+
+bool acceptor_turn(DataThread *thread) {
+    Acceptor *acceptor = &thread->acceptor;
+    for (int i = 0; acceptor->runs && i < ACCEPTED_PER_TURN_MAX; i++) {
+        int socket = sys()->accept(acceptor->listener, acceptor->address, sizeof acceptor->address);
+        if (socket < 0 && (errno == EAGAIN || errno == ECONNABORTED || errno == EINTR))
+            break;
+        Slice address = {acceptor->address, strlen(acceptor->address)};
+        if (socket < 0 || acceptor_admit(thread, (Wire){.socket = socket}, address) == NULL) {
+            acceptor->socket = socket;
+            acceptor->has_socket = socket >= 0;
+            acceptor_stop(thread);
+        }
+    }
+    return acceptor->runs;
+}
