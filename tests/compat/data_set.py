@@ -4,6 +4,7 @@ Values are read with ordinary commands, because their encodings may differ. Time
 replaced, because the two sides do not run a command at the same moment.
 """
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
@@ -57,6 +58,10 @@ class DataSet:
         replies = zip(commands, self.call(commands), strict=True)
         errors = [(words, reply) for words, reply in replies if reply[:1] in b"-("]
         assert not errors, errors[:5]
+
+    def count_blocked_clients(self) -> int:
+        texts = [primary.call([(b"INFO", b"clients")])[0] for primary in self._primaries]
+        return sum(int(count) for text in texts for count in re.findall(rb"\nblocked_clients:(\d+)", text))
 
     def clear(self) -> None:
         for primary in self._primaries:

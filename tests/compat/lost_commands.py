@@ -9,6 +9,9 @@ a forwarder treats every command behind a write as a write. One failover has the
 3. Another client restores the keys of some examples. A second execution is then visible even for a command
    such as SET. For PUBLISH it is visible because the only subscriber is lost with the primary.
 4. The primary is killed. The replies, and then all data, must equal those of the stock server.
+
+A blocking example whose reply is lost is blocked before step 1, and woken at the old primary. One whose
+command is lost blocks at the new primary, and is woken there.
 """
 
 import select
@@ -184,14 +187,17 @@ class Failover:
 
     def lose_replies(self) -> list[str]:
         """Let the primary commit all commands, lose their replies, and describe each wrong outcome."""
+        self._send(self._clients, lambda call: bool(call.example.wake))
+        self._await_blocked(self._ours)
         self._stack.callback(self._servers.proxy.cut([(self._primary, FORWARDERS)]))
-        self._send()
+        self._wake(self._ours)
+        self._send(self._clients, lambda call: not call.example.wake)
         expected = self._execute_on_stock(lambda call: True)
         self._await_equal_contents("the primary has executed all commands")
         undone = [call.example for call in self._calls if call.is_undone]
         for data in (self._ours, self._stock):
             data.delete([example.name.encode() for example in undone])
-            data.run([words for it in undone for words in it.setup if words[0] != b"FUNCTION"])
+            data.run([words for it in undone for words in it.setup + it.wake if words[0] != b"FUNCTION"])
         self._kill_primary()
         return self._wrong_outcomes(expected)
 
@@ -199,22 +205,36 @@ class Failover:
         """Lose all commands on their way to the primary, and describe each wrong outcome."""
         proxy, link = self._servers.proxy, (FORWARDERS, self._primary)
         self._stack.callback(proxy.cut([link]))
-        self._send()
+        self._send(self._clients, lambda call: True)
         size = sum(len(encode_command(call.example.command)) for call in self._calls)
         wait_until(lambda: proxy.figures()[link][1] >= size, "the proxy holds all commands")
         executed = [line for line in self._differences() if not line.startswith(SECOND_TAG)]
         assert executed == [], "the primary must not have executed any command"
         self._kill_primary()
+        self._wake(self._ours)
         return self._wrong_outcomes(self._execute_on_stock(lambda call: call.example.is_settled))
 
-    def _send(self) -> None:
-        for client, call in zip(self._clients, self._calls, strict=True):
-            client.send([call.last_command])
+    def _send(self, clients: Sequence[Connection], is_sent: Callable[[Call], bool]) -> None:
+        for client, call in zip(clients, self._calls, strict=True):
+            if is_sent(call):
+                client.send([call.last_command])
+
+    def _await_blocked(self, data: DataSet) -> None:
+        """Wait until the client of each blocking example is blocked in `data`."""
+        count = sum(bool(call.example.wake) for call in self._calls)
+        wait_until(lambda: data.count_blocked_clients() == count, f"{count} clients are blocked")
+
+    def _wake(self, data: DataSet) -> None:
+        """Wake the clients of the blocking examples, once all of them are blocked in `data`."""
+        self._await_blocked(data)
+        data.run([words for call in self._calls for words in call.example.wake])
 
     def _execute_on_stock(self, is_executed: Callable[[Call], bool]) -> list[bytes]:
         """Execute the chosen calls on the stock server, and return the outcome that each client must see."""
+        self._send(self._stock_clients, lambda call: bool(call.example.wake))
+        self._wake(self._stock)
         replies = [
-            client.call([call.last_command])[0] if is_executed(call) else CLOSED
+            _execute(client, call) if is_executed(call) else CLOSED
             for client, call in zip(self._stock_clients, self._calls, strict=True)
         ]
         return [
@@ -260,6 +280,11 @@ class Failover:
             wait_until(lambda: not self._differences(), what)
         except AssertionError as error:
             raise AssertionError("\n".join([str(error), *self._differences()])) from None
+
+
+def _execute(client: Connection, call: Call) -> bytes:
+    """Send the last command of `call` and return its reply. A blocking command must already be sent."""
+    return (client.receive(1) if call.example.wake else client.call([call.last_command]))[0]
 
 
 def wrong_outcomes(servers: Servers, calls: Sequence[Call], lost: Lost) -> list[str]:

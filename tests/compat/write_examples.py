@@ -10,6 +10,7 @@ import random
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.front.protocol.resp import encode_command
@@ -33,16 +34,19 @@ class Template(NamedTuple):
     query: str = ""  # shows an effect that is in no key
     dump: str = ""  # the reply to the last of these commands replaces `<dump>`
     is_settled: bool = True  # False: it changes more than data (docs/reference/exactly-once.md)
+    wake: str = ""  # if set, the command blocks until another client runs these commands
 
 
 class Example(NamedTuple):
-    """A command that has an effect after `setup`. It shares no key or name with another example."""
+    """A command that has an effect after `setup` and `wake`. It shares no key or name with another
+    example."""
 
     command: Words
     setup: list[Words]
     queries: list[Words]
     name: str  # a part of the name of each of its keys, libraries and indexes
     is_settled: bool
+    wake: list[Words]  # if there are any, the command blocks until another client runs them
 
     def command_names(self) -> set[str]:
         """Return the command's name, as that of a simple command and as that of a subcommand."""
@@ -78,11 +82,32 @@ CF.RESERVE @new 8|CF.ADD @cf a|CF.ADDNX @cf b|CF.DEL @cf a|CF.INSERT @cf ITEMS a
 CMS.INITBYDIM @new 8 2|CMS.INITBYPROB @new 0.25 0.25|CMS.INCRBY @m1 a 2|CMS.MERGE @m1 2 @m1 @m2
 FT.SUGADD @su word 2 INCR|FT.SUGDEL @su word
 """
+# Each of these adds enough for a second execution, which would therefore change the data.
+_PUSH: Final = "RPUSH @one a b c d e"
+_ADD_SCORES: Final = "ZADD @one 1 a 2 b 3 c 4 d 5 e"
+_ADD_ENTRIES: Final = "XADD @one 1-0 f v|XADD @one 2-0 f v"
+_GROUP: Final = "XGROUP CREATE @one g $ MKSTREAM"
+_BLOCKING: Final = [
+    Template("BLPOP @none @one 0", wake=_PUSH),
+    Template("BLPOP @one 100000", "RPUSH @two a b", wake="RENAME @two @one"),
+    Template("BRPOP @one 100000", wake=_PUSH),
+    Template("BRPOP @one 0", wake="EVAL \"return redis.call('RPUSH', KEYS[1], 'a', 'b')\" 1 @one"),
+    Template("BLMOVE @one @two LEFT RIGHT 0", wake=_PUSH),
+    Template("BLMOVE @one @one LEFT RIGHT 100000", wake=_PUSH),
+    Template("BRPOPLPUSH @one @two 0", wake=_PUSH),
+    Template("BLMPOP 0 2 @none @one RIGHT COUNT 2", wake=_PUSH),
+    Template("BZPOPMIN @none @one 0", wake=_ADD_SCORES),
+    Template("BZPOPMAX @one 100000", wake=_ADD_SCORES),
+    Template("BZMPOP 100000 2 @none @one MIN COUNT 2", wake=_ADD_SCORES),
+    Template("XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS @one >", _GROUP, wake=_ADD_ENTRIES),
+    Template("XREADGROUP GROUP g c COUNT 1 BLOCK 100000000 NOACK STREAMS @one >", _GROUP, wake=_ADD_ENTRIES),
+]
 _TEMPLATES: Final = [
+    *_BLOCKING,
     Template("SPOP @one", "SADD @one a"),
     Template("SPOP @one 5", "SADD @one a"),
     Template("GETEX @one PERSIST", "SET @one 1 EX 100000"),
-    Template("XGROUP CREATE @one g $ MKSTREAM"),
+    Template(_GROUP),
     Template("HPERSIST @one FIELDS 2 a b", "HSETEX @one EX 100000 FIELDS 2 a 1 b 2"),
     Template("MSET @one 1 %two 2"),
     Template("DEL @one %two", "SET @one 1|SET %two 2"),
@@ -167,6 +192,14 @@ def write_commands(address: Address) -> dict[str, Words]:
     return found
 
 
+def blocking_commands(address: Address) -> set[str]:
+    """Return the names of the commands that have the flag `blocking` on the stock server at `address`."""
+    with closing(Connection(address)) as control:
+        table: Any = parsed(control.call([(b"COMMAND",)])[0])
+    entries = (entry for command in table for entry in command[9] or [command])
+    return {name.decode().lower() for name, _, flags, *_ in entries if b"blocking" in flags}
+
+
 class Examples:
     """A seeded source of examples. It tries them on `stock`, whose data it deletes."""
 
@@ -213,7 +246,7 @@ class Examples:
         for template, setup in draws:
             example = self._example(template, setup)
             self._stock.clear()
-            self._stock.run(example.setup)
+            self._stock.run(example.setup + example.wake)
             before = self._stock.contents(example.queries)
             (reply,) = self._stock.call([example.command])
             if reply[:1] != b"-" and self._stock.contents(example.queries) != before:
@@ -243,6 +276,7 @@ class Examples:
             commands(template.query),
             name,
             template.is_settled,
+            commands(template.wake),
         )
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from azimuth.cluster import native
 from tests.compat.lost_commands import Call, Forwarder, Lost, servers_behind, wrong_outcomes
-from tests.compat.write_examples import FLUSHES, SECOND_TAG, Examples, write_commands
+from tests.compat.write_examples import FLUSHES, SECOND_TAG, Examples, blocking_commands, write_commands
 from tests.support.modules import needs_modules
 
 pytestmark = [pytest.mark.e2e, needs_modules]
@@ -22,14 +22,15 @@ def draw_calls(examples, rng):
     calls = []
     for example in examples.of_all_templates():
         is_split = any(word.startswith(SECOND_TAG.encode()) for word in example.command)
-        in_transaction = example.is_settled and not is_split and rng.random() < 0.5
+        in_transaction = example.is_settled and not (is_split or example.wake) and rng.random() < 0.5
         calls.append(Call(example, rng.choice((2, 3)), in_transaction))
     settled = [example for example in examples.of_all_templates() if example.is_settled]
     return calls + [Call(example, rng.choice((2, 3)), is_undone=True) for example in settled]
 
 
 def assert_covers_the_engine(servers, calls):
-    """Assert that the cluster refuses each write command of the engine that is not among `calls`."""
+    """Assert that the cluster refuses each write command of the engine that is not among `calls`, and that
+    each one with the flag `blocking` really blocks in a call."""
     commands = write_commands(servers.stock_address)
     assert {"set", "fcall", "publish", "function|load", "json.set"} <= commands.keys()
     assert "get" not in commands
@@ -44,6 +45,10 @@ def assert_covers_the_engine(servers, calls):
     refusals = (b" is refused", b" are refused", b"cluster support disabled")
     missing = {name: reply for name, reply in replies.items() if not any(it in reply for it in refusals)}
     assert missing == {}, "these commands need a template in tests/compat/write_examples.py"
+    blocking = blocking_commands(servers.stock_address) & commands.keys()
+    assert {"blpop", "xreadgroup"} <= blocking
+    woken = {name for call in calls if call.example.wake for name in call.example.command_names()}
+    assert blocking - woken == set(), "these commands need a template with `wake`"
 
 
 @pytest.mark.parametrize("forwarder", get_args(Forwarder))
