@@ -206,6 +206,16 @@ class InlineCore(Front):
         log = self._log
         return log.last, log.stable, log.committed
 
+    @property
+    def tapped_offset(self) -> int:
+        """The offset up to which C has received the effect stream."""
+        return int(self._uncommitted.tapped)
+
+    def counts_as_changed(self, key: bytes) -> bool:
+        """Return whether C makes a read of `key` wait for a commit. Unlike `is_clean`, this takes no lock,
+        whose release would pass on the output of a turn."""
+        return not lib.uncommitted_is_clean(self._uncommitted, lib.key_hash(key, len(key)))
+
     # -- the disk thread -----------------------------------------------------------------------------------
 
     @property

@@ -782,9 +782,12 @@ class Safety(Watcher):
                         f"{process.id} and {other.id} are both primary with a lease (10)"
                     )
 
+    def committed_offset(self, process: SimProcess) -> int:
+        return self.shards[process.spec.shard].effects_bytes
+
     def on_applied(self, process: SimProcess, offset: Offset) -> None:
         """Check that an engine has not applied more than was committed (invariant 14)."""
-        committed = self.shards[process.spec.shard].effects_bytes
+        committed = self.committed_offset(process)
         assert offset <= committed, (
             f"{process.id}: an engine stands at {offset}, {committed} are committed (14)"
         )

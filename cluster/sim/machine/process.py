@@ -651,3 +651,7 @@ class Watcher:
 
     def observe_link(self, process: SimProcess, leader: NodeId) -> LinkObserver:
         return LinkObserver()
+
+    def committed_offset(self, process: SimProcess) -> int:
+        """Return the offset up to which the shard of `process` is known to have committed its effects."""
+        return 0

@@ -30,7 +30,7 @@ because expiries are absolute.
 
 import hashlib
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from fnmatch import fnmatchcase
@@ -102,6 +102,9 @@ class ModelEngine:
         self.import_mode = False
         # Gets the effects of each command or transaction and the offset after them, for checkers
         self.on_executed = Subscribers[[Offset, bytes]]()
+        # Gets the same offset, and the keys that the command or transaction has changed
+        self.on_changed = Subscribers[[Offset, Collection[bytes]]]()
+        self._changed: dict[bytes, None] = {}  # by the running command or transaction
         self._version = version
         self._is_newer = version == NEWER_VERSION
         self._clock = clock
@@ -422,6 +425,7 @@ class ModelEngine:
                     self._end_unit()
 
     def _begin_unit(self, database: int = 0) -> None:
+        self._changed.clear()
         self._db.select(database)
         self._db.now_ms = self._clock.now_us() // 1000
         self._db.primary = self._state is _State.PRIMARY
@@ -435,6 +439,8 @@ class ModelEngine:
             return
         stream, self._stream_database = as_stream(effects, self._stream_database, newer=self._is_newer)
         self._offset = Offset(self._offset + len(stream))
+        changed, self._changed = self._changed, {}
+        self.on_changed.notify(self._offset, changed)
         self.on_executed.notify(self._offset, stream)
         self._write_tap(stream)
 
@@ -472,6 +478,7 @@ class ModelEngine:
             self._blocked.remove(lane)
 
     def _on_touched(self, key: bytes) -> None:
+        self._changed[key] = None
         gone = key not in self._db.data
         for lane in self._lanes.values():
             lane.on_touched(self._db.database, key, gone)

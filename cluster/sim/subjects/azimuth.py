@@ -17,7 +17,7 @@ from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Gossip
-from azimuth.cluster.sim.invariants.early_reads import EarlyReadCheck
+from azimuth.cluster.sim.invariants.early_reads import EarlyReadCheck, EngineChanges
 from azimuth.cluster.sim.machine.front_links import FrontLink
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.machine.process_engine import SimEngine
@@ -67,6 +67,7 @@ class AzimuthNode:
         config, spec = process.sim.config, process.spec
         assert process.wal is not None
         self._engine: SimEngine | None = None
+        self._changes = EngineChanges(process)
         self._gather_bytes = config.gather_bytes
         self._process = process
         self._machines = process.machine.peers
@@ -76,6 +77,7 @@ class AzimuthNode:
 
         def make_engine(node: Node) -> ModelEngine:
             self._engine = process.make_engine(node)
+            self._changes.follow(self._engine)
             return self._engine
 
         def serving_engine() -> SimEngine:
@@ -160,9 +162,14 @@ class AzimuthNode:
         links = data_loop.enable_handoff(node, self._engine, self._deliver)
         process.transmit, self._receive = links.send, links.receive
         NativeStateCheck(process, node, data_loop.core)
+        data_loop.after_turn.add(partial(self._check_changed_keys, data_loop))
         native_path.upstreams.accept_connections(node.identity_of(process.id), node.clients.tokens)
         if process.sim.config.plain:
             native_path.upstreams.enable_multiplexing(data_loop.dial, node.identity_of, node.clients.tokens)
+
+    def _check_changed_keys(self, data_loop: "DataLoop") -> None:
+        if self._changes.has_unchecked and self.serves:  # before that, C may have an earlier effect stream
+            self._changes.check_native_keys(data_loop.core.tapped_offset, data_loop.core.counts_as_changed)
 
     def _deliver(self, sender: NodeId, message: PeerMessage) -> None:
         self.inner.on_peer_messages(sender, (message,))
@@ -175,7 +182,7 @@ class AzimuthNode:
         self.raft = self.inner.raft
         self.replica = self.inner.replica
         self.replica.batcher.gather_bytes = self._gather_bytes
-        EarlyReadCheck(self._process, self.replica.gate)
+        EarlyReadCheck(self._process, self.replica.gate, self._changes)
 
     def on_message(self, sender: NodeId, message: object) -> None:
         self._receive_handshake(sender)
