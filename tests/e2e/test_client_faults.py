@@ -101,7 +101,7 @@ def test_resumed_node_does_not_forward_abandoned_writes(cluster, role):
         assert writer.get("k") == "paid"
 
 
-def test_read_is_not_repeated_after_the_leaders_engine_has_died(cluster):
+def test_read_is_repeated_after_the_leaders_engine_has_died(cluster):
     leader, client = cluster.primary(), Connection(cluster.address(follower_of(cluster)))
     assert client.call("GET", "k") is client.call("GET", "k") is None
     engine = cluster.engine_pid(leader)
@@ -112,5 +112,4 @@ def test_read_is_not_repeated_after_the_leaders_engine_has_died(cluster):
     wait_until(lambda: cluster.admin.statuses([leader])[leader].counters["commands"] > before, "it is sent")
     os.kill(engine, signal.SIGKILL)
 
-    with pytest.raises(InDoubtError, match=r"closed|reset"):
-        client.read()
+    assert client.read() is None and client.call("INCR", "k") == 1

@@ -61,8 +61,11 @@ def test_pipeline_may_exceed_the_budget_but_one_reply_may_not(plain: RunningClus
     for _ in range(count):
         client.send("GET", "k")
     assert all(client.read() == VALUE for _ in range(count))
+    assert str(client.call("MGET", *["k"] * count)).startswith(
+        "REFUSED "
+    )  # the primary has evicted the client
     with pytest.raises(InDoubtError, match=r"closed|reset"):
-        client.call("MGET", *["k"] * count)
+        client.read()
     assert bystander.call("GET", "k") == VALUE and plain.primary() == primary
     leader = Connection(plain.address(primary))
     assert b"evicted_clients:1\r\n" in leader.call("INFO", "stats")
