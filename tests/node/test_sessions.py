@@ -104,6 +104,7 @@ def test_functions_may_be_changed_through_any_node(world: World, primary: Member
 def test_killed_client_gets_no_late_replies(world: World, primary: Member, client: Client) -> None:
     """The connection may stay open until the client has read the remaining output."""
     client.send("SET", "a", 1)
+    client.let_node_read()
     world.client(primary).send("CLIENT", "KILL", "ID", client.session.id)
     world.run(SECOND)
     assert [str(reply).split()[0] for reply in client.replies] == ["INDOUBT"]
