@@ -76,6 +76,7 @@ def _maybe_announce_input(client: Pointer) -> bool:
     if client.holder != lib.HANDED_OFF or client.python_notified:
         return False
     client.python_notified, client.announced = True, size_of(client.input)
+    client.announced_arrival = client.arrival
     return True
 
 
@@ -119,6 +120,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         free(
             self._front.strays.keys, self._front.flushes.callers, self._front.grown, self._front.settings_lost
         )
+        free(self._front.order.arrivals)
         for descriptor in self._descriptors:
             os.close(descriptor)
 
@@ -491,12 +493,28 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     def discard_announced(self, number: int) -> None:
         lib.client_discard_announced(self._clients[number])
 
+    def delays_others(self, number: int) -> bool:
+        """Return whether later commands of other clients wait for the announced input, if they name its keys.
+        This takes no lock, because only Python's calls change the field."""
+        return bool(self._clients[number].announced_arrival)
+
+    @locked
+    def release_others(self, number: int) -> None:
+        """Let the commands run that wait for the client's announced input."""
+        client = self._clients[number]
+        lib.order_release(self._front, client, client.announced_arrival)
+        client.announced_arrival = 0
+        if self._front.order.waiting:
+            lib.thread_wake(self._thread)
+
     @locked
     def resume(self, number: int) -> None:
         """Let C handle the client's commands, starting with the first one that Python has not borrowed."""
         client = self._clients[number]
         if client.holder == lib.HANDED_OFF:
-            client.holder, client.announced = lib.HERE, 0
+            if client.announced_arrival and not client.announced:
+                self.release_others(number)
+            client.holder, client.announced, client.announced_arrival = lib.HERE, 0, 0
         lib.front_take_commands(self._front, client)
         self._read_on(client)
 
@@ -542,7 +560,8 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     @locked
     def _hand_off_if_idle(self, client: Pointer) -> None:
         is_stalled = (size_of(client.input) or client.large.bytes) and not lib.large_request_sweep(client)
-        if is_stalled and client.holder == lib.HERE and not client.inflight:
+        is_idle = not (client.inflight or lib.order_is_waiting(self._front, client))
+        if is_stalled and client.holder == lib.HERE and is_idle:
             lib.client_hand_off(self._front, client, lib.REASON_PROTOCOL)
             lib.thread_wake(self._thread)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from cffi import FFI
 
 # Each header comes after those that it includes.
-HEADERS = ("bytes", "multiplex", "commands", "scripts", "uncommitted", "openssl", "tls", "encrypt",
+HEADERS = ("bytes", "order", "multiplex", "commands", "scripts", "uncommitted", "openssl", "tls", "encrypt",
            "ledger", "messages", "sharding", "client_record", "client", "lane", "upstream", "reply_cache",
            "admission", "front", "forward", "proxy", "log", "disk", "faults", "system", "thread",
            "memory_system", "buffer_limits")  # fmt: skip

@@ -251,6 +251,7 @@ static void restart_stream(Peer *peer, int user) {
         append_number(&client->greeting, "*2\r\n$4\r\nAUTH\r\n$5\r\nuser%ld\r\n", user);
     client->shared_lane = 0;
     client->holder = HERE;
+    order_release(&front, client, client->arrival);
     buffer_clear(&peer->stream);
     peer->delivered = 0;
     peer->sent_count = peer->answered = peer->watch = 0;
@@ -327,6 +328,8 @@ static void turn(void) {
             disconnect_from_leader(upstream->client);
     }
     front_release(&front, engine.now_us);
+    order_advance(&front);
+    front_retry_deferred(&front);
     for (Client *client; (client = front_next_event(&front)) != NULL;)
         front_take_commands(&front, client);
     for (int i = 0; i < CLIENTS; i++)
@@ -493,7 +496,7 @@ static void on_event(int event) {
 }
 
 static bool has_work(void) {
-    bool found = front.pending > 0;
+    bool found = front.pending > 0 || front.order.waiting > 0;
     for (int i = 0; i < CLIENTS; i++)
         found = found || peers[i].client->inflight > 0 || peers[i].messages_seen < peers[i].published;
     return found;
@@ -512,8 +515,11 @@ static void finish(void) {
         assert(turns < 8 * INPUT_BYTES_MAX && "the front makes progress");
         if (front.role_refused)
             front_retry_role(&front);
-        for (int i = 0; i < CLIENTS; i++)
+        for (int i = 0; i < CLIENTS; i++) {
             take_messages(&peers[i]);
+            if (peers[i].client->holder == HANDED_OFF)
+                order_release(&front, peers[i].client, peers[i].client->arrival);
+        }
         run_engine();
         commit_all();
     }

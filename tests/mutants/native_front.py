@@ -5,6 +5,7 @@ from tests.mutants import Mutant
 GUARANTEES = "tests/native/test_guarantees.py::"
 LANES = "tests/native/test_lanes.py::"
 TRANSLATION = "tests/native/test_translation.py"
+ARRIVAL_ORDER = "tests/native/test_arrival_order.py::test_later_command_does_not_overtake_a_delayed_one"
 SAME_SESSIONS = "tests/native/test_same_sessions.py::test_sessions_get_the_same_replies[primary-0]"
 CACHE = "tests/native/test_reply_cache.py::"
 TRACKING = "tests/native/test_tracking.py::"
@@ -157,6 +158,20 @@ MUTANTS = (
         old="restore_digests_in(lane, reply);",
         new=";",
         test=FUZZED,
+    ),
+    Mutant(
+        why="a command overtakes an earlier one that Python has not sent yet",
+        file="cluster/native/c/dispatch.c",
+        old="order_on_handoff(front, client);",
+        new=";",
+        test=ARRIVAL_ORDER,
+    ),
+    Mutant(
+        why="a command overtakes an earlier one that waits for its lane",
+        file="cluster/native/c/dispatch.c",
+        old="order_on_submitted(front, client, &request);",
+        new=";",
+        test=ARRIVAL_ORDER,
     ),
     Mutant(
         why="Python takes over a client that still has commands in flight",

@@ -185,6 +185,28 @@ def test_client_that_always_has_a_command_in_flight_returns_to_c(world, role, re
     assert count // 2 < in_c <= count
 
 
+def test_client_returns_to_c_after_its_last_reply_without_further_input(world, leader):
+    client = connect(world, leader)
+    pipeline(client, "ECHO e", "INCR n")
+    assert replies(client, 2) == [b"e", 1]
+    world.run(1_000)
+    client.send("GET", "n")
+    core = leader.node.clients.native_path.core
+    before = core.counters()[0]
+    while core.poll():  # without a turn of Python
+        core.turn()
+    assert core.counters()[0] == before + 1
+
+
+def test_c_continues_between_the_transactions_of_a_long_pipeline(world, leader):
+    client, count = connect(world, leader), 200
+    before = leader.node.clients.native_path.core.counters()[0]
+    transaction = ["MULTI", "INCR n", "SET k " + "v" * 2_000, "EXEC"]
+    pipeline(client, "ECHO e", *transaction * count)
+    assert replies(client, 1 + 4 * count)[4::4] == [[n + 1, b"OK"] for n in range(count)]
+    assert leader.node.clients.native_path.core.counters()[0] - before > 2 * count
+
+
 def send_until_input_waits(world, client) -> int:
     """Send increments of `n` through Python until one waits in C, and return their number."""
     pipeline(client, "ECHO e", "INCR n")

@@ -34,10 +34,10 @@ class StockEngine:
 class Connection:
     """A connection to a stock engine that returns replies as hiredis parses them."""
 
-    def __init__(self, path: str) -> None:
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    def __init__(self, address: str | tuple[str, int]) -> None:
+        self._socket = socket.socket(socket.AF_UNIX if isinstance(address, str) else socket.AF_INET)
         self._socket.settimeout(ANSWERED_WITHIN_S)
-        self._socket.connect(path)
+        self._socket.connect(address)
         self._reader = hiredis.Reader(notEnoughData=...)  # False is a reply in RESP3
 
     def __enter__(self) -> "Connection":
@@ -67,6 +67,10 @@ class Connection:
     def call(self, *args: bytes) -> object:
         """Send one command and return its reply; an error reply is returned, not raised."""
         self.send(encode_command(args))
+        return self.receive()
+
+    def receive(self) -> object:
+        """Return the next reply or message."""
         while (reply := self._reader.gets()) is ...:
             chunk = self._socket.recv(65536)
             if not chunk:

@@ -242,6 +242,11 @@ class NativePath:
         """Whether C may admit clients and repeat their logins now, without a session."""
         return self.sessionless is not None and self.serves and self.route is NativeRoute.PRIMARY
 
+    @property
+    def has_engine_lanes(self) -> bool:
+        """Whether commands go to this node's engine, and are not forwarded."""
+        return self.route in (NativeRoute.PRIMARY, NativeRoute.REPLICA)
+
     def lose(self, why: str, undone: tuple[Offset, bytes] | None = None) -> None:
         """Close all lanes, fail their commands in flight, and handle all clients in Python again.
 

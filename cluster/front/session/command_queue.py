@@ -42,8 +42,8 @@ class Lender(Protocol):
         """Remove and return the next run of commands, which has at most `size_max` bytes."""
         ...
 
-    def on_answered(self) -> None:
-        """Let C continue soon if it can, because no borrowed command is in flight."""
+    def on_progress(self, *, has_reply: bool) -> None:
+        """Check soon whether C can continue with this client, or with others that wait for its commands."""
         ...
 
 

@@ -14,6 +14,7 @@ from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.native_core import LostReplies
 from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, NativePath, lost_replies
 from azimuth.cluster.front.session.host import Transport
+from azimuth.cluster.front.session.native_order import OrderRelease
 from azimuth.cluster.front.session.output import SendProgress, SocketTransport
 from azimuth.cluster.front.session.pipeline import Stall
 from azimuth.cluster.front.session.session import Session
@@ -114,6 +115,7 @@ class ThreadClient(SocketTransport):
         self._waits = False  # the thread is waiting for permission to read more
         self._gone = False
         self._is_return_due = False  # `_return_or_borrow` is scheduled
+        self._order: OrderRelease | None = None  # most clients never need one
         self._must_lend = False  # the client could not return to C, so the session needs the next run
 
     def send_progress(self, written: int) -> SendProgress:
@@ -177,6 +179,7 @@ class ThreadClient(SocketTransport):
             self._core.discard_announced(self._number)
             session.input.waiting_bytes = 0
         session.closing.on_progress()
+        self.on_progress(has_reply=False)
         if not ended:
             self._continue_reading()
         elif not session.end_of_input():
@@ -239,9 +242,14 @@ class ThreadClient(SocketTransport):
         assert self.session is not None, "only a session borrows"
         return not (self.session.needs_python or self._core.next_needs_python(self._number))
 
-    def on_answered(self) -> None:
+    def on_progress(self, *, has_reply: bool) -> None:
         session = self.session
-        if not self._is_handed_off or self._is_return_due or session is None:
+        if not self._is_handed_off or session is None:
+            return
+        if not self._gone and self._core.delays_others(self._number):
+            self._order = self._order or OrderRelease(self._native_path, session)
+            self._order.check_soon(has_reply=has_reply)
+        if self._is_return_due or session.replies:
             return
         if session.pipeline.stall is Stall.BORROWED or (not self._waits and session.can_use_native_path):
             self._is_return_due = True  # later, because the caller may be a lane that the return closes

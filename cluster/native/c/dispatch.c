@@ -128,8 +128,9 @@ static long parse_command(Front *front, Client *client, Request *request) {
     return request_parse_input(front, client, request);
 }
 
-/* Accept the first command in the client's input, or hand the client off. Returns whether it was accepted. */
-static bool take_command(Front *front, Client *client) {
+/* Accept the first command in the client's input, or hand the client off. Returns whether it was accepted. Sets
+   `keeps_place` if later commands of other clients must not overtake it. */
+static bool take_command(Front *front, Client *client, bool *keeps_place) {
     Request request = {.bytes = buffer_slice(&client->input), .args = front->args};
     long length = parse_command(front, client, &request);
     size_t prefix_size = (size_t)(request.bytes.data - buffer_start(&client->input));
@@ -149,20 +150,29 @@ static bool take_command(Front *front, Client *client) {
     else if (length == INCOMPLETE)
         reason = REASON_CLOSED;
     else if ((reason = classify_request(front, client, &request)) == REASON_NONE) {
-        if (must_wait(front, client, &request))
+        if (order_maybe_wait(front, client, &request, false))
             return false;
+        if (must_wait(front, client, &request)) {
+            *keeps_place = order_on_postponed(front, client, &request);
+            return false;
+        }
         uint32_t inflight = client->inflight;
         size_t queued = buffer_size(&client->transaction.commands);
         bool needs_admission = client->large_reply_bytes > 0 && !request.writes && memory_is_short(front);
         reason = needs_admission ? REASON_BACKLOG : dispatch(front, client, &request);
-        if (client->inflight > inflight)
+        if (client->inflight > inflight) {
             client_count_command(front, client, &request);
+            order_on_submitted(front, client, &request);
+        }
         if (client->inflight > inflight && queued > LARGE_REQUEST_BYTES)
             large_request_count_sent(front, client, queued);
     } else if (reason == REASON_COMMAND && maybe_answer_from_cache(front, client, &request))
         reason = REASON_NONE;
+    else if (order_maybe_wait(front, client, &request, true))
+        return false;
     if (reason != REASON_NONE) {
         client_hand_off(front, client, reason);
+        order_on_handoff(front, client);
         return false;
     }
     client->commands++;
@@ -182,8 +192,11 @@ static bool may_take_command(const Client *client) {
 
 void front_take_commands(Front *front, Client *client) {
     bool has_delivered = pubsub_deliver(front, client);
-    while (has_delivered && may_take_command(client) && take_command(front, client))
+    bool keeps_place = client->arrival != 0 && order_is_waiting(front, client);
+    while (has_delivered && !keeps_place && may_take_command(client) && take_command(front, client, &keeps_place))
         continue;
+    if (client->arrival != 0 && !keeps_place)
+        order_end_dispatch(front, client);
     if (client->inflight == 0)
         send_acknowledgements(front, client, &client->transaction.owed);
     large_request_count(front, client);

@@ -225,7 +225,8 @@ void front_close_lanes(Front *front, const LostReplies *lost) {
             lane_close(front, lanes_in(&front->lanes)[i], lost);
     Buffer *buffers[] = {&front->lanes,  &front->free_places, &front->shared,  &front->wanted,
                          &front->failed, &front->to_flush,    &front->at_gate, &front->slow,
-                         &front->held,   &front->translated.commands,          &front->translated.digests};
+                         &front->held,   &front->translated.commands,          &front->translated.digests,
+                         &front->deferred};
     for (size_t i = 0; i < sizeof buffers / sizeof *buffers; i++)
         buffer_free(buffers[i]);
     front->route = ROUTE_NONE;

@@ -89,8 +89,10 @@ static bool may_read(const DataThread *thread, const Client *client) {
     bytes_max = forward_is_in_flight(client) && !memory_is_nearly_full(&thread->front) ? FORWARDED_BYTES_MAX : bytes_max;
     bytes_max = client->blocking.waits ? BLOCKED_BYTES_MAX : bytes_max;
     bytes_max = thread->front.policy.reads_ahead && !is_short ? SIZE_MAX : bytes_max;
+    if (client->python_notified) /* one more read, so that the next command keeps its place in the order */
+        return !is_short && unannounced_size(client) == 0 && client->announced < READ_BYTES_MAX;
     if (client->holder == HANDED_OFF)
-        return !client->python_notified && unannounced_size(client) < (is_short ? READ_BYTES_MAX : UNTAKEN_BYTES_MAX);
+        return unannounced_size(client) < (is_short ? READ_BYTES_MAX : UNTAKEN_BYTES_MAX);
     size_t size = buffer_size(&client->input), scanned = client->large.input_bytes; /* of a large incomplete command */
     return size <= scanned || size - scanned < bytes_max;
 }
@@ -139,8 +141,18 @@ static void receive(DataThread *thread, Client *client) {
     client->bytes_in += buffer_size(&client->input) - before;
     client->received_us = turn_us();
     client->ended = state == WIRE_ENDED;
+    order_on_input(&thread->front, client, before);
     if (state == WIRE_BROKEN)
         lose_client(thread, client);
+}
+
+/* Hold back the commands to the engine if the client has gone while Python may have it blocked. */
+static void count_hangup(DataThread *thread, Client *client) {
+    if (client->may_block && (client->lost || (client->ended && !client->python_notified))) {
+        client->may_block = false;
+        thread->hangups++;
+        wake_python(thread);
+    }
 }
 
 static void on_client(DataThread *thread, Client *client, uint32_t events) {
@@ -152,17 +164,14 @@ static void on_client(DataThread *thread, Client *client, uint32_t events) {
         lose_client(thread, client);
     if (client->ended)
         blocking_on_hangup(&thread->front, client);
-    if (client->may_block && (client->ended || client->lost)) {
-        client->may_block = false;
-        thread->hangups++;
-        wake_python(thread);
-    }
+    count_hangup(thread, client);
     front_take_commands(&thread->front, client); /* before the log's turn, so that the next entry waits for them */
     client_has_events(&thread->front, client);
 }
 
 static void serve_client(DataThread *thread, Client *client) {
     front_take_commands(&thread->front, client);
+    count_hangup(thread, client);
     client_compact_input(&thread->front, client);
     send_replies(thread, client);
     if (acceptor_maybe_close(thread, client))
@@ -246,6 +255,7 @@ void thread_free_lanes(DataThread *thread) {
 
 static void write_lanes(DataThread *thread) {
     int64_t now = now_us();
+    front_retry_deferred(&thread->front);
     thread_free_lanes(thread); /* first, so that no command pushes an element to a client that has disconnected */
     if (thread->hangups == thread->hangups_reported) {
         for (Lane *lane; (lane = front_flush(&thread->front, now)) != NULL;)
@@ -353,6 +363,9 @@ void thread_prepare_wait(DataThread *thread) {
     }
     thread->engine_works = watched[LANES].fd >= 0 && thread->front.working_count > 0;
     thread->due_us = has_log ? log_due_us(log) : 0;
+    int64_t order_us = order_due_us(&thread->front);
+    if (order_us != 0 && (thread->due_us == 0 || order_us < thread->due_us))
+        thread->due_us = order_us;
 }
 
 static void take_events(DataThread *thread, const struct pollfd *watched) {
@@ -407,6 +420,8 @@ static void end_turn(DataThread *thread) {
     for (Client *client; (client = front_next_event(front)) != NULL;)
         serve_client(thread, client);
     write_lanes(thread);
+    if (order_advance(front))
+        thread_wake(thread);
     if (needs_python(thread) || proxy_needs_python(&thread->proxy, front))
         wake_python(thread);
     if (proxy_has_work(&thread->proxy, front))

@@ -4,7 +4,8 @@
 
    A command passes through these files, whose functions are declared below:
 
-   1. dispatch.c parses it and looks it up, and route.c checks that this node may run it now.
+   1. dispatch.c parses it and looks it up, and route.c checks that this node may run it now. order.c lets
+      it wait if it would overtake an earlier command of another client.
    2. transaction.c or blocking.c takes it, if it is of their kind. translation.c rewrites it where Python would.
    3. lane.c chooses a connection to the engine, and batch.c sends the command in a batch.
    4. replies.c matches the engine's reply to it, and effects.c records which keys have changed.
@@ -23,6 +24,7 @@
 
 #include "admission.h"
 #include "lane.h"
+#include "order.h"
 #include "reply_cache.h"
 #include "scripts.h"
 #include "uncommitted.h"
@@ -103,6 +105,8 @@ typedef struct {
     Buffer to_flush, at_gate;
     Buffer held;            /* lanes whose numbered commands wait for the ledger's next cut */
     uint64_t released_cuts; /* the ledger's `cuts` when `held` was last emptied */
+    Buffer deferred;        /* lanes whose commands must not overtake those that wait behind a slow batch */
+    Order order;
     Ledger ledger;
     Lane *closed; /* a linked list */
     /* Totals over all lanes */
@@ -227,6 +231,24 @@ void large_request_count_sent(Front *front, Client *client, size_t queued);
 bool large_request_sweep(Client *client); /* returns whether the client has one that has grown since the last call */
 void front_free_large_scratch(Front *front);
 
+/* -- order.c -- */
+/* Make the client wait if the request would overtake a delayed command. Returns whether it does. */
+bool order_maybe_wait(Front *front, Client *client, const Request *request, bool needs_python);
+bool order_is_waiting(const Front *front, const Client *client);
+/* Record that the request waits for its client's commands in flight. Returns whether it keeps its place meanwhile. */
+bool order_on_postponed(Front *front, Client *client, const Request *request);
+void order_on_submitted(Front *front, Client *client, const Request *request); /* after it was queued on a lane */
+void order_end_dispatch(Front *front, Client *client); /* releases the arrivals whose commands C has accepted */
+void order_on_handoff(Front *front, Client *client);
+void order_on_input(Front *front, Client *client, size_t start); /* for the bytes of `input` from `start` on */
+/* Give the commands in `input` an arrival, which follows `*newest` and replaces it, if they have keys. */
+void order_add_input(Front *front, uint64_t *newest, Slice input);
+/* Record that the client's arrivals up to `newest` have left its input and Python. */
+void order_release(Front *front, Client *client, uint64_t newest);
+/* Finish arrivals, and accept the commands that have waited for them. Returns whether there may be more to send. */
+bool order_advance(Front *front);
+int64_t order_due_us(const Front *front); /* when `order_advance` must be called without an event; 0 for never */
+
 /* -- route.c -- */
 /* Return why this node cannot run the request in C now, or REASON_NONE. */
 HandoffReason route_request(const Front *front, const Client *client, const Request *request);
@@ -299,6 +321,7 @@ bool bulk_reads_must_wait(const Client *client, const Request *request);
 void lane_submit(Front *front, Lane *lane, Reply reply, Slice commands, Slice digests);
 /* Return the next lane that has bytes in `out` to write, or NULL if there is none. */
 Lane *front_flush(Front *front, int64_t now_us);
+void front_retry_deferred(Front *front); /* call before the first `front_flush` of a turn */
 void lane_set_working(Front *front, Lane *lane, bool is_working);
 void lane_ask_role(Front *front, Lane *lane); /* queues ROLE if the lane is idle */
 void front_ask_role(Front *front);   /* fetches the engine's offset, unless the node's lane is doing so */

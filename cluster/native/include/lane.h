@@ -117,10 +117,12 @@ struct Lane {
     /* To the engine */
     Batch gathered, last_batch; /* the next batch, and the one that was flushed last */
     uint64_t last_batch_first;  /* the number of the first reply to `last_batch` */
+    uint64_t batch_number;      /* of `last_batch`, counted over all lanes (order.h) */
     size_t commands_since_role;
     size_t bytes_since_role;
     bool has_script_since_role; /* or a transaction */
     bool has_unsent_numbered;   /* `gathered` has a numbered command */
+    bool is_deferred;           /* in the front's queue `deferred` */
     bool is_held;               /* in the front's queue `held` */
     uint64_t held_until;        /* see `ledger_may_start` */
     Buffer out;                 /* flushed and not yet written */
