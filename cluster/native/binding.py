@@ -244,14 +244,14 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         return callers
 
     def waiting_bytes(self) -> int:
-        """Return how many bytes of engine replies the C extension has buffered. The value may be slightly
+        """Return how many bytes of engine replies the gate in C holds back. The value may be slightly
         stale, because this frequent call takes no lock."""
-        return int(self._front.received_bytes)
+        return int(self._front.parked_bytes)
 
     def held_bytes(self) -> int:
         """Return how many bytes of large requests, engine replies and effects C has buffered. Copying large
         buffers can delay Raft heartbeats. Takes no lock."""
-        return int(self._front.large_request_bytes) + self.waiting_bytes() + size_of(self._log.effects)
+        return int(self._front.large_request_bytes + self._front.received_bytes) + size_of(self._log.effects)
 
     def counters(self) -> tuple[int, int, int]:
         """Return the totals of accepted commands, of replies that waited at the gate, and of their waits in

@@ -90,3 +90,18 @@ def test_each_turn_delivers_only_some_huge_replies_and_the_next_turns_need_no_ev
         InlineCore.turn(front.core)
         answered.append(front.core._clients[client].answered)
     assert answered == [2, 4, 6, 8]
+
+
+def test_replies_hold_back_other_commands_only_while_they_wait_for_a_commit(front, monkeypatch):
+    monkeypatch.setattr(native.core.lib.buffer_limits, "backlog_bytes_max", len(HUGE_REPLY))
+    first, second = front.client(), front.client()
+    front.send(front.client(), GET * 5)
+    front.answer(front.lanes[1], HUGE_REPLY * 4)
+    front.send(first, "GET small")
+    assert front.sent(front.shared) == encode("GET small; ROLE") and front.core.waiting_bytes() == 0
+    front.answer(front.lanes[1], NULL + role(9))
+    front.send(second, "GET small")
+    assert front.core.take_handoff_reason(second) == "backlog"
+    assert front.core.waiting_bytes() > 4 * len(HUGE_REPLY)
+    front.commit(9)
+    assert front.core.waiting_bytes() == 0

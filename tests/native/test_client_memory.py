@@ -56,7 +56,7 @@ def test_replies_of_a_disconnected_client_are_discarded_as_they_arrive(front, se
         size = rng.randint(1, 120_000)
         front.answer(front.shared, rest[:size])
         rest = rest[size:]
-        assert front.core.waiting_bytes() < 2 * len(ELEMENT)
+        assert front.core.held_bytes() < 2 * len(ELEMENT)
     assert front.replies(other) == b"$2\r\nok\r\n"
 
 
@@ -114,7 +114,7 @@ def test_replies_stay_in_the_engine_while_the_budget_is_full(front):
     front.send(client, "GET k")
     front.core.set_memory_limits(MemoryLimits(readable_bytes=-1))
     front.answer(front.shared, ELEMENT + role())
-    assert front.replies(client) == b"" and front.core.waiting_bytes() == 0
+    assert front.replies(client) == b"" and front.core.held_bytes() == 0
     front.core.set_memory_limits(MemoryLimits())
     front.turn()
     assert front.replies(client) == ELEMENT

@@ -92,6 +92,7 @@ bool front_release(Front *front, int64_t now_us) {
             continue;
         size_t released_bytes = 0;
         release_in_order(front, lane, leased, now_us, &released_bytes);
+        lane->is_parked = lane->replies.left < lane->replies.stamped && !has_released_enough(released_bytes);
         if (buffer_size(&lane->pushes) == 0) /* a reply must not overtake an invalidation */
             release_reads(front, lane, leased, &released_bytes);
         has_more = has_more || has_released_enough(released_bytes);

@@ -27,6 +27,9 @@ void lane_enqueue(Buffer *ids, const Lane *lane, bool *is_queued) {
 void lane_count_bytes(Front *front, Lane *lane) {
     size_t gathered = lane->state == LANE_CLOSED ? 0 : buffer_size(&lane->gathered.commands);
     size_t received = lane->state == LANE_CLOSED ? 0 : buffer_size(&lane->received);
+    size_t parked = lane->is_parked ? received : 0;
+    front->parked_bytes += parked - lane->counted_parked;
+    lane->counted_parked = parked;
     front->gathered_bytes += gathered - lane->counted_gathered;
     front->received_bytes += received - lane->counted_received;
     lane->counted_gathered = gathered;

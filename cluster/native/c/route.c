@@ -40,7 +40,7 @@ HandoffReason route_request(const Front *front, const Client *client, const Requ
         (request->spec->flags & COMMAND_RUNS_SCRIPT || slice_is(request->args[0], "publish")))
         return REASON_BACKLOG;
     if (front->gathered_bytes > buffer_limits.backlog_bytes_max ||
-        front->received_bytes > buffer_limits.backlog_bytes_max)
+        front->parked_bytes > buffer_limits.backlog_bytes_max)
         return REASON_BACKLOG;
     return request->slot == NO_SLOT || has_slot(front->served, request->slot) ? REASON_NONE : REASON_SLOT;
 }

@@ -8,7 +8,7 @@
 typedef struct {
     size_t inflight_max;       /* commands per client; a transaction counts as one */
     size_t backpressure_bytes; /* of a client's unsent replies; then no more commands are accepted */
-    size_t backlog_bytes_max;  /* of all unsent commands or unreleased replies; then commands go to Python */
+    size_t backlog_bytes_max;  /* of all unsent commands or parked replies; then commands go to Python */
     size_t batch_commands_max; /* on a lane, between two ROLE commands */
     size_t ordinary_reads_max; /* of a client's round on a shared lane other than the bulk lane */
     size_t ordinary_reply_bytes_max; /* after a larger reply, the client's next read uses the bulk lane */

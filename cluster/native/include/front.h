@@ -113,6 +113,7 @@ typedef struct {
     uint64_t submitted, pending, scripts_pending; /* `Reply` records ever queued, and those still queued */
     uint64_t writes_submitted, writes_executed;   /* the log's next entry waits briefly for the difference */
     size_t gathered_bytes, received_bytes;
+    size_t parked_bytes; /* the part of `received_bytes` in lanes that the gate holds back */
     size_t large_request_bytes; /* the sum of `large.bytes` over all clients */
     int64_t silent_since_us; /* since when a shared lane has waited for the engine; 0 if none waits */
     Upstreams upstreams;

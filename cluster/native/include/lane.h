@@ -136,7 +136,8 @@ struct Lane {
     ReplyScan scan;
     Replies replies;
     Buffer pushes; /* moved out of `received`, and not yet released (pushes.c) */
-    size_t counted_gathered, counted_received; /* this lane's share of the front's totals */
+    bool is_parked; /* its oldest reply waits for a commit or for the proof of leadership */
+    size_t counted_gathered, counted_received, counted_parked; /* this lane's share of the front's totals */
     /* Used by the data thread: */
     Wire wire;
     bool awaits_writable;
