@@ -369,14 +369,15 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         """
         client = self._clients[number]
         transaction, lane = client.transaction, client.dedicated
-        if size_of(client.sharded.returned):  # C routes no client that has other state
+        queued = parse_all(contents(transaction.commands)) if transaction.is_open else None
+        if size_of(client.sharded.returned):  # an open transaction belongs to a returned EXEC
             words = parse_all(take(client.sharded.returned))
+            lib.transaction_clear(client)
             return ClientState(
-                None, frozenset(), False, returned=[*map(ReturnedCommand, words[::2], words[1::2])]
+                queued, frozenset(), False, returned=[*map(ReturnedCommand, words[::2], words[1::2])]
             )
         if not (transaction.is_open or lib.is_watching(client) or client.has_settings):
             return None
-        queued = parse_all(contents(transaction.commands)) if transaction.is_open else None
         state = ClientState(queued, _watched_keys(client), client.watch.is_lost)
         if lane and (state.watched or lane.has_settings):
             is_usable = lane.state == lib.LANE_READY and not (lane.has_failed or size_of(lane.out))

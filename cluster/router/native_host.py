@@ -32,6 +32,6 @@ class RouterNativeHost:
     def restore_client(self, session: object, state: ClientState, connection: OpensLanes | None) -> None:
         assert isinstance(session, Session) and connection is None
         if state.returned:
-            call_for(session, resume, session, state.returned, self._table())
+            call_for(session, resume, session, state, self._table())
         else:
             restore_session(session, state, None)

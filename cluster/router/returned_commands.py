@@ -9,10 +9,11 @@ from typing import Final
 
 import hiredis
 
-from azimuth.cluster.front.engine.native_core import ReturnedCommand
+from azimuth.cluster.front.engine.native_core import ClientState, ReturnedCommand
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import Command
+from azimuth.cluster.front.session.native_state import restore_session
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router.redirects import OVERTAKEN, Decision, Outcome, decide, is_redirect
 from azimuth.cluster.shard.routing.slots import key_slots
@@ -63,10 +64,25 @@ def to_dispatch(returned: Sequence[ReturnedCommand], table: CommandTable, in_dou
     return commands
 
 
-def resume(session: Session, returned: Sequence[ReturnedCommand], table: CommandTable) -> None:
+def _had_no_effect(queued: Sequence[list[bytes]], reply: bytes, table: CommandTable) -> bool:
+    """Return whether the reply to EXEC shows that none of the commands `queued` has changed data."""
+    return reply.startswith(b"-EXECABORT ") or all(
+        _outcome(args, reply, table).had_no_effect for args in queued
+    )
+
+
+def resume(session: Session, state: ClientState, table: CommandTable) -> None:
     """Let `session` dispatch the returned commands, ahead of the client's further input."""
     in_doubt = lost_replies()[0] if session.accepts_indoubt else b""
-    commands = to_dispatch(returned, table, in_doubt)
+    if state.queued is None:
+        commands = to_dispatch(state.returned, table, in_doubt)
+    else:
+        [returned] = state.returned
+        if _had_no_effect(state.queued, returned.reply, table):
+            restore_session(session, state, None)
+            commands = [_parse(returned.raw)]
+        else:
+            commands = [Answered(_ANSWERED, returned.reply or in_doubt)]
     if not all(isinstance(command, Answered) for command in commands):
         session.on_outage()
     session.pipeline.outage_wait.on_commands_requeued()

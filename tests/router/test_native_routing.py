@@ -68,6 +68,8 @@ def test_native_and_python_routers_send_the_same_bytes(order, mode):
         client, sent = router.client(), 0
         while sent < 300:
             commands = [random_command(rng) for _ in range(rng.choice((1, 3, 20)))]
+            if rng.random() < 0.3:
+                commands[:0] = [("MULTI",), *commands[: rng.randrange(3)], ("EXEC",)]
             data, sent = b"".join(map(hiredis.pack_command, commands)), sent + len(commands)
             for at in range(0, len(data), step := rng.choice((5_000, len(data)))):
                 client.connection.receive(data[at : at + step])
@@ -155,6 +157,65 @@ def test_redirected_commands_run_once_and_in_order(world, keys, order, monkeypat
     before = commands_in_c(router)
     assert client.pipeline(("MGET", b, a, stays), ("GET", b)) == [[b"2"] * 3, b"2"]
     assert 0 < before < commands_in_c(router)
+
+
+def transaction(*commands):
+    return [("MULTI",), *commands, ("EXEC",)]
+
+
+def test_large_transaction_for_one_slot_stays_in_c(world, keys):
+    a, b = keys
+    router = WorldRouter(world)
+    client = connected_client(router, keys)
+    replies = client.pipeline(*transaction(*[("APPEND", a, "x" * 1000)] * 100), ("GET", b), ("STRLEN", a))
+    assert replies[-3:] == [list(range(1000, 100_001, 1000)), None, 100_000]
+    assert commands_in_c(router) == 104
+
+
+def test_redirected_transaction_runs_once_and_before_the_next_command(world, keys, monkeypatch):
+    a, _ = keys
+    router = WorldRouter(world)
+    client = connected_client(router, keys)
+    monkeypatch.setattr(router.router.native_path.upstreams, "set_slots", lambda *_, **__: None)
+    move(world, a, FIRST, SECOND_SHARD)
+    replies = client.pipeline(*transaction(("INCR", a), ("INCR", a)), ("INCR", a))
+    assert (replies, commands_in_c(router)) == ([b"OK", b"QUEUED", b"QUEUED", [1, 2], 3], 4)
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_transaction_at_a_lost_primary_runs_once(is_committed):
+    world = with_shards(2)
+    a, _ = keys = key_of(world, FIRST), key_of(world, SECOND_SHARD)
+    router = MultiplexingRouter(world)
+    client, primary = connected_client(router, keys), world.primary(FIRST)
+    if is_committed:
+        lane = next(lane for lane in router.dialed if lane._to is primary)
+        lane.deliver_reply = lane._session._transport.write = lambda data: None
+    else:
+        world.pause(primary.id)
+    client.send_all(*transaction(("INCR", a), ("INCR", a)), ("GET", a))
+    world.run(MOMENT)
+    assert (len(client.replies), commands_in_c(router)) == (3, 4)
+    world.crash(primary.id)
+    world.run_until(lambda: len(client.replies) == 5)
+    assert client.replies[3:] == [[1, 2], b"2"]
+
+
+@pytest.mark.parametrize("accepts_indoubt", [False, True])
+def test_transaction_that_cannot_be_settled_is_never_sent_again(world, keys, accepts_indoubt, monkeypatch):
+    monkeypatch.setattr(Resumption, "_must_keep_client", False)
+    a, b = keys
+    router = WorldRouter(world, primary_wait_us=SECOND // 2)
+    client = connected_client(router, keys)
+    client.session.accepts_indoubt = accepts_indoubt
+    world.pause(primary := world.primary(FIRST).id)
+    client.send_all(*transaction(("GET", a), ("INCR", a)), ("INCR", b))
+    world.run(MOMENT)
+    assert commands_in_c(router) == 4
+    world.crash(primary)
+    world.run_until(lambda: client.closed or len(client.replies) == 5)
+    expected = (["INDOUBT", 1], False) if accepts_indoubt else ([], True)
+    assert ([text_code(reply) or reply for reply in client.replies[3:]], client.closed) == expected
 
 
 def test_redirected_write_is_dropped_if_its_client_has_gone(world, keys, monkeypatch):

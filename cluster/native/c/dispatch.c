@@ -164,7 +164,7 @@ static bool take_command(Front *front, Client *client, bool *keeps_place) {
             client_count_command(front, client, &request);
             order_on_submitted(front, client, &request);
         }
-        if (client->inflight > inflight && queued > LARGE_REQUEST_BYTES)
+        if (client->inflight > inflight && queued > LARGE_REQUEST_BYTES && !client->transaction.is_open)
             large_request_count_sent(front, client, queued);
     } else if (reason == REASON_COMMAND && maybe_answer_from_cache(front, client, &request))
         reason = REASON_NONE;

@@ -153,8 +153,8 @@ bool forward_must_wait(const Front *front, const Client *client, const Request *
     return request->spec->kind == KIND_EXEC && (is_watching(client) || transaction_writes(front, client));
 }
 
-static HandoffReason forward_exec(Front *front, Client *client) {
-    Transaction *transaction = &client->transaction;
+Reply forward_encode_transaction(Front *front, Client *client) {
+    const Transaction *transaction = &client->transaction;
     Buffer *block = &front->translated.commands;
     Reply reply = {
         .kind = REPLY_EXEC,
@@ -168,8 +168,13 @@ static HandoffReason forward_exec(Front *front, Client *client) {
     append_text(block, EXEC);
     reply.request = is_watching(client) ? REQUEST_WATCHED_EXEC : reply.writes ? REQUEST_WRITE : REQUEST_READ;
     reply.is_repeatable = reply.request == REQUEST_READ && client->inflight == 0;
-    submit(front, reply, buffer_slice(block));
-    transaction->owed = (Acknowledgements){0};
+    return reply;
+}
+
+static HandoffReason forward_exec(Front *front, Client *client) {
+    Reply reply = forward_encode_transaction(front, client);
+    submit(front, reply, buffer_slice(&front->translated.commands));
+    client->transaction.owed = (Acknowledgements){0};
     transaction_clear(client);
     return REASON_NONE;
 }

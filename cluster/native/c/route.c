@@ -24,6 +24,8 @@ HandoffReason route_request(const Front *front, const Client *client, const Requ
         return REASON_HELD; /* Python decides whether the reply to a read is logged */
     if (client->is_restricted || (client->may_not_transact && request->spec->kind != KIND_DATA))
         return REASON_COMMAND;
+    if (front->route == ROUTE_LEADER && client->inflight == 0 && is_queued_only(client, request))
+        return REASON_NONE;
     if (front->route == ROUTE_LEADER)
         return may_forward(front, client) ? REASON_NONE : REASON_CONNECTING;
     if (front->route == ROUTE_SHARDS)

@@ -63,7 +63,19 @@ static bool may_send_to(const Front *front, const Client *client, uint16_t shard
            upstream->leader == front->shards.primaries[shard].node;
 }
 
+/* Return why the request cannot begin, continue or end a transaction in C, or REASON_NONE. */
+static HandoffReason check_in_transaction(const Client *client, const Request *request) {
+    CommandKind kind = request->spec->kind;
+    if (!client->transaction.is_open) /* Python can have many transactions in flight */
+        return client->inflight == 0 ? REASON_NONE : REASON_COMMAND;
+    if (kind == KIND_DATA && request->spec->rule == RULE_SCRIPT)
+        return REASON_SCRIPT;
+    return kind == KIND_EXEC || (kind == KIND_DATA && request->slot >= 0) ? REASON_NONE : REASON_COMMAND;
+}
+
 HandoffReason sharding_check(const Front *front, const Client *client, const Request *request) {
+    if (client->transaction.is_open || request->spec->kind == KIND_MULTI)
+        return check_in_transaction(client, request);
     if (request->spec->kind != KIND_DATA || request->blocks || request->slot == NO_SLOT)
         return REASON_COMMAND;
     if (request->spec->rule == RULE_SCRIPT)
@@ -77,6 +89,8 @@ HandoffReason sharding_check(const Front *front, const Client *client, const Req
 
 bool sharding_must_wait(const Front *front, const Client *client, const Request *request) {
     const ShardedClient *sharded = &client->sharded;
+    if (client->transaction.is_open) /* its EXEC is in flight */
+        return true;
     if (sharded->layout != front->shards.layout) /* its slot may have commands in flight at another shard */
         return true;
     if (buffer_size(&sharded->parts) >= PARTS_MAX * sizeof(uint16_t))
@@ -92,20 +106,50 @@ bool sharding_must_wait(const Front *front, const Client *client, const Request 
     return sharded->split > 0 || forward_has_unnumbered(sharded->links[shard].upstream);
 }
 
-static void send_part(Front *front, Client *client, int slot, bool writes, Slice command) {
-    ShardedClient *sharded = &client->sharded;
+static void send_to_owner(Front *front, int slot, Reply *reply, Slice commands) {
+    ShardedClient *sharded = &reply->client->sharded;
     uint16_t shard = sharded->last_shard = front->shards.owners[slot];
+    reply->since = front->shards.primaries[shard].commit_index;
+    forward_send(front, sharded->links[shard].upstream, reply, commands);
+    buffer_append(&sharded->parts, &shard, sizeof shard);
+    sharded->unanswered++;
+}
+
+static void send_part(Front *front, Client *client, int slot, bool writes, Slice command) {
     Reply reply = {
         .kind = REPLY_COMMAND,
         .client = client,
         .writes = writes,
         .is_repeatable = !writes,
         .request = writes ? REQUEST_WRITE : REQUEST_READ,
-        .since = front->shards.primaries[shard].commit_index,
     };
-    forward_send(front, sharded->links[shard].upstream, &reply, command);
-    buffer_append(&sharded->parts, &shard, sizeof shard);
-    sharded->unanswered++;
+    send_to_owner(front, slot, &reply, command);
+}
+
+/* Return the slot of all commands in the client's transaction, or NO_SLOT if there is no such slot. */
+static int transaction_slot(Front *front, const Client *client) {
+    int slot = NO_SLOT;
+    for (Slice rest = buffer_slice(&client->transaction.commands); rest.size > 0;) {
+        Request request = {.bytes = rest};
+        request.bytes.size = (size_t)request_parse(front, &request);
+        rest = (Slice){rest.data + request.bytes.size, rest.size - request.bytes.size};
+        if (classify_request(front, client, &request) != REASON_NONE ||
+            (slot != NO_SLOT && request.slot != slot))
+            return NO_SLOT;
+        slot = request.slot;
+    }
+    return slot;
+}
+
+/* Send the client's transaction, and return true, if C can reach its shard. */
+static bool maybe_send_transaction(Front *front, Client *client) {
+    int slot = client->forwards && !forward_is_paused(front) ? transaction_slot(front, client) : NO_SLOT;
+    if (slot == NO_SLOT || !may_send_to(front, client, front->shards.owners[slot]))
+        return false;
+    send_acknowledgements(front, client, &client->transaction.owed);
+    Reply reply = forward_encode_transaction(front, client);
+    send_to_owner(front, slot, &reply, buffer_slice(&front->translated.commands));
+    return true;
 }
 
 /* Send one MGET for each slot, and return their number. Returns 0, and sends none, if a shard is missing. */
@@ -134,10 +178,16 @@ static uint32_t send_parts(Front *front, Client *client, const Request *request)
 HandoffReason sharding_dispatch(Front *front, Client *client, const Request *request) {
     ShardedClient *sharded = &client->sharded;
     RoutedCommand record = {(uint32_t)request->bytes.size, 1};
-    if (request->slot != SEVERAL_SLOTS)
+    if (is_queued_only(client, request))
+        return transaction_dispatch(front, client, request);
+    if (client->transaction.is_open) {
+        if (!maybe_send_transaction(front, client))
+            return REASON_CONNECTING;
+    } else if (request->slot != SEVERAL_SLOTS) {
         send_part(front, client, request->slot, request->writes, request->bytes);
-    else if ((record.parts = send_parts(front, client, request)) == 0)
+    } else if ((record.parts = send_parts(front, client, request)) == 0) {
         return REASON_CONNECTING;
+    }
     append_slice(&sharded->commands, request->bytes);
     buffer_append(&sharded->records, &record, sizeof record);
     sharded->split += record.parts > 1;
@@ -250,7 +300,9 @@ void sharding_deliver(Front *front, Client *client) {
     ShardedClient *sharded = &client->sharded;
     uint64_t answered = client->answered;
     while (buffer_size(&sharded->records) > 0 && find_replies(front, sharded)) {
-        if (!has_final_reply(front, sharded)) {
+        bool is_aborted =
+            client->transaction.is_open && starts_with(front->shards.part_replies[0], "-EXECABORT ");
+        if (is_aborted || !has_final_reply(front, sharded)) {
             stop_sending(front, client);
             if (sharded->unanswered == 0)
                 return_commands(front, client);
@@ -259,6 +311,7 @@ void sharding_deliver(Front *front, Client *client) {
         size_t before = buffer_size(&client->out);
         take_oldest(front, sharded, client->must_close ? NULL : &client->out);
         client_adapt_window(front, client, buffer_size(&client->out) - before);
+        transaction_clear(client);
         client_answer(front, client, "", 0);
     }
     if (client->answered > answered && client->progress_us != 0)
@@ -302,6 +355,7 @@ void sharding_drop_commands(Front *front, Client *client) {
     buffer_clear(&sharded->records);
     buffer_clear(&sharded->parts);
     sharded->unanswered = sharded->split = 0;
+    transaction_clear(client);
     client->must_close = true;
     while (client->inflight > 0)
         client_answer(front, client, "", 0);

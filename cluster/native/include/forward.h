@@ -4,6 +4,11 @@
 
 #include "front.h"
 
+/* Return whether the request is MULTI or a command after it, which a forwarder answers without a primary. */
+static inline bool is_queued_only(const Client *client, const Request *request) {
+    return request->spec->kind == (client->transaction.is_open ? KIND_DATA : KIND_MULTI);
+}
+
 /* -- upstream.c -- */
 uint32_t upstream_places(const Client *client);              /* all of the client's upstreams are at lower places */
 Upstream *upstream_at(const Client *client, uint32_t place); /* returns NULL if there is none */
@@ -37,6 +42,8 @@ bool forward_must_wait(const Front *front, const Client *client, const Request *
 bool forward_has_unnumbered(const Upstream *upstream); /* whether the newest command in flight has no number */
 /* Send `commands` on the upstream, with a number if they need one. Keeps a copy, and queues the record `reply`. */
 void forward_send(Front *front, Upstream *upstream, Reply *reply, Slice commands);
+/* Put the client's transaction into `front->translated`, with MULTI and EXEC, and return its record. */
+Reply forward_encode_transaction(Front *front, Client *client);
 HandoffReason forward_dispatch(Front *front, Client *client, const Request *request);
 void forward_on_replies(Front *front, Upstream *upstream);
 bool forward_may_repeat(const Upstream *upstream); /* whether `forward_on_lost` would put them back */

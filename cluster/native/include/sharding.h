@@ -5,6 +5,8 @@
    Python settles each when it is lost, as at a follower. This part chooses the upstream, splits MGET into one
    part for each slot, and puts the replies into the client's order.
 
+   A transaction for one slot is sent while nothing else is in flight, and stays open until it has a reply.
+
    It never sends a command again. After a redirect or a lost reply it waits until no part is unanswered, and
    then returns all undelivered commands to Python, with their replies (cluster/router/returned_commands.py).
  */
