@@ -73,6 +73,16 @@ def test_read_after_a_huge_reply_uses_the_bulk_lane_which_is_closed_when_idle(fr
     assert front.closed == [front.lanes[1]]
 
 
+def test_pipeline_avoids_a_bulk_lane_that_is_receiving_huge_replies(front):
+    other = front.client()
+    front.send(other, GET * 5)
+    front.answer(front.lanes[1], NULL * 5 + role())
+    front.send(front.client(), GET * 20)
+    front.answer(front.lanes[1], HUGE_REPLY * 5)
+    front.send(other, GET * 5)
+    assert front.sent(front.lanes[2]) == GET * 5 + encode("ROLE")
+
+
 def test_bulk_lane_has_the_greeting_of_its_clients(front):
     front.send(front.client(), GET * 5)
     front.send(front.client("SELECT 1"), GET * 5)

@@ -159,6 +159,17 @@ def test_redirected_commands_run_once_and_in_order(world, keys, order, monkeypat
     assert 0 < before < commands_in_c(router)
 
 
+def test_split_read_of_very_many_keys_stays_in_c(world, keys):
+    names = [f"{{{number % 1500}}}{number}" for number in range(12_000)]
+    values = {name: name.encode() for name in names[::997]}
+    router = WorldRouter(world)
+    client = connected_client(router, keys)
+    client.pipeline(*[("SET", name, value) for name, value in values.items()])
+    before = commands_in_c(router)
+    assert client.call("MGET", *names) == [values.get(name) for name in names]
+    assert commands_in_c(router) == before + 1
+
+
 def transaction(*commands):
     return [("MULTI",), *commands, ("EXEC",)]
 

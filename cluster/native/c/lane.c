@@ -84,10 +84,17 @@ static Lane *open_lane(Front *front, Slice greeting, Client *owner) {
     return lane;
 }
 
+/* Return whether new clients should avoid the lane, because it is a bulk lane that is receiving huge replies. */
+static bool is_congested(const Front *front, const Lane *lane) {
+    return lane->is_bulk && buffer_size(&lane->received) > CONGESTED_BYTES && count_in(&front->shared) < SHARED_LANES_MAX;
+}
+
 static Lane *shared_lane_of_kind(Front *front, Slice greeting, bool is_bulk) {
     for (size_t i = 0; i < count_in(&front->shared); i++) {
         Lane *lane = lanes_in(&front->shared)[i];
         Slice its = buffer_slice(&lane->greeting);
+        if (is_congested(front, lane))
+            continue;
         if (lane->is_bulk == is_bulk && its.size == greeting.size && memcmp(its.data, greeting.data, its.size) == 0)
             return lane;
     }
@@ -119,7 +126,7 @@ Lane *usual_lane(Front *front, Client *client) {
     if (client->inflight > 0)
         return client->lane;
     Lane *lane = lane_find(front, client->shared_lane);
-    if (lane == NULL || lane->is_bulk != client->reads.is_bulk)
+    if (lane == NULL || lane->is_bulk != client->reads.is_bulk || is_congested(front, lane))
         lane = shared_lane_of_kind(front, buffer_slice(&client->greeting), client->reads.is_bulk);
     client->shared_lane = lane->id;
     return lane;
@@ -232,6 +239,8 @@ void front_close_lanes(Front *front, const LostReplies *lost) {
                          &front->deferred};
     for (size_t i = 0; i < sizeof buffers / sizeof *buffers; i++)
         buffer_free(buffers[i]);
+    buffer_free(&front->many_args);
+    sharding_free_scratch(&front->shards);
     front->route = ROUTE_NONE;
     front->broken = front->role_refused = false;
     front->lease_until_us = front->silent_since_us = 0;

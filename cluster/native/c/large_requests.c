@@ -100,8 +100,10 @@ bool large_request_sweep(Client *client) {
 }
 
 void front_free_large_scratch(Front *front) {
-    if (front->many_args.data != NULL)
+    if (front->many_args.data != NULL) {
         buffer_free(&front->many_args);
+        sharding_free_scratch(&front->shards);
+    }
     if (buffer_size(&front->translated.commands) > LARGE_REQUEST_BYTES)
         buffer_free(&front->translated.commands);
 }

@@ -3,49 +3,57 @@
 
 /* -- splitting ----------------------------------------------------------------------------------------- */
 
+static SplitPart *parts_in(const Shards *shards) { return (SplitPart *)shards->parts.data; }
+static SplitKey *keys_in(const Shards *shards) { return (SplitKey *)shards->keys.data; }
+
 /* Group the `count` keys by slot in the scratch space, and return the number of parts. */
-static uint32_t group_keys(Shards *shards, const Slice *keys, int count) {
-    uint32_t parts = 0;
+static uint32_t group_keys(Shards *shards, const Slice *names, int count) {
+    buffer_reserve(&shards->parts, (size_t)(count < SLOT_COUNT ? count : SLOT_COUNT) * sizeof(SplitPart));
+    buffer_reserve(&shards->keys, (size_t)count * sizeof(SplitKey));
+    SplitPart *parts = parts_in(shards);
+    uint32_t parts_count = 0;
     for (int key = 0; key < count; key++) {
-        uint16_t slot = (uint16_t)key_slot(keys[key].data, keys[key].size), part = shards->part_of_slot[slot];
-        if (part >= parts || shards->slot_of_part[part] != slot) {
-            part = shards->part_of_slot[slot] = (uint16_t)parts++;
-            shards->slot_of_part[part] = slot;
-            shards->keys_of_part[part] = 0;
+        uint16_t slot = (uint16_t)key_slot(names[key].data, names[key].size),
+                 part = shards->part_of_slot[slot];
+        if (part >= parts_count || parts[part].slot != slot) {
+            part = shards->part_of_slot[slot] = (uint16_t)parts_count++;
+            parts[part] = (SplitPart){.slot = slot};
         }
-        shards->part_of_key[key] = part;
-        shards->keys_of_part[part]++;
+        keys_in(shards)[key].part = part;
+        parts[part].keys++;
     }
-    return parts;
+    return parts_count;
 }
 
 /* Link the keys of each part in the client's order, after `group_keys`. */
 static void link_keys(Shards *shards, int count) {
     for (int key = count - 1; key >= 0; key--) {
-        uint16_t *first = &shards->first_key[shards->part_of_key[key]];
-        shards->next_key[key] = *first;
-        *first = (uint16_t)key;
+        SplitPart *part = &parts_in(shards)[keys_in(shards)[key].part];
+        keys_in(shards)[key].next = part->first_key;
+        part->first_key = key;
     }
 }
 
 bool sharding_may_split(const Front *front, const Request *request) {
-    return front->route == ROUTE_SHARDS && front->shards.splits && request->count <= 1 + PARTS_MAX &&
-           slice_is(request->args[0], "mget");
+    return front->route == ROUTE_SHARDS && front->shards.splits && slice_is(request->args[0], "mget");
 }
+
+static Slice *part_replies(const Shards *shards) { return (Slice *)shards->replies.data; }
 
 /* Append the merged reply of the MGET `command` to `out`. `part_replies` must hold an array for each part. */
 static void merge_parts(Front *front, Slice command, uint32_t parts, Buffer *out) {
     Shards *shards = &front->shards;
-    int count;
-    command_length(command.data, command.size, front->args, ARGS_MAX, &count);
-    group_keys(shards, front->args + 1, count - 1);
-    for (Slice *rest = shards->part_replies; rest < shards->part_replies + parts; rest++) {
+    Request request = {.bytes = command};
+    request_parse(front, &request);
+    int count = request.count;
+    group_keys(shards, request.args + 1, count - 1);
+    for (Slice *rest = part_replies(shards); rest < part_replies(shards) + parts; rest++) {
         const char *elements = (const char *)memchr(rest->data, '\n', rest->size) + 1;
         *rest = (Slice){elements, rest->size - (size_t)(elements - rest->data)};
     }
     append_header(out, '*', (size_t)count - 1);
     for (int key = 0; key < count - 1; key++) {
-        Slice *rest = &shards->part_replies[shards->part_of_key[key]];
+        Slice *rest = &part_replies(shards)[keys_in(shards)[key].part];
         size_t size = (size_t)reply_length(&(ReplyScan){0}, rest->data, rest->size);
         INVARIANT(size > 0, "the reply to MGET has an element for each key");
         buffer_append(out, rest->data, size);
@@ -93,7 +101,7 @@ bool sharding_must_wait(const Front *front, const Client *client, const Request 
         return true;
     if (sharded->layout != front->shards.layout) /* its slot may have commands in flight at another shard */
         return true;
-    if (buffer_size(&sharded->parts) >= PARTS_MAX * sizeof(uint16_t))
+    if (buffer_size(&sharded->parts) >= PARTS_IN_FLIGHT_MAX * sizeof(uint16_t))
         return true;
     if (request->slot == SEVERAL_SLOTS)
         return front->shards.keeps_total_order || !client_may_send_read(front, client);
@@ -159,17 +167,18 @@ static uint32_t send_parts(Front *front, Client *client, const Request *request)
     Buffer *command = &front->translated.commands;
     uint32_t parts = group_keys(shards, keys, request->count - 1);
     for (uint32_t part = 0; part < parts; part++)
-        if (!may_send_to(front, client, shards->owners[shards->slot_of_part[part]]))
+        if (!may_send_to(front, client, shards->owners[parts_in(shards)[part].slot]))
             return 0;
     link_keys(shards, request->count - 1);
     for (uint32_t part = 0; part < parts; part++) {
-        append_header(command, '*', 1 + (size_t)shards->keys_of_part[part]);
+        append_header(command, '*', 1 + (size_t)parts_in(shards)[part].keys);
         append_bulk(command, request->args[0]);
-        for (int key = shards->first_key[part], left = shards->keys_of_part[part]; left > 0; left--) {
+        for (int key = parts_in(shards)[part].first_key, left = parts_in(shards)[part].keys; left > 0;
+             left--) {
             append_bulk(command, keys[key]);
-            key = shards->next_key[key];
+            key = keys_in(shards)[key].next;
         }
-        send_part(front, client, shards->slot_of_part[part], false, buffer_slice(command));
+        send_part(front, client, parts_in(shards)[part].slot, false, buffer_slice(command));
         buffer_clear(command);
     }
     return parts;
@@ -234,11 +243,12 @@ static RoutedCommand oldest_command(const ShardedClient *sharded) {
 /* Put the replies to the oldest command's parts into `part_replies`. Returns false if one is missing. */
 static bool find_replies(Front *front, const ShardedClient *sharded) {
     uint32_t parts = oldest_command(sharded).parts;
+    buffer_reserve(&front->shards.replies, parts * sizeof(Slice));
     for (uint32_t part = 0; part < parts; part++)
         link_of_part(sharded, part)->read = 0;
     for (uint32_t part = 0; part < parts; part++) {
         ShardLink *link = link_of_part(sharded, part);
-        Slice *reply = &front->shards.part_replies[part];
+        Slice *reply = &part_replies(&front->shards)[part];
         if (link->read == buffer_size(&link->replies))
             return false;
         memcpy(&reply->size, buffer_start(&link->replies) + link->read, sizeof reply->size);
@@ -250,7 +260,7 @@ static bool find_replies(Front *front, const ShardedClient *sharded) {
 
 /* Return whether the oldest command's reply needs no decision of Python, after `find_replies`. */
 static bool has_final_reply(const Front *front, const ShardedClient *sharded) {
-    const Slice *replies = front->shards.part_replies;
+    const Slice *replies = part_replies(&front->shards);
     uint32_t parts = oldest_command(sharded).parts;
     if (parts == 1)
         return !may_be_refusal(replies[0]);
@@ -265,7 +275,7 @@ static bool has_final_reply(const Front *front, const ShardedClient *sharded) {
 static void take_oldest(Front *front, ShardedClient *sharded, Buffer *out) {
     RoutedCommand command = oldest_command(sharded);
     if (out != NULL && command.parts == 1)
-        append_slice(out, front->shards.part_replies[0]);
+        append_slice(out, part_replies(&front->shards)[0]);
     else if (out != NULL && has_final_reply(front, sharded))
         merge_parts(front, (Slice){buffer_start(&sharded->commands), command.size}, command.parts, out);
     for (uint32_t part = 0; part < command.parts; part++) {
@@ -301,7 +311,7 @@ void sharding_deliver(Front *front, Client *client) {
     uint64_t answered = client->answered;
     while (buffer_size(&sharded->records) > 0 && find_replies(front, sharded)) {
         bool is_aborted =
-            client->transaction.is_open && starts_with(front->shards.part_replies[0], "-EXECABORT ");
+            client->transaction.is_open && starts_with(part_replies(&front->shards)[0], "-EXECABORT ");
         if (is_aborted || !has_final_reply(front, sharded)) {
             stop_sending(front, client);
             if (sharded->unanswered == 0)
@@ -359,6 +369,12 @@ void sharding_drop_commands(Front *front, Client *client) {
     client->must_close = true;
     while (client->inflight > 0)
         client_answer(front, client, "", 0);
+}
+
+void sharding_free_scratch(Shards *shards) {
+    buffer_free(&shards->parts);
+    buffer_free(&shards->keys);
+    buffer_free(&shards->replies);
 }
 
 void sharding_free_client(Client *client) {

@@ -15,6 +15,8 @@ enum {
     BATCH_BYTES_MAX = 1 << 20,
     LARGE_REPLY_BYTES = 16 << 10, /* counts as its client's memory while it is still in the lane */
     CONNECTING_MAX = 32,  /* lanes whose greeting is unanswered; more could overflow the engine's listen backlog */
+    CONGESTED_BYTES = 4 << 20, /* of replies in a bulk lane; then another one is opened for other clients */
+    SHARED_LANES_MAX = 16,     /* beyond which congestion opens no further lane */
     IDLE_SWEEPS_MAX = 10, /* then an unused lane is closed */
 };
 

@@ -18,7 +18,7 @@
 enum {
     ROUTED_SHARDS_MAX = 510, /* C knows the shards by indexes below this; Python serves any others */
     NO_SHARD = 0xFFFF,
-    PARTS_MAX = 1024, /* of one command; and no command is sent while a client has this many in flight */
+    PARTS_IN_FLIGHT_MAX = 1024, /* no further command is sent while a client has this many */
     SLOT_COUNT = 16384,
 };
 
@@ -55,6 +55,17 @@ typedef struct {
     uint64_t commit_index; /* a log index that the shard is known to have committed */
 } ShardPrimary;
 
+/* The keys of a split command that are in one slot. */
+typedef struct {
+    uint16_t slot;
+    int keys, first_key;
+} SplitPart;
+
+typedef struct {
+    uint16_t part;
+    int next; /* the part's next key */
+} SplitKey;
+
 /* A router's knowledge of the cluster. Python sets all but the scratch space. */
 typedef struct {
     uint16_t owners[SLOT_COUNT]; /* a shard's index, or NO_SHARD */
@@ -63,8 +74,9 @@ typedef struct {
     bool keeps_total_order; /* otherwise only the order within each slot */
     bool splits;            /* otherwise MGET with keys in several slots is left to Python */
     /* Scratch space for one split command */
-    uint16_t part_of_slot[SLOT_COUNT]; /* valid only if `slot_of_part` points back */
-    uint16_t slot_of_part[PARTS_MAX], keys_of_part[PARTS_MAX], first_key[PARTS_MAX];
-    uint16_t part_of_key[PARTS_MAX], next_key[PARTS_MAX]; /* `next_key` links the keys of each part */
-    Slice part_replies[PARTS_MAX];
+    uint16_t part_of_slot[SLOT_COUNT]; /* valid only if that part's `slot` points back */
+    Buffer parts, keys,
+        replies; /* only their capacity is used, for `SplitPart`, `SplitKey` and `Slice` items */
 } Shards;
+
+void sharding_free_scratch(Shards *shards);
