@@ -14,6 +14,7 @@ from azimuth.cluster.node.settlement.record_search import RecordSearch
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.faults.timeouts import scaled_timing
 from azimuth.cluster.sim.invariants.settlement import UNSETTLED
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.machine.front_links import links_to
@@ -121,6 +122,25 @@ def test_write_is_settled_if_its_primary_loses_power_and_is_elected_again(has_ro
         stage.start(primary)
         assert stage.primary() is primary
         stage.acked(write)
+
+    assert stage.play(script) == []
+
+
+@paths
+def test_write_does_not_wait_unbound_at_a_primary_that_has_restarted(is_native) -> None:
+    stage = plain_stage(native=is_native, raft=scaled_timing(1_500), unavailable_wait_us=7 * SECOND)
+
+    def script() -> None:
+        _, follower, primary, other = connect_through_follower(stage)
+        stage.kill(primary, power=True)  # so the others notice nothing until their election timeout
+        stage.cut(other, primary)  # so that it gets no handshake from this member
+        stage.start(primary)
+        stage.go(300 * MS)
+        assert stage.raft(follower).leader == primary.id
+        write = stage.incr(follower, stage.client())
+        stage.go(100 * MS)
+        stage.kill(primary)
+        stage.acked(write, within_us=7 * SECOND)
 
     assert stage.play(script) == []
 

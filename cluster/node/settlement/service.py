@@ -60,7 +60,10 @@ class SettlementService(Part):
         context = self._context
         if parse_key(key) in self._bound or session.pipeline.binding is not None:
             raise Err("the key or the connection is bound already")
-        if not self.can_bind:
+        # A node that has just restarted lacks the members' handshakes, and a forwarder may still take it for
+        # the primary. Commands must not wait there unbound, because they could not be settled.
+        has_old_member = context.features.known_to_lack(context.raft.membership.members, Feature.COMPLETIONS)
+        if not self.can_bind and (has_old_member or context.raft.is_leader):
             return UNBOUND
         if not (context.is_primary and context.raft.is_leader) or session.leader is not None:
             raise Err(_NOT_PRIMARY)

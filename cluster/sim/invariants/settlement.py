@@ -507,7 +507,7 @@ class _ObservedLink(LinkObserver):
 
     def open_limits(self, node: NodeId, address: str) -> list[Excuse]:
         """Return the limits that apply to a client as long as this connection is open."""
-        if self._has_ended or (self._forwarder, self._address) != (node, address):
+        if self._has_ended or self._forwarder != node or self._address not in (address, _ANY_CLIENT):
             return []
         return [*filter(None, [self._ending]), *([Excuse.LIMIT_UNBOUND] if self._may_be_unbound else [])]
 
