@@ -400,7 +400,7 @@ class Listener(Connection):
     def close(self) -> None:
         is_subscribed = self.open and self._pending.op.subscribed_us is not None
         if is_subscribed and not self.dead and not self._is_closed_by_node:
-            check_disconnect(self._sim, self.machine.id, self._address, self._pending.op)
+            check_disconnect(self._sim, self.machine.id, self._address, self._pending.op, self._messages)
         self._is_closed_by_node = True
         super().close()
 

@@ -1,6 +1,8 @@
 """Runs in which subscribers behind a forwarder stay through failovers. tests/mutants/messages.py has the bugs
 that each must find."""
 
+from dataclasses import replace
+
 import pytest
 
 from azimuth.cluster import native
@@ -55,3 +57,15 @@ def test_subscriber_that_is_disconnected_without_a_cause_is_reported(monkeypatch
     monkeypatch.setattr(MessageService, "_reason_against", lambda self, resumption: "for no reason")
     with pytest.raises(AssertionError, match="although the log has all its messages"):
         run(1, ("transfer",), shards=1, plain=True, router=True)
+
+
+def test_compaction_before_the_position_of_a_subscriber_is_no_cause(monkeypatch):
+    monkeypatch.setattr(MessageService, "_reason_against", lambda self, resumption: "for no reason")
+    fault = PlannedFault(900_000, "transfer", 0.6, 400_000, 0.5)
+    workloads = (WorkloadConfig("broadcast", 3, 100.0, keys=1, depth=4),)
+    config = SimConfig(
+        1, shards=1, plain=True, router=True, duration_us=1_300_000, workloads=workloads, faults=(fault,)
+    )
+    sim = Simulation(replace(config, snapshot_bytes=2_000, segment_bytes=4 << 10))
+    assert "although the log has all its messages" in sim.run().violations[0].text
+    assert sim.safety.compacted_index(sim.shards[0]) > 0

@@ -135,6 +135,7 @@ class _Shard:
     nodes: list[NodeId]  # past, present and future voters
     leaders: dict[int, NodeId] = field(default_factory=dict)
     loads: set[int] = field(default_factory=set)  # indexes of committed LOAD entries
+    compacted: int = 0  # highest index that a member has removed from its log
     term_max: int = 0  # highest term that had a leader
     elected_us: dict[int, int] = field(
         default_factory=dict
@@ -337,6 +338,8 @@ class Safety(Watcher):
         Compaction deletes the entries up to the index `up_to`, so only snapshots taken at or after that index
         remain usable. One usable snapshot is enough if the disk is short of space.
         """
+        shard = self.shards[process.spec.shard]
+        shard.compacted = max(shard.compacted, up_to)
         snapshots = process.node.inner.snapshots  # type: ignore[union-attr]
         continued = [one.index for one in snapshots.kept if one.index >= up_to]
         needs = 2 * snapshots.kept[-1].size + 3 * self._sim.config.segment_bytes
@@ -781,6 +784,12 @@ class Safety(Watcher):
                     assert not self._raft(other).lease_valid(other.now_us()), (
                         f"{process.id} and {other.id} are both primary with a lease (10)"
                     )
+
+    def compacted_index(self, shard: ShardId) -> int:
+        """Return the highest index that a member of `shard` has compacted, or replaced with a snapshot."""
+        processes = (self._machines[node].process for node in self.shards[shard].nodes)
+        starts = (self._raft(one).first_index for one in processes if one and one.node is not None)
+        return max(self.shards[shard].compacted, max(starts, default=1) - 1)
 
     def committed_offset(self, process: SimProcess) -> int:
         return self.shards[process.spec.shard].effects_bytes
