@@ -1,6 +1,6 @@
 """Bugs in the settlement of forwarded writes: in the ledger, the search for records, and the forwarder."""
 
-from tests.mutants import Mutant
+from tests.mutants import SUBSCRIBER_TESTS, Mutant
 
 LEDGER, LEDGER_C = "cluster/shard/ledger.py", "cluster/native/c/ledger.c"
 CONNECTION, FORWARD_C = "cluster/forwarder/connection.py", "cluster/native/c/forward.c"
@@ -118,5 +118,19 @@ MUTANTS = (
         old="is_watching(client) ? REQUEST_WATCHED_EXEC : ",
         new="",
         test=WATCH_TEST,
+    ),
+    Mutant(
+        why="a restarted node that does not lead accepts an unbound connection",
+        file="cluster/node/settlement/service.py",
+        old="if not self.can_bind and (has_old_member or context.raft.is_leader):",
+        new="if not self.can_bind:",
+        test=SIMULATED + "test_write_does_not_wait_unbound_at_a_primary_that_has_restarted",
+    ),
+    Mutant(
+        why="a primary refuses to resume any subscription",
+        file="cluster/node/messages/service.py",
+        old="if is_notifying and covers_notifications(",
+        new="if not is_notifying or covers_notifications(",
+        test=SUBSCRIBER_TESTS + "test_subscribers_of_a_plain_cluster",
     ),
 )

@@ -319,8 +319,10 @@ def test_command_is_retried_after_a_failed_handshake_between_two_ticks(has_route
     stage.go(SECOND)
     follower, client = stage.others(stage.primary())[0], stage.client()
     client.router = stage.sim.router
-    judge, verdicts = handshake._judge_last, [handshake._Verdict.UNREACHED]
-    monkeypatch.setattr(handshake, "_judge_last", lambda *args: verdicts.pop() if verdicts else judge(*args))
+    judge, verdicts = handshake._judge_opening, [handshake._Verdict.UNREACHED]
+    monkeypatch.setattr(
+        handshake, "_judge_opening", lambda *args: verdicts.pop() if verdicts else judge(*args)
+    )
     stage.acked(stage.incr(follower, client), within_us=SECOND // 2)
     assert stage.lines == [] and not verdicts
 
