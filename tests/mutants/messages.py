@@ -11,6 +11,7 @@ CROSS_SHARD = "cluster/node/cross_shard.py"
 TESTS = "tests/router/test_subscribers.py::"
 PLAIN_RUN = SUBSCRIBER_TESTS + "test_subscribers_of_a_plain_cluster"
 SHARDED_RUN = SUBSCRIBER_TESTS + "test_subscribers_of_a_router_with_two_shards"
+NATIVE_RUN = SUBSCRIBER_TESTS + "test_subscribers_on_the_native_path"
 DUPLICATING_RUN = SUBSCRIBER_TESTS + "test_subscribers_on_a_network_that_duplicates_messages"
 
 NO_REPLAY = Mutant(
@@ -25,7 +26,7 @@ OLD_POSITION = Mutant(
     file=SUBSCRIPTIONS,
     old="self._position = batch.position",
     new="self._position = batch.position if self._position == NO_POSITION else self._position",
-    test=TESTS + "test_messages_published_while_the_subscriber_is_away_are_replayed[follower-crash]",
+    test=PLAIN_RUN,
 )
 UNCOMMITTED = Mutant(
     why="a message is delivered before its commit",
@@ -59,11 +60,38 @@ MUTANTS = (
         replace(mutant, why=f"{mutant.why}, in the simulator", test=run)
         for mutant, run in [
             (NO_REPLAY, PLAIN_RUN),
-            (OLD_POSITION, PLAIN_RUN),
             (UNCOMMITTED, PLAIN_RUN),
             (UNREPORTED, SHARDED_RUN),
             (DUPLICATE, DUPLICATING_RUN),
         ]
+    ),
+    Mutant(
+        why="a subscriber resumes from the last batch that Python has handled",
+        file=SUBSCRIPTIONS,
+        old="self._position = lane.position",
+        new="pass",
+        test=TESTS + "test_messages_published_while_the_subscriber_is_away_are_replayed[follower-crash]",
+    ),
+    Mutant(
+        why="C delivers a message before its commit",
+        file="cluster/native/c/message_batches.c",
+        old="upstream->batch.offset <= committed->end",
+        new="true",
+        test=NATIVE_RUN,
+    ),
+    Mutant(
+        why="a forwarder forgets the position of the batches that C has delivered",
+        file="cluster/native/c/pubsub.c",
+        old="    pubsub_set_position(upstream, items[1]);\n",
+        new="",
+        test=NATIVE_RUN,
+    ),
+    Mutant(
+        why="a subscriber gets the messages of another one, because they have the same size",
+        file="cluster/native/c/multiplex.c",
+        old=" && memcmp(kept.data, data.data, data.size) == 0",
+        new="",
+        test=NATIVE_RUN,
     ),
     Mutant(
         why="a replay repeats the message that ends at the subscriber's position",

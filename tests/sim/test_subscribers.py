@@ -6,18 +6,19 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.front.engine.pubsub import Subscriptions
 from azimuth.cluster.node.messages.service import MessageService
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
 
 pytestmark = pytest.mark.nightly
+needs_c = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
 
 def run(seed: int, kinds: tuple[str, ...], victim: float = 0.6, **fields) -> list:
     """Run publishers and subscribers through the faults `kinds`, and return the LISTEN operations."""
     config = SimConfig(
         seed,
-        native=bool(native.core),
         duration_us=300_000 + 700_000 * len(kinds),
         sync_max_us=10_000,
         workloads=(
@@ -27,7 +28,7 @@ def run(seed: int, kinds: tuple[str, ...], victim: float = 0.6, **fields) -> lis
         faults=tuple(
             PlannedFault(300_000 + 700_000 * at, kind, victim, 400_000, 0.5) for at, kind in enumerate(kinds)
         ),
-        **fields,
+        **{"native": bool(native.core), **fields},
     )
     outcome = Simulation(config).run()
     assert outcome.violations == []
@@ -36,15 +37,43 @@ def run(seed: int, kinds: tuple[str, ...], victim: float = 0.6, **fields) -> lis
 
 @pytest.mark.parametrize("seed", [1, 2, 5, 6])  # about half of all runs lose an uncommitted message
 def test_subscribers_of_a_plain_cluster(seed):
-    listeners = run(seed, ("transfer", "isolate", "transfer"), shards=1, plain=True)
+    listeners = run(seed, ("transfer", "isolate", "transfer"), shards=1, plain=True, native=False)
     assert any(op.final and op.subscribed_us < 1_000_000 + listeners[0].began_us for op in listeners)
 
 
-@pytest.mark.parametrize("seed", [2])  # in an even seed, some messages are published on the other shard
-@pytest.mark.nightly
-def test_subscribers_of_a_router_with_two_shards(seed):
-    listeners = run(seed, ("kill", "kill"), shards=2, router=True, drop_percent=15.0)
-    assert any(op.unsubscribed_us is None for op in listeners), "a relayed message was lost"
+@needs_c
+@pytest.mark.parametrize("router", [False, True])
+@pytest.mark.parametrize("seed", [1, 2, 5])
+def test_subscribers_on_the_native_path(seed, router):
+    listeners = run(seed, ("isolate", "transfer", "isolate"), shards=1, plain=True, router=router)
+    assert any(op.final and op.reply for op in listeners)
+
+
+@needs_c
+def test_messages_bypass_python_and_reach_a_forwarder_once_for_several_subscribers(monkeypatch):
+    in_python, on_batch = [], Subscriptions.on_batch
+
+    def count_messages(subscriptions, batch) -> None:
+        in_python.append(sum(item.count(b"message\r\n") for item in batch.items))
+        on_batch(subscriptions, batch)
+
+    monkeypatch.setattr(Subscriptions, "on_batch", count_messages)
+    workloads = (
+        WorkloadConfig("counter", 1, 10.0, keys=1),
+        WorkloadConfig("broadcast", 4, 150.0, keys=1, depth=8),
+    )
+    config = SimConfig(0, shards=1, plain=True, router=True, native=True, workloads=workloads)
+    runs = (Simulation(replace(config, seed=seed, duration_us=600_000)).run() for seed in range(2, 12))
+    outcome = next(one for one in runs if one.marks.get("stream_opened", 0) > 10)  # its router multiplexes
+    delivered = sum(len(op.reply or ()) for op in outcome.history if op.subscribed_us is not None)
+    assert outcome.violations == [] and delivered > 200
+    assert sum(in_python) < delivered / 10 and outcome.marks["messages_shared"] > delivered / 20
+
+
+def test_subscribers_of_a_router_with_two_shards():
+    seeds = range(2, 22, 2)  # in an even seed, some messages are published on the other shard
+    runs = (run(seed, ("kill", "kill"), shards=2, router=True, drop_percent=15.0) for seed in seeds)
+    assert any(op.unsubscribed_us is None for ops in runs for op in ops), "a relayed message was lost"
 
 
 @pytest.mark.nightly
