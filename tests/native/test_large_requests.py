@@ -53,8 +53,9 @@ def test_large_request_reaches_the_engine_without_python(front, name):
 
 def test_long_transaction_stays_in_c_if_a_read_ends_between_two_writes(front):
     client = front.client()
-    front.send(client, encode("MULTI") + SET * 200)
-    assert front.replies(client) == OK + QUEUED * 200 and not front.unread
+    for piece in (encode("MULTI") + SET * 45, SET * 45, SET * 45, SET):
+        front.send(client, piece)
+    assert front.replies(client) == OK + QUEUED * 136 and not front.unread
 
 
 @pytest.mark.parametrize("seed", range(3))

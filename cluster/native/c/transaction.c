@@ -8,6 +8,7 @@
 
 enum { TRANSLATED_BYTES_MAX = 16 << 20 }; /* edited scripts can be much longer than the commands that they replace */
 enum { TRANSACTION_COMMANDS_MAX = 1 << 16, PROBED_COMMANDS = 100 }; /* as in cluster/front/session/ */
+enum { PIECE_BYTES_MIN = 4 << 10 }; /* redis-py writes a pipeline in pieces of 6 kB */
 
 static const char MULTI[] = "*1\r\n$5\r\nMULTI\r\n";
 
@@ -32,13 +33,21 @@ void transaction_clear(Client *client) {
     forget_watch(client);
 }
 
+/* Return whether the client sends further commands without waiting for this one's reply. Libraries write a long
+   pipeline in pieces of whole commands, so a read may end with this command all the same. */
+static bool is_pipelined(const Client *client, const Request *request) {
+    const Transaction *transaction = &client->transaction;
+    if (buffer_size(&client->input) > request->bytes.size || transaction->count >= PROBED_COMMANDS)
+        return true;
+    bool has_unsent_replies = transaction->owed.ok || transaction->owed.queued > 0;
+    return has_unsent_replies && buffer_size(&transaction->commands) + request->bytes.size >= PIECE_BYTES_MIN;
+}
+
 /* Return whether the engine might refuse the command when it is queued. Python then asks the engine, so that the client
-   gets the error as early as from Valkey. A client that pipelines gets an out-of-memory error at EXEC on both paths.
-   A long transaction counts as pipelined, because some of its reads end between two commands by chance. */
+   gets the error as early as from Valkey. A client that pipelines gets an out-of-memory error at EXEC on both paths. */
 static bool may_be_refused(const Front *front, const Client *client, const Request *request) {
-    bool is_pipelined = buffer_size(&client->input) > request->bytes.size || client->transaction.count >= PROBED_COMMANDS;
     bool needs_memory = front->policy.has_memory_limit && request->spec->flags & COMMAND_NEEDS_MEMORY;
-    return front->policy.may_be_busy || (needs_memory && !is_pipelined);
+    return front->policy.may_be_busy || (needs_memory && !is_pipelined(client, request));
 }
 
 static HandoffReason queue_command(Front *front, Client *client, const Request *request) {
