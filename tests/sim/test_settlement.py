@@ -145,6 +145,24 @@ def test_write_does_not_wait_unbound_at_a_primary_that_has_restarted(is_native) 
     assert stage.play(script) == []
 
 
+def test_unbound_write_may_wait_for_a_former_primary_that_has_restarted() -> None:
+    stage = plain_stage(old_release_percent=100.0)
+
+    def script() -> None:
+        client, follower, primary, _ = connect_through_follower(stage)
+        drop_replies(primary)
+        write = stage.incr(follower, client)
+        stage.go(20 * MS)
+        stage.kill(primary, power=True)
+        stage.go(100 * MS)
+        stage.start(primary)
+        stage.go(9 * SECOND)
+        assert write.result is Result.DOUBT
+
+    assert stage.play(script) == []
+    assert stage.sim.trace.marks["limit_unbound"] == 1
+
+
 def test_record_whose_effects_were_lost_does_not_count() -> None:
     stage = plain_stage(raft=RaftConfig(message_bytes_max=1, inflight_messages_max=1))
 

@@ -286,7 +286,12 @@ class SettlementCheck:
             self.on_limit(node, address, Excuse.LIMIT_PAUSED)
         elif self._was_unreachable(node, REPLY_US_MAX):
             self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
-        if not self._maybe_excuse(node, address, op, self.sim.world.now - REPLY_US_MAX, _WAITING):
+        now_us = self.sim.world.now
+        # A command on an open unbound connection cannot be settled, so it waits for a former primary's reply.
+        if not (
+            self._maybe_excuse(node, address, op, now_us - REPLY_US_MAX, _WAITING)
+            or self._maybe_excuse(node, address, op, now_us, [Excuse.LIMIT_UNBOUND])
+        ):
             self._report(node, op, f"never answered {address}")
 
     def _sample_own_state(self, node: NodeId, address: str) -> None:
