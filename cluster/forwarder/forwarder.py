@@ -455,8 +455,8 @@ class Forwarder:
         primary, connection = self._view.primaries.get(link.shard), link.lane.connection
         if primary is None or primary.node != link.primary.node:
             return True
-        if connection.bound is None and link.session.tracking.is_on and link.primary.term < primary.term:
-            return True  # an idle client would never notice that its invalidations have ended
+        if connection.bound is None and link.primary.term < primary.term:
+            return True
         return connection.is_outdated or connection.is_bound_before(primary.term)
 
     def _must_leave(self, link: Link) -> bool:
@@ -473,9 +473,15 @@ class Forwarder:
         is_idle = not (lane.busy or self.has_commands_in_c(session))
         if is_idle or (has_successor and lane.connection.can_settle_all):
             return True
-        wait_us = LIVE_PRIMARY_US if view.is_alive(link.primary.node, since_us) else SILENT_PRIMARY_US
-        only_blocks = session.only_blocks or session.native.status.blocked
-        return view.has_failed(link.primary.node) or (now_us - since_us >= wait_us and not only_blocks)
+        node, successor, waited_us = link.primary.node, view.primaries.get(link.shard), now_us - since_us
+        if view.has_failed(node):
+            return True
+        # A node that runs has answered the blocked commands of its earlier term, unless it has lost power.
+        if successor is not None and successor.node == node and successor.term > link.primary.term:
+            return waited_us >= SILENT_PRIMARY_US
+        if view.is_alive(node, since_us):
+            return waited_us >= LIVE_PRIMARY_US
+        return waited_us >= SILENT_PRIMARY_US and not (session.only_blocks or session.native.status.blocked)
 
     def _have_reads_waited(self, link: Link) -> bool:
         """Return whether a router's link has only reads in flight, and their wait for a primary is over. That

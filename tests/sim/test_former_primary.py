@@ -1,0 +1,36 @@
+"""A forwarder does not wait for ever on a connection that a power cut has ended without a reset."""
+
+import pytest
+
+from azimuth.cluster.forwarder.forwarder import LIVE_PRIMARY_US
+from tests.sim.forwarding_stage import plain_stage
+from tests.sim.regressions.stage import MS, SECOND
+
+pytestmark = pytest.mark.nightly
+
+
+@pytest.mark.parametrize("has_router", [False, True])
+@pytest.mark.parametrize("is_elected_again", [False, True])
+def test_blocked_client_of_an_unbound_connection_is_disconnected(is_elected_again, has_router):
+    stage = plain_stage(router=has_router, old_release_percent=100.0, primaries_return_after_us=60 * SECOND)
+    stage.sim._boot()
+    stage.go(SECOND)
+    primary = stage.primary()
+    follower, other = stage.others(primary)
+    wire, closed = stage.wire(stage.sim.router or follower), []
+    wire.close = lambda: closed.append(True)
+    wire.send("BLPOP", "empty", "0")
+    stage.go(100 * MS)
+    if is_elected_again:
+        stage.isolate(other)
+        stage.cut(primary, follower)
+        stage.incr(primary)
+        stage.go(20 * MS)  # the primary now has the longest log
+    stage.kill(primary, power=True)
+    stage.sim.network.repair(primary.id, follower.id)
+    if not is_elected_again:
+        stage.isolate(primary)
+    stage.start(primary)
+    assert (stage.primary() is primary) == is_elected_again
+    stage.heal()
+    assert stage.until(lambda: bool(closed), "the client is disconnected", LIVE_PRIMARY_US + SECOND)
