@@ -331,7 +331,6 @@ def enable_handoff(node: Node, log: HandoffLog, links: LinksOf, find_tap: Callab
     assert native_path is not None
     handoff = node.handoff_manager = LogHandoff(node, native_path.core, log, links, find_tap)
     native_path.on_woken.add(handoff.on_called)
-    native_path.before_events.add(node.grace.expect)
     links.on_linked.add(handoff.on_linked)
 
 

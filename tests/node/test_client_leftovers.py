@@ -33,7 +33,7 @@ def encode(*commands: tuple[str | bytes | int, ...]) -> bytes:
 def allocated_bytes() -> int:
     """Return the traced memory, less the encoded commands that the model engine and network still hold."""
     senders = "*/engine/lane.py", "*/session/transaction_commands.py", "*/cluster/native/*"
-    encoders = [tracemalloc.Filter(False, pattern) for pattern in senders]
+    encoders = [tracemalloc.Filter(False, pattern) for pattern in (*senders, "*/sim/model/parser.py")]
     snapshot = tracemalloc.take_snapshot().filter_traces(encoders)
     return sum(trace.size for trace in snapshot.traces)
 

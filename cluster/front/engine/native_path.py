@@ -69,6 +69,10 @@ class NativeEngineHost(Protocol):
         """Record slow commands for SLOWLOG, each paired with its session."""
         ...
 
+    def expect(self, size: int) -> None:
+        """Announce that `size` bytes may be processed at once (node/grace.py)."""
+        ...
+
     def on_stray_keys(self, keys: Sequence[bytes]) -> None:
         """Delete keys of other shards that a script has written."""
         ...
@@ -183,7 +187,6 @@ class NativePath:
         self.users_without_transactions: frozenset[str] = frozenset()
         self.clients: dict[int, NativeClient] = {}  # by their ids in C
         self.sessionless: Sessionless | None = None  # only at a node
-        self.before_events = Subscribers[[int]]()  # gets the bytes that C holds (node/grace.py)
         self.on_woken = Subscribers[[]]()
         self._host = host
         self._engine: OpensLanes | None = None
@@ -479,7 +482,7 @@ class NativePath:
         events = self.core.take_events()  # take the events first, so that later ones wake the loop again
         for event in events:  # before any other work, because C no longer lists these clients as sessionless
             self._ensure_session(event.client)
-        self.before_events.notify(self.core.held_bytes())
+        self._expect(self.core.held_bytes())
         self.on_woken.notify()
         for number, has_input, backpressured, ended, lost in events:
             client = self.clients.get(number)
@@ -489,12 +492,16 @@ class NativePath:
         self.upstreams.handle_events()  # again, because `take_events` has reset the wakeup
         self.core.end_events()
 
+    def _expect(self, size: int) -> None:
+        if self._host.engine_host is not None:  # a router is in no election
+            self._host.engine_host.expect(size)
+
     def restore(self, client: int) -> None:
         """Move the open transaction, watched keys and dedicated lane of a client that C has handed off to its
         session."""
         state = self.core.take_state(client)
         if state is not None:
-            self.before_events.notify(RESTORED_COMMAND_BYTES * len(state.queued or ()))
+            self._expect(RESTORED_COMMAND_BYTES * len(state.queued or ()))
             self._report_lost_settings()
             connection = self.io.to_lane(state.socket) if state.lane else None
             self._host.restore_client(self.session_of(client), state, connection)

@@ -46,7 +46,7 @@ class Lanes:
         enabled."""
         self._context = context
         self._sessions = sessions
-        self._turns = turns
+        self.turns = turns
         self._on_lost = on_lost
         self._shared: dict[tuple[Route, int, str | None, int], ClientLane] = {}
         self._role_refused: list[ClientLane] = []  # shared or dedicated lanes that must retry a refused ROLE
@@ -163,7 +163,7 @@ class Lanes:
             user=user,
             database=database,
             learns_id=is_new and engine is not None,
-            turns=self._turns,
+            turns=self.turns,
             on_slow=self.slow_clients.note,
             slow_us=self.slow_clients.slow_us,
             now_us=self._context.host.now_us,

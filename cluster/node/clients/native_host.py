@@ -46,6 +46,9 @@ class NativeHost:
     def on_slow(self, commands: list[tuple[object, bytes]]) -> None:
         self._lanes.slow_clients.note(commands)
 
+    def expect(self, size: int) -> None:
+        self._lanes.turns.expect(size)
+
     def on_stray_keys(self, keys: Sequence[bytes]) -> None:
         self._cross_shard.on_stray_keys(keys)
 
