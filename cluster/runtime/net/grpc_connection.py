@@ -26,7 +26,7 @@ HOLDS_SHARED_STATE = False
 QUIET_S, QUIET_TIMES = 2.0, 2
 REQUEST_BYTES_MAX = 64 << 10
 BUFFER_BYTES = 1 << 20  # with more unsent bytes than this, `has_room` is false
-BUFFER_BYTES_MAX = 96 << 20  # more than the largest message plus a full buffer
+OUTPUT_PIECES_MAX = 100_000  # that wait for a full buffer; far more than those of the largest message
 CLOSE_S = 1.0
 
 
@@ -241,6 +241,7 @@ class Wire(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_full = False
+        self._write()
         if self.has_room:
             self._on_room.notify()
 
@@ -248,11 +249,18 @@ class Wire(asyncio.Protocol):
         self._end()
 
     def _write(self) -> None:
+        """Write the stream's output until the write buffer is full, so that a large message is copied only
+        piece by piece. The rest follows in `resume_writing`."""
+        stream, transport = self._stream, self.transport
+        while stream.output_pieces and not self._is_full and not transport.is_closing():
+            transport.write(stream.take(BUFFER_BYTES))
+        if stream.output_pieces > OUTPUT_PIECES_MAX:
+            transport.abort()
+
+    def _write_all(self) -> None:
         data = self._stream.take()
         if data and not self.transport.is_closing():
             self.transport.write(data)
-            if self._is_full and self.transport.get_write_buffer_size() > BUFFER_BYTES_MAX:
-                self.transport.abort()
 
     def _hang_up(self, *, linger: bool = False) -> None:
         """Flush the output and close the connection. Abort the connection if it is still open after CLOSE_S.
@@ -261,7 +269,7 @@ class Wire(asyncio.Protocol):
         grpcio peer discard the final gRPC status before reading it.
         """
         if not self.ended.is_set():
-            self._write()
+            self._write_all()
             if not linger:
                 self.transport.close()
             asyncio.get_running_loop().call_later(CLOSE_S, self.transport.abort)

@@ -19,6 +19,7 @@ Not implemented: compression (never offered, so no correct peer uses it) and cal
 """
 
 import struct
+import sys
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -131,10 +132,20 @@ class MessageStream:
 
     # ── output ──────────────────────────────────────────────────────────────────────────────────────────────
 
-    def take(self) -> bytes:
-        """Remove and return the bytes that are ready to be written to the connection."""
-        out, self._out = self._out, []
+    def take(self, bytes_max: int = sys.maxsize) -> bytes:
+        """Remove and return the bytes that are ready to be written to the connection. The pieces that follow
+        the first `bytes_max` bytes are left for the next call."""
+        count = size = 0
+        while count < len(self._out) and size < bytes_max:
+            size += len(self._out[count])
+            count += 1
+        out, self._out = self._out[:count], self._out[count:]
         return b"".join(out)
+
+    @property
+    def output_pieces(self) -> int:
+        """The number of pieces, such as frames or their headers, that `take` has not returned yet."""
+        return len(self._out)
 
     @property
     def is_open(self) -> bool:

@@ -83,6 +83,17 @@ def test_no_more_is_sent_than_the_other_side_gives_credit_for() -> None:
     assert called.receive(caller.take()) == [b"one more"]
 
 
+def test_large_message_can_be_taken_in_pieces() -> None:
+    caller, called = pair()
+    caller.send(message := bytes(range(256)) * 20_000)
+    received = []
+    while caller.output_pieces:
+        piece = caller.take(module.FRAME_BYTES_MAX)
+        assert len(piece) < 2.1 * module.FRAME_BYTES_MAX
+        received += called.receive(piece)
+    assert received == [message]
+
+
 def test_settings_are_acknowledged_before_data_use_their_larger_window() -> None:
     """grpcio applies its old window until the acknowledgement, and resets a call that exceeds it."""
     caller, _ = pair()
