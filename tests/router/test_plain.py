@@ -85,9 +85,16 @@ def test_clients_beyond_the_limit_are_refused(world):
 def test_client_that_exceeds_the_memory_budget_is_disconnected(world):
     router = WorldRouter(world, client_memory_bytes_max=1 << 20, keeps_memory_limit=True)
     small, large = router.client(), router.client()
-    large.connection.receive(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$4000000\r\n" + bytes(2 << 20))
+    large.send_all(("MULTI",), *[("SET", "a", bytes(100_000))] * 20)
     world.run_until(lambda: large.closed)
     assert small.call("SET", "a", 1) == b"OK"
+
+
+@pytest.mark.parametrize("arguments", [[bytes(2 << 20)], ["a"] * 20_000], ids=["long", "many"])
+def test_command_that_does_not_fit_the_memory_budget_is_refused(world, arguments):
+    client = WorldRouter(world, client_memory_bytes_max=1 << 20, keeps_memory_limit=True).client()
+    assert "exceeds 1048576 bytes of memory; it was not executed" in str(client.call("DEL", *arguments))
+    assert client.call("SET", "a", 1) == b"OK"
 
 
 def test_router_that_other_machines_can_reach_refuses_a_cluster_without_users(world):

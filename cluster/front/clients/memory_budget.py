@@ -14,7 +14,8 @@ Stalled clients together may hold only a quarter of the budget. A client is stal
 than 1 % of what it holds in `STALL_S` seconds, and does not wait for the node. So a client that reads a huge
 reply never causes the disconnection of smaller clients that pause.
 
-Cached scripts, which outlive their clients, and `fixed_bytes` take up to half of the budget first.
+Memory that is charged to no client takes up to half of the budget first: cached scripts, the cursors and
+replies of search queries, and `fixed_bytes`.
 
 Only clients that hold at least `GROWTH_BYTES_MIN` are tracked, so the work does not grow with the number of
 ordinary clients. Time is counted in sweeps and polls, so a node that was suspended disconnects nobody for it.
@@ -77,7 +78,7 @@ class MemoryBudget:
     """The memory accounts of the clients of a node or a router."""
 
     def __init__(self, bytes_max: int, host: Scheduler, log: Log, cached_bytes: Callable[[], int]) -> None:
-        """Start without accounts. `cached_bytes` returns the size of the cached scripts."""
+        """Start without accounts. `cached_bytes` returns the memory that is charged to no client."""
         self.bytes_max = bytes_max
         self.held_bytes = 0  # the sum of the accounts
         self.peak_bytes = 0  # of `held_bytes`, since the runtime last reset it
@@ -108,6 +109,11 @@ class MemoryBudget:
             extra_reads=self.flow.extra_reads_max,
             spare_bytes=spare_bytes(self.bytes_max),
         )
+
+    @property
+    def free_bytes(self) -> int:
+        """The part of the budget that is not in use. It is negative beyond the budget."""
+        return self.bytes_max - self._cached_bytes() - self.held_bytes
 
     @property
     def _held_bytes_max(self) -> int:
@@ -302,6 +308,8 @@ class MemoryBudget:
         self.flow.is_nearly_full = free_bytes < 2 * spare_bytes(self.bytes_max)
         window_bytes = self.bytes_max // WINDOWS_SHARE // max(WINDOWS_MIN, len(self._accounts))
         self.flow.window_bytes = max(GROWTH_BYTES_MIN, min(WINDOW_BYTES_MAX, window_bytes))
+        # With more, the client would be disconnected even if it were the only one.
+        self.flow.command_memory_bytes_max = max(self.free_bytes + self.held_bytes, self.bytes_max // 2)
         self.flow.extra_reads_max = min(EXTRA_READS_MAX, self.bytes_max // BYTES_PER_EXTRA_READ)
 
     def _evict_largest(self, sessions: list[Session], bytes_max: int, reason: str) -> None:

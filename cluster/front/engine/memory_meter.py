@@ -35,6 +35,7 @@ class FlowControl:
     def __init__(self) -> None:
         self.window_bytes = WINDOW_BYTES_MAX
         self.extra_reads_max = EXTRA_READS_MAX
+        self.command_memory_bytes_max = CLIENT_MEMORY_BYTES_MAX  # of one command while it is parsed
         self.links_max = 1  # of one client, each of which may get a copy of its record
         self.extra_reads = 0  # that the sessions have taken
         self.is_short = False  # a client may have only `GROWTH_BYTES_MIN` of commands in flight

@@ -47,8 +47,8 @@ class ProtocolError(Err):
 class CommandTooLarge(Err):
     """A command that exceeded a limit. It was read to its end and discarded; the connection stays usable."""
 
-    def __init__(self, limit: int, unit: str) -> None:
-        super().__init__(f"command exceeds {limit} {unit}; it was not executed")
+    def __init__(self, limit: int, unit: str, way_out: str = "") -> None:
+        super().__init__(f"command exceeds {limit} {unit}; it was not executed{way_out and ': '}{way_out}")
 
 
 class Command(NamedTuple):
@@ -136,6 +136,7 @@ class CommandParser:
         "_position",
         "_state",
         "has_more",
+        "memory_bytes_max",
     )
 
     def __init__(self, limits: ParserLimits | None = None, *, in_steps: bool = False) -> None:
@@ -143,6 +144,7 @@ class CommandParser:
         amount of work. If it stops early, it returns None and sets `has_more`; the caller must then call it
         again without waiting for more input."""
         self.has_more = False
+        self.memory_bytes_max = INT64_MAX  # a command that would raise `memory_bytes` beyond it is too large
         self._in_steps = in_steps
         self._limits = limits or ParserLimits()
         self._buffer = bytearray()  # starts with the current command, less what was discarded of it
@@ -247,6 +249,11 @@ class CommandParser:
             raise self._fail(f"command exceeds {limits.query_bytes_max} bytes")
         if command_bytes > limits.command_bytes_max and self._error is None:
             self._error = CommandTooLarge(limits.command_bytes_max, "bytes")
+            self._args = []
+        overhead_bytes = ARGUMENT_OVERHEAD_BYTES * (len(self._args) + self._args_left)
+        if command_bytes + self._position + overhead_bytes > self.memory_bytes_max and self._error is None:
+            way_out = "send fewer or shorter arguments, or raise the clients' memory budget"
+            self._error = CommandTooLarge(self.memory_bytes_max, "bytes of memory", way_out)
             self._args = []
         self._argument_bytes_left = length
         self._state = _ARGUMENT

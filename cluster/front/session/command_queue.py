@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, Protocol
 
+from azimuth.cluster.front.engine.memory_meter import FlowControl
 from azimuth.cluster.front.protocol.resp import (
     ARGUMENT_OVERHEAD_BYTES,
     Command,
@@ -51,7 +52,9 @@ class CommandQueue:
     """The receiving side of a client's connection. Commands leave it in this order: the held command, the
     commands to retry, the unparsed input, and then the input that waits in C."""
 
-    def __init__(self, transport: Transport, command_bytes_max: int, *, is_logged_in: bool) -> None:
+    def __init__(
+        self, transport: Transport, flow: FlowControl, command_bytes_max: int, *, is_logged_in: bool
+    ) -> None:
         self.held: Command | None = None  # was dispatched, could not start, and will be dispatched again
         self.parsed = 0  # the number of commands, including those that were too large
         self.bytes_in = 0
@@ -60,6 +63,7 @@ class CommandQueue:
         self.lender: Lender | None = None  # set if the native path has the socket
         self.waiting_bytes = 0  # the input that the lender has announced and still keeps
         self._transport = transport
+        self._flow = flow
         self._limits = ParserLimits(command_bytes_max=command_bytes_max)
         self._parser = CommandParser(self._limits if is_logged_in else BEFORE_AUTH, in_steps=True)
         self._retries: deque[Command] = deque()
@@ -136,6 +140,7 @@ class CommandQueue:
     def parse_next(self) -> Command | None:
         """Parse the next command. Returns None if it is incomplete. Raises CommandTooLarge if it was skipped,
         and ProtocolError if the input is not RESP."""
+        self._parser.memory_bytes_max = self._flow.command_memory_bytes_max
         try:
             command = self._parser.next()
         except CommandTooLarge:

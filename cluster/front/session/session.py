@@ -111,7 +111,7 @@ class Session:
         budget = host.memory_budget
         self.memory = MemoryMeter(partial(budget.on_growth, self), budget.flow)
         self.output = Output(transport, self.memory)
-        self.input = CommandQueue(transport, command_bytes_max, is_logged_in=bool(self.user))
+        self.input = CommandQueue(transport, budget.flow, command_bytes_max, is_logged_in=bool(self.user))
         self.replies = ReplyQueue(self, self.output)
         self.pipeline = Pipeline(
             self, host, self.input, self.replies, self.output, partial(budget.maybe_reserve, self)
