@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import cycle
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import hiredis
 import psutil
@@ -17,6 +17,7 @@ from tests.support.waiting import DEADLINE_S
 KB, MB = 1 << 10, 1 << 20
 KEY, VALUE = "page", bytes(MB)
 REPLY = b"$%d\r\n%b\r\n" % (len(VALUE), VALUE)
+SHORT_ROWS, LONG_ROWS, DOCUMENTS = "short", "long", 3_000  # two search indexes, and the size of the first
 LOST = (OSError, asyncio.IncompleteReadError)
 
 
@@ -129,6 +130,28 @@ async def large_writers(server: Server) -> int:
     return await count_disconnected(await server.connect(server.scaled(150)), write)
 
 
+async def writers_of_the_largest_value(server: Server) -> int:
+    async def write(client: Client) -> None:
+        for _ in range(2):
+            client.send("SET", "written", bytes(8 * MB - 100))
+            await client.expect(b"+OK\r\n")
+
+    return await count_disconnected(await server.connect(5), write)
+
+
+async def command_with_many_arguments(server: Server) -> int:
+    """Send 5 MB that take 29 MB when they are parsed. The server must execute or refuse the command."""
+
+    async def send(client: Client) -> None:
+        client.send("EXISTS", *["{a}key:1234"] * 300_000)
+        reply = await client.reader.readline()
+        assert reply == b":0\r\n" or b"bytes of memory; it was not executed" in reply, reply
+        client.send("PING")
+        await client.expect(b"+PONG\r\n")
+
+    return await count_disconnected(await server.connect(1), send)
+
+
 async def pipelining_writers(server: Server) -> int:
     """Write values that are small enough for the native path."""
 
@@ -220,6 +243,51 @@ async def listing_of_short_keys(server: Server) -> int:
     client.send("KEYS", "*session*")
     await client.expect(b"*%d\r\n" % (2 * keys))
     await client.reader.readexactly(11_000_000)
+    return 0
+
+
+async def search(client: Client, *words) -> Any:
+    """Send a search command, and repeat it after TRYAGAIN. Returns its decoded reply."""
+    while True:
+        client.send(*words)
+        parser = hiredis.Reader()
+        while (reply := parser.gets()) is False:
+            parser.feed(await client.reader.read(MB) or await client.reader.readexactly(1))
+        if not (isinstance(reply, Exception) and str(reply).startswith("TRYAGAIN")):
+            return reply
+
+
+async def abandoned_cursors(server: Server) -> int:
+    """Open cursors over the index `SHORT_ROWS` until one is refused, and then read the first to its end."""
+    [client], cursors = await server.connect(1), []
+    query = "FT.AGGREGATE", SHORT_ROWS, "*", "LOAD", "*", "WITHCURSOR", "COUNT", 1, "TIMEOUT", 60_000
+    while not isinstance(reply := await search(client, *query), Exception):
+        cursors.append(reply[1])
+    assert "too many cursors" in str(reply)
+    page, cursor = await search(client, "FT.CURSOR", "READ", SHORT_ROWS, cursors[0], "COUNT", DOCUMENTS)
+    assert (len(page[1:]), cursor) == (DOCUMENTS - 1, 0)
+    return 0
+
+
+async def large_search_results(server: Server) -> int:
+    """Let many clients search the index `LONG_ROWS` at once, for results of 3 MB and one of 40 MB."""
+    counts = [40, *[3] * 7]
+
+    async def ask(client: Client) -> None:
+        count = counts.pop()
+        reply = await search(client, "FT.SEARCH", LONG_ROWS, "*", "LIMIT", 0, count, "TIMEOUT", 60_000)
+        assert len(reply) == 7 if count == 3 else "client_memory_bytes_max" in str(reply)
+
+    return await count_disconnected(await server.connect(len(counts)), ask)
+
+
+async def transaction_of_searches(server: Server) -> int:
+    [client] = await server.connect(1)
+    client.send("MULTI")
+    client.send("FT.SEARCH", LONG_ROWS, "*", "LIMIT", 0, 1, times=100)
+    await client.expect(b"+OK\r\n" + b"+QUEUED\r\n" * 100)
+    first, *_, last = await search(client, "EXEC")
+    assert first[2][-1] == VALUE and "outside MULTI" in str(last)
     return 0
 
 

@@ -17,9 +17,10 @@ from azimuth.cluster.runtime.config import Limits
 from azimuth.cluster.runtime.memory.clients import largest_router_budget
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from tests.e2e import client_loads
-from tests.e2e.client_loads import KEY, MB, VALUE, Load, Server, measure
+from tests.e2e.client_loads import DOCUMENTS, KEY, LONG_ROWS, MB, SHORT_ROWS, VALUE, Load, Server, measure
 from tests.e2e.small_logs import NODES
 from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_in_cgroup
+from tests.support.modules import SEARCH, needs_modules
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S
 
@@ -44,6 +45,12 @@ EXCESSIVE = (
     client_loads.long_names_in_other_state,
     client_loads.large_scripts,  # last, because the cached scripts stay
 )
+LARGEST_COMMANDS = (client_loads.writers_of_the_largest_value, client_loads.command_with_many_arguments)
+SEARCHES = (
+    client_loads.large_search_results,
+    client_loads.transaction_of_searches,
+    client_loads.abandoned_cursors,  # last, because the cursors stay
+)
 MAIN_LOADS = (
     client_loads.idle_after_large_replies,
     client_loads.large_writers,
@@ -53,20 +60,28 @@ MAIN_LOADS = (
 
 
 @contextmanager
-def serving(place: str, *, tls: bool, small: bool) -> Iterator[tuple[Server, dict[psutil.Process, int]]]:
+def serving(
+    place: str, *, tls: bool, small: bool, searches: bool
+) -> Iterator[tuple[Server, dict[psutil.Process, int]]]:
     """Start a cluster. Yields the port at `place`, and the processes through which its commands pass, each
-    with its budget. The budgets are `BUDGET`, unless they are `small`."""
+    with its budget. The budgets are `BUDGET`, unless they are `small`. With `searches`, the cluster has
+    the indexes that the search loads need."""
     node_budget, router_budget = (SMALLEST_BUDGET, SIDECAR_BUDGET) if small else (BUDGET, BUDGET)
-    shards = 3 if place == "sharded router" else 1
+    shards = {"sharded router": 3, "one of two shards": 2}.get(place, 1)
     with TemporaryClusters() as temporary, ExitStack() as stack:
         cluster = stack.enter_context(closing(RunningCluster(launcher := temporary.launcher())))
         options = UpOptions(shards=shards, plain=shards == 1, tls=tls, election_timeout_ms=(3000, 6000))
+        options = replace(options, modules=(SEARCH,) if searches else ())
         limits = Limits(client_memory_bytes_max=node_budget)
         make_anywhere(launcher, options, adjust=lambda config: replace(config, limits=limits))
         nodes = [cluster.primary(shard.id) for shard in launcher.topology.shards]
         pids = {node["id"]: node["pid"] for shard in cluster.overview()["shards"] for node in shard["nodes"]}
-        if place == "follower":
+        if place == "one of two shards":  # the last node must have `KEY`
+            nodes.sort(key=lambda node: cluster.address(node)[1] == port_of_key(cluster))
+        elif place == "follower":
             nodes.append(next(node for node in pids if node not in nodes))
+        if searches:
+            create_indexes(cluster, is_plain=shards == 1)
         address, budgets = (
             cluster.address(nodes[-1]),
             {psutil.Process(pids[one]): node_budget for one in nodes},
@@ -87,6 +102,24 @@ def prepared_server(cluster: RunningCluster, address: tuple[str, int], *, tls: b
     return Server(address, ssl.create_default_context(cafile=authority) if tls else None)
 
 
+def port_of_key(cluster: RunningCluster) -> int:
+    with redis.RedisCluster(*cluster.address(cluster.primary()), socket_timeout=DEADLINE_S) as client:
+        return client.get_node_from_key(KEY).port
+
+
+def create_indexes(cluster: RunningCluster, *, is_plain: bool) -> None:
+    address, kind = cluster.address(cluster.primary()), redis.Redis if is_plain else redis.RedisCluster
+    with kind(*address, socket_timeout=DEADLINE_S) as client, redis.Redis(*address) as node:
+        for name in (SHORT_ROWS, LONG_ROWS):
+            node.execute_command("FT.CREATE", name, "PREFIX", 1, name, "SCHEMA", "n", "NUMERIC")
+        for number in range(40):
+            client.hset(f"{LONG_ROWS}:{number}", mapping={"n": number, "text": VALUE})
+        pipeline = client.pipeline(transaction=False)
+        for number in range(DOCUMENTS):
+            pipeline.hset(f"{SHORT_ROWS}:{number}", mapping=dict.fromkeys("nopqrstuvw", f"{number:030}"))
+        pipeline.execute()
+
+
 def listener_at(address: tuple[str, int]) -> psutil.Process:
     """Return the descendant of this process that listens at `address`."""
     for child in psutil.Process().children(recursive=True):
@@ -100,7 +133,7 @@ def check(
 ) -> None:
     """Run the loads one after another. Growth counts from the start, so memory that stays is noticed."""
     problems = []
-    with serving(place, tls=tls, small=small) as (server, budgets):
+    with serving(place, tls=tls, small=small, searches=loads is SEARCHES) as (server, budgets):
         server.load_factor = load_factor
         at_start = [process.memory_info().rss for process in budgets]
         for load in loads:
@@ -109,7 +142,9 @@ def check(
             growth_mb = [size // MB for size in growth]
             print(line := f"{load.__name__}: grew by {growth_mb} MB, {disconnected} clients disconnected")
             is_beyond = any(size > 2 * budget for size, budget in zip(growth, budgets.values(), strict=True))
-            if is_beyond or (disconnected and load in SERVED):
+            if is_beyond or (
+                disconnected and load in (*SERVED, *SEARCHES, client_loads.command_with_many_arguments)
+            ):
                 problems.append(line)
     assert not problems
 
@@ -123,6 +158,17 @@ def test_slow_tls_readers_are_slowed_down_within_the_budget() -> None:
 @pytest.mark.parametrize("place", ["primary", "router"])
 def test_short_form_of_the_main_loads_stays_within_twice_the_smallest_budget(place) -> None:
     check(MAIN_LOADS, place, tls=True, small=True, load_factor=0.45)
+
+
+@pytest.mark.parametrize("place", ["primary", "router"])
+def test_largest_commands_stay_within_twice_the_smallest_budget(place) -> None:
+    check(LARGEST_COMMANDS, place, tls=True, small=True)
+
+
+@needs_modules
+@pytest.mark.parametrize("place", ["primary", "one of two shards"])
+def test_searches_stay_within_twice_the_smallest_budget(place) -> None:
+    check(SEARCHES, place, tls=False, small=True)
 
 
 def test_router_merges_a_large_listing_within_twice_its_budget() -> None:

@@ -4,10 +4,10 @@ import pytest
 
 from azimuth.cluster.errors import Err, NoPermission
 from azimuth.cluster.front.search import cursors, replies
-from azimuth.cluster.front.search.aggregation import Result
 from azimuth.cluster.front.search.cursors import Cursors
 from azimuth.cluster.front.search.options import AGGREGATE_OPTIONS, split_options
 from azimuth.cluster.front.search.permissions import KeyAccess
+from azimuth.cluster.front.search.results import Result
 
 ROWS = [[b"n", b"%d" % number] for number in range(5)]
 
@@ -15,13 +15,16 @@ ROWS = [[b"n", b"%d" % number] for number in range(5)]
 class Node:
     def __init__(self):
         self.now_us = 1000
-        self.cursors = Cursors(lambda: self.now_us)
+        self.share_bytes = cursors.CURSOR_BYTES_MAX
+        self.cursors = Cursors(lambda: self.now_us, lambda: self.share_bytes)
 
-    def open(self, clauses=b"COUNT 2", size=1):
+    def open(self, clauses=b"COUNT 2"):
         (option,) = split_options([b"WITHCURSOR", *clauses.split()], AGGREGATE_OPTIONS)
-        page = self.cursors.open(
-            option, Result(5, ROWS), user="ann", prefixes=[b"doc:"], size=size, protocol=2
-        )
+        result = Result()
+        result.total = len(ROWS)
+        for row in ROWS:
+            result.add(row)
+        page = self.cursors.open(option, result, user="ann", prefixes=[b"doc:"], protocol=2)
         return replies.decode(page)
 
     def ask(self, text, user="ann", keys="~doc:*", protocol=2):
@@ -69,12 +72,26 @@ def test_idle_cursor_expires(node):
     node.now_us += 11_000
     with pytest.raises(Err, match="It has expired"):
         node.ask(f"READ idx {number}")
+    assert node.cursors.held_bytes == 0
 
 
-def test_memory_of_cursors_is_limited(node):
-    _, number = node.open(size=cursors.CURSOR_BYTES_MAX)
-    with pytest.raises(Err, match="too many cursors"):
+@pytest.mark.parametrize("limit", ["fixed", "budget"])
+def test_memory_of_cursors_is_limited(node, monkeypatch, limit):
+    numbers = [node.open()[1] for _ in range(3)]
+    if limit == "fixed":
+        monkeypatch.setattr(cursors, "CURSOR_BYTES_MAX", node.cursors.held_bytes)
+    else:
+        node.share_bytes = node.cursors.held_bytes
+    with pytest.raises(Err, match="too many cursors") as refusal:
         node.open()
+    assert ("client_memory_bytes_max" in refusal.value.text) == (limit == "budget")
     assert node.open(b"COUNT 5")[1] == 0  # one page needs no cursor
-    node.ask(f"DEL idx {number}")
-    assert node.open()[1]
+    node.ask(f"DEL idx {numbers[0]}")
+    node.ask(f"READ idx {numbers[1]} COUNT 3")
+    assert node.open()[1] and node.open()[1]
+
+
+def test_page_ends_early_if_it_is_too_large_for_the_budget(node):
+    _, number = node.open(b"COUNT 1")
+    node.share_bytes = 1
+    assert node.ask(f"READ idx {number} COUNT 9") == [[5, ROWS[1]], number]

@@ -7,10 +7,12 @@ import pytest
 
 from azimuth.cluster.errors import ClusterDown, NoPermission
 from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk
-from azimuth.cluster.node.search import messages, shard_queries
+from azimuth.cluster.node.search import messages
 from azimuth.cluster.node.search.fan_out import FanOut, Gathered, Request
+from azimuth.cluster.node.search.memory import NO_MEMORY, TOO_LARGE
 from azimuth.cluster.node.search.messages import DefinitionsDiffer, ShardAnswer, ShardDelay, ShardQuery
 from azimuth.cluster.node.search.shard_queries import ShardQueries
+from tests.search.accounts import MB, search_memory
 
 TIMEOUT_US = 4_000_000
 SEARCH = ShardQuery(0, b"idx", (b"FT.SEARCH", b"idx", b"*"))
@@ -25,7 +27,7 @@ class Shard:
         self.stamp, self.is_filling = b"1", False
         self.serves, self.foreign, self.copies, self.is_busy = True, False, False, False
         self.executed, self.checks = 0, []
-        self.queries = ShardQueries(self)
+        self.queries, self.memory, self.discards = ShardQueries(self), search_memory(), b""
         self.now_us = world.now_us
 
     def send(self, to, message):
@@ -53,6 +55,7 @@ class Shard:
             state = self.stamp and msgpack.packb([b"idx", self.stamp, [b"doc:"], self.is_filling, 40, b"v"])
             self.state = state
             reply = encode_array([encode_bulk(state), encode_bulk(self.documents)])
+            reply = self.discards if self.discards and len(commands) > 1 else reply
             on_reply(b"-EXECABORT\r\n" if self.is_busy else reply)
 
         self.world.call_later(500, execute)
@@ -70,7 +73,7 @@ class World:
         }  # as the asking node knows them
         self.shards = {name: Shard(self, name, slots) for name, slots in self.owners.items()}
         self.loses = lambda message: False
-        self.fan_out = FanOut(self)
+        self.fan_out, self.memory = FanOut(self), search_memory(4 * MB)
         self.unavailable = ClusterDown
 
     def now_us(self):
@@ -249,13 +252,50 @@ def test_shard_executes_only_search_commands(world):
     assert world.shards["a"].executed == 0
 
 
-def test_shard_does_not_send_an_oversized_reply(world, monkeypatch):
-    monkeypatch.setattr(shard_queries, "REPLY_BYTES_MAX", 100)
-    world.shards["a"].documents = b"x" * 100
-    sent = []
-    world.loses = lambda message: sent.append(message)
-    world.ask()
-    assert any(isinstance(one, ShardAnswer) and b"ask for fewer documents" in one.reply for one in sent)
+def gather(world, count):
+    """Run `count` queries at once. Returns their results, and the most memory that they held."""
+    results, peak_bytes = [], 0
+    for _ in range(count):
+        world.fan_out.start(Request(SEARCH, TIMEOUT_US, id, results.append, results.append))
+    while len(results) < count:
+        world.timers.sort(key=lambda timer: timer[0])
+        world.now, callback = world.timers.pop(0)
+        callback()
+        peak_bytes = max(peak_bytes, world.memory.held_bytes)
+    assert world.memory.held_bytes == 0
+    return results, peak_bytes
+
+
+def test_shard_sends_an_error_with_its_state_instead_of_an_oversized_reply(world):
+    world.shards["a"].discards = TOO_LARGE
+    (gathered,), _ = gather(world, 1)
+    assert gathered.state.name == b"idx" and b"larger than 64 MB: ask for fewer" in gathered.replies[0]
+
+
+def test_replies_that_are_too_large_together_become_an_error(world):
+    for shard in world.shards.values():
+        shard.documents = bytes(400_000)
+    (gathered,), _ = gather(world, 1)
+    assert b"larger than 1 MB" in gathered.replies[2] and b"client_memory_bytes_max" in gathered.replies[2]
+
+
+def test_queries_take_turns_if_their_replies_do_not_fit_together(world):
+    for shard in world.shards.values():
+        shard.documents = bytes(300_000)
+    results, peak_bytes = gather(world, 6)
+    assert [one.replies for one in results] == [[encode_bulk(bytes(300_000))] * 3] * 6
+    assert MB // 2 < peak_bytes <= 2 * MB
+
+
+@pytest.mark.parametrize("place", ["shard", "asker"])
+def test_query_without_memory_fails_with_the_cause(world, place):
+    world.shards["b"].documents = bytes(300_000)
+    if place == "shard":
+        world.shards["b"].discards = NO_MEMORY
+    else:
+        world.memory.budget().held_bytes = 4 * MB
+    (error,), _ = gather(world, 1)
+    assert error.resp().startswith(b"-TRYAGAIN Shard b has a reply for which the clients' memory budget")
 
 
 def test_message_of_an_unknown_format_is_an_error():

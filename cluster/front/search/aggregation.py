@@ -13,14 +13,14 @@ the node does not have.
 
 import math
 import re
+import sys
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.protocol.resp import encode_array, encode_integer
 from azimuth.cluster.front.search import replies
 from azimuth.cluster.front.search.added_fields import AddedFields
 from azimuth.cluster.front.search.expressions import Expression, check_no_null, compile_expression, is_true
@@ -43,10 +43,12 @@ from azimuth.cluster.front.search.plan import (
     RetryWithPlan,
     Words,
     check_row_count,
+    merge_bytes,
     not_mergeable,
     only_reply,
     quoted,
 )
+from azimuth.cluster.front.search.results import Result, read_rows
 from azimuth.cluster.front.search.rows import (
     DEFAULT_LIMIT,
     MISSING,
@@ -62,29 +64,13 @@ from azimuth.cluster.front.search.rows import (
 EXPIRY_CHECKS: Final = 10_000  # so many matches are checked for expiry
 CURSOR_ROWS_MAX: Final = 1_000_000  # if the rows are only concatenated
 CURSOR_TIMEOUT_MS: Final = 3_000  # the default for a cursor, whose rows are all computed at once
+_ROW_BYTES, _TYPED_VALUE_BYTES = 1_100, 100  # of the objects that a merge makes for a row
+_RESULT_COPIES: Final = 3  # the packed rows, the encoded rows, and the reply
 _STEPS: Final = frozenset(b"LOAD APPLY FILTER GROUPBY REDUCE SORTBY LIMIT".split())
 _NOT_FOR_SEARCH: Final = frozenset({b"ADDSCORES", b"FORMAT", b"WITHOUTCOUNT"})
 _NAME_IN_EXPRESSION: Final = re.compile(rb"\w+")
 
 Step = Callable[[list[Row]], list[Row]]
-
-
-class Result(NamedTuple):
-    """The complete result of an FT.AGGREGATE."""
-
-    total: int
-    rows: list[Any]  # the fields of each row: a dict, or a flat list of names and values
-    value_format: bytes = b"STRING"
-
-    def encode(self, protocol: int) -> bytes:
-        if protocol == 2:
-            return encode_array([encode_integer(self.total), *(replies.encode(row, 2) for row in self.rows)])
-        results = [{b"extra_attributes": replies.as_map(row), b"values": []} for row in self.rows]
-        return replies.encode_results(
-            self.total, list(map(replies.encode_result, results)), self.value_format
-        )
-
-
 # Stores a result that a client reads in pages, and returns the first. Takes the option WITHCURSOR.
 OpenCursor = Callable[[Option, Result], bytes]
 
@@ -95,10 +81,12 @@ def plan_aggregate(
     open_cursor: OpenCursor,
     *,
     has_one_shard: bool,
+    row_bytes_max: int = sys.maxsize,
     with_types: Collection[bytes] = (),
 ) -> Plan:
     """Plan `FT.AGGREGATE index query …`. For the fields `with_types`, the shards also report the types of the
-    values. Raises Err if the arguments are invalid, or if the shards' results could not be merged exactly."""
+    values. A decoded row may take `row_bytes_max` of memory. Raises Err if the arguments are invalid, or if
+    the shards' results could not be merged exactly."""
     options = split_options(args[3:], AGGREGATE_OPTIONS)
     named = {option.name: option for option in options}
     steps = [option for option in options if option.name in _STEPS]
@@ -109,6 +97,7 @@ def plan_aggregate(
         head, timeout_ms = (*head, b"TIMEOUT", b"%d" % CURSOR_TIMEOUT_MS), CURSOR_TIMEOUT_MS
     matching = words_of(option for option in settings if option.name not in _NOT_FOR_SEARCH)
     expiry_check = (b"FT.SEARCH", *args[1:3], *matching, b"NOCONTENT", b"LIMIT", b"0", b"%d" % EXPIRY_CHECKS)
+    pipeline = None
     if has_one_shard:
         words, merge = tuple(words_of(steps)), partial(_result_of_one, protocol=protocol)
     else:
@@ -119,17 +108,35 @@ def plan_aggregate(
         )
         words, merge = tuple(pipeline.words), partial(pipeline.merge)
 
+    def is_passed_on(shard_replies: Sequence[bytes]) -> bool:
+        return cursor is None and has_one_shard and not _has_null(shard_replies[0])
+
+    def memory_of(shard_replies: Sequence[bytes]) -> int:
+        if is_passed_on(shard_replies):
+            return 0
+        if pipeline is not None and pipeline.keeps_rows:
+            return pipeline.memory_of(shard_replies)
+        row_bytes = min(row_bytes_max, max(map(replies.decoded_bytes, shard_replies)))
+        return row_bytes + _RESULT_COPIES * sum(map(len, shard_replies))
+
     def reply_to(shard_replies: Sequence[bytes]) -> bytes:
-        if cursor is None and has_one_shard and not _has_null(shard_replies[0]):
+        if is_passed_on(shard_replies):
             return only_reply(shard_replies)
         try:
-            result = merge(shard_replies)
+            result = merge(shard_replies, row_bytes_max)
         except TypesNeeded as needed:
-            plan = plan_aggregate(args, protocol, open_cursor, has_one_shard=False, with_types=needed.fields)
+            plan = plan_aggregate(
+                args,
+                protocol,
+                open_cursor,
+                has_one_shard=False,
+                row_bytes_max=row_bytes_max,
+                with_types=needed.fields,
+            )
             raise RetryWithPlan(plan) from None
-        return result.encode(protocol) if cursor is None else open_cursor(cursor, result)
+        return result.take_page(protocol) if cursor is None else open_cursor(cursor, result)
 
-    return Plan((*head, *words), reply_to, expiry_check, timeout_ms)
+    return Plan((*head, *words), reply_to, expiry_check, timeout_ms, memory_of)
 
 
 def _has_null(reply: bytes) -> bool:
@@ -137,13 +144,16 @@ def _has_null(reply: bytes) -> bool:
     return b"\r\n$-1\r\n" in reply or b"\r\n_\r\n" in reply
 
 
-def _result_of_one(shard_replies: Sequence[bytes], protocol: int) -> Result:
+def _result_of_one(shard_replies: Sequence[bytes], row_bytes_max: int, protocol: int) -> Result:
     """Return the result of a cluster's only shard, without the rows of expired documents."""
-    reply = replies.decode(only_reply(shard_replies))
-    if protocol == 2:
-        return Result(reply[0], [row for row in reply[1:] if row is not None])
-    rows = (result[b"extra_attributes"] for result in reply[b"results"])
-    return Result(reply[b"total_results"], [row for row in rows if row is not None], reply[b"format"])
+    result = Result()
+
+    def add(fields: Any, _typed: object) -> None:
+        if fields is not None:
+            result.add(fields)
+
+    result.total, result.value_format = read_rows(only_reply(shard_replies), protocol, (), row_bytes_max, add)
+    return result
 
 
 @dataclass(slots=True)
@@ -366,23 +376,32 @@ class _Pipeline:
                 self._steps.append(partial(_apply, compile_expression(step.arguments[0], fields), alias))
                 fields.add(alias)
 
-    def merge(self, shard_replies: Sequence[bytes]) -> Result:
-        total, rows, value_format = 0, list[Row](), b"STRING"
-        for reply in map(replies.decode, shard_replies):
-            if self._protocol == 3:
-                total, value_format = total + reply[b"total_results"], reply[b"format"]
-                found = [
-                    (result.get(b"extra_attributes"), result.get(b"required_fields", {}))
-                    for result in reply[b"results"]
-                ]
-            else:
-                total, width = total + reply[0], len(self._typed)
-                found = [
-                    (reply[at + width], dict(zip(self._typed, reply[at : at + width], strict=True)))
-                    for at in range(1, len(reply), width + 1)
-                ]
-            check_row_count(len(rows) + len(found), min(self._rows_max, CURSOR_ROWS_MAX - 1))
-            rows += [read_row(replies.as_map(shown), typed) for shown, typed in found if shown is not None]
+    @property
+    def keeps_rows(self) -> bool:
+        """Whether the merge needs all rows at once, instead of only concatenating them."""
+        return bool(self._typed or self._steps or self._grouping)
+
+    def memory_of(self, shard_replies: Sequence[bytes]) -> int:
+        """Estimate the memory for a merge that keeps all rows."""
+        typed = len(self._typed)
+        return merge_bytes(shard_replies, typed + 1, _ROW_BYTES + typed * _TYPED_VALUE_BYTES)
+
+    def merge(self, shard_replies: Sequence[bytes], row_bytes_max: int) -> Result:
+        result, rows, total, count = Result(), list[Row](), 0, 0
+        keeps_rows, count_max = self.keeps_rows, min(self._rows_max, CURSOR_ROWS_MAX - 1)
+
+        def add(fields: Any, typed: Any) -> None:
+            nonlocal count
+            count += 1
+            check_row_count(count, count_max)
+            if fields is not None and keeps_rows:
+                rows.append(read_row(replies.as_map(fields), typed))
+            elif fields is not None:
+                result.add(replies.as_map(fields))
+
+        for reply in shard_replies:
+            found, result.value_format = read_rows(reply, self._protocol, self._typed, row_bytes_max, add)
+            total += found
         if self._knn is not None:
             total, distance = min(total, self._knn.nearest), self._knn.distance
             rows = sorted(rows, key=lambda row: checked_distance(row.values[distance]))[: self._knn.nearest]
@@ -391,7 +410,10 @@ class _Pipeline:
             total = len(rows)
         for step in self._steps:
             rows = step(rows)
-        return Result(total, [row.shown for row in rows], value_format)
+        result.total = total
+        for row in rows:
+            result.add(row.shown)
+        return result
 
 
 def _remove_marked(mark: bytes, rows: list[Row]) -> list[Row]:

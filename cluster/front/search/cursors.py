@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.protocol.resp import OK, encode_array, encode_integer
-from azimuth.cluster.front.search.aggregation import Result
+from azimuth.cluster.front.protocol.resp import OK, encode_integer
 from azimuth.cluster.front.search.options import Option, Syntax, split_options, whole_number
+from azimuth.cluster.front.search.results import Result
 
 CURSORS_MAX: Final = 1_000
-CURSOR_BYTES_MAX: Final = 128 << 20  # of the shards' replies behind all cursors of a node
+CURSOR_BYTES_MAX: Final = 128 << 20  # of the packed rows of all cursors of a node
 IDLE_MS_MAX: Final = 300_000  # as in RediSearch
 DEFAULT_PAGE_ROWS: Final = 1_000
 _READ_OPTIONS: Final = {b"COUNT": Syntax(1), b"MAXIDLE": Syntax(1)}
@@ -26,15 +26,17 @@ class _Cursor:
     user: str
     prefixes: Sequence[bytes]  # of the index
     result: Result
-    size: int
     page_rows: int
     idle_us: int
-    position: int = 0
     expires_us: int = 0
 
 
 class Cursors:
-    def __init__(self, now_us: Callable[[], int]) -> None:
+    def __init__(self, now_us: Callable[[], int], share_bytes: Callable[[], int]) -> None:
+        """Start without cursors. `share_bytes` returns how much of the clients' memory budget they may take,
+        which also limits a page."""
+        self.held_bytes = 0
+        self._share_bytes = share_bytes
         self._now_us = now_us
         self._open: dict[int, _Cursor] = {}
         self._number = now_us()  # so that a restarted node does not use a number again
@@ -46,24 +48,30 @@ class Cursors:
         *,
         user: str,
         prefixes: Sequence[bytes],
-        size: int,
         protocol: int,
     ) -> bytes:
-        """Store `result` and return its first page. `option` is the query's WITHCURSOR, and `size` the bytes
-        of the shards' replies. Raises Err if the node holds too many cursors."""
+        """Store `result` and return its first page. `option` is the query's WITHCURSOR. Raises Err if
+        the node has no room for another cursor."""
         given = {name: whole_number(word, name) for name, (word,) in option.clauses.items()}
         idle_ms = min(given.get(b"MAXIDLE") or IDLE_MS_MAX, IDLE_MS_MAX)
-        cursor = _Cursor(
-            user, prefixes, result, size, given.get(b"COUNT") or DEFAULT_PAGE_ROWS, idle_ms * 1000
-        )
-        if len(result.rows) > cursor.page_rows:
-            self.remove_expired()
-            held = sum(one.size for one in self._open.values())
-            if len(self._open) >= CURSORS_MAX or held + size > CURSOR_BYTES_MAX:
-                raise Err("This node holds too many cursors: read them to the end, or use FT.CURSOR DEL")
+        cursor = _Cursor(user, prefixes, result, given.get(b"COUNT") or DEFAULT_PAGE_ROWS, idle_ms * 1000)
+        page = result.take_page(protocol, cursor.page_rows, self._share_bytes())
+        if not result.rows_left:
+            return b"*2\r\n%b:0\r\n" % page
+        self._check_room(result.memory_bytes)
         self._number += 1
         self._open[self._number] = cursor
-        return self._next_page(self._number, protocol)
+        self.held_bytes += result.memory_bytes
+        return self._reply_with(page, self._number)
+
+    def _check_room(self, size: int) -> None:
+        """Raise Err if the node cannot keep another cursor of `size` bytes."""
+        self.remove_expired()
+        way_out, bytes_max = "read them to the end, or use FT.CURSOR DEL", self._share_bytes()
+        if bytes_max < CURSOR_BYTES_MAX and len(self._open) < CURSORS_MAX:
+            way_out += f", or raise client_memory_bytes_max, which leaves them {bytes_max >> 20} MB"
+        if len(self._open) >= CURSORS_MAX or self.held_bytes + size > min(bytes_max, CURSOR_BYTES_MAX):
+            raise Err(f"This node holds too many cursors: {way_out}")
 
     def answer(
         self, args: Sequence[bytes], user: str, protocol: int, authorize: Callable[[Sequence[bytes]], None]
@@ -86,27 +94,31 @@ class Cursors:
                 else f"Cursor not found, id: {number}. It has expired or is on another node: aggregate again"
             )
         if action == b"DEL":
-            del self._open[number]
+            self._remove(number)
             return OK
         authorize(cursor.prefixes)
         for option in split_options(args[4:], _READ_OPTIONS):
             if option.name == b"COUNT":
                 cursor.page_rows = whole_number(option.arguments[0], b"COUNT") or cursor.page_rows
-        return self._next_page(number, protocol)
+        return self._reply_with(
+            cursor.result.take_page(protocol, cursor.page_rows, self._share_bytes()), number
+        )
 
-    def _next_page(self, number: int, protocol: int) -> bytes:
+    def _reply_with(self, page: bytes, number: int) -> bytes:
+        """Return the reply with a `page` of the cursor `number`, which is removed after its last page."""
         cursor = self._open[number]
-        rows = cursor.result.rows[cursor.position : cursor.position + cursor.page_rows]
-        cursor.position += len(rows)
         cursor.expires_us = self._now_us() + cursor.idle_us
-        if cursor.position == len(cursor.result.rows):
-            del self._open[number]
+        if not cursor.result.rows_left:
+            self._remove(number)
             number = 0
-        return encode_array([cursor.result._replace(rows=rows).encode(protocol), encode_integer(number)])
+        return b"*2\r\n%b:%d\r\n" % (page, number)
+
+    def _remove(self, number: int) -> None:
+        self.held_bytes -= self._open.pop(number).result.memory_bytes
 
     def remove_expired(self) -> int:
         """Remove the cursors that have been idle for too long, and return their number."""
         expired = [number for number, cursor in self._open.items() if cursor.expires_us < self._now_us()]
         for number in expired:
-            del self._open[number]
+            self._remove(number)
         return len(expired)

@@ -28,6 +28,7 @@ from azimuth.cluster.front.search.plan import (
     Words,
     check_row_count,
     not_mergeable,
+    nothing_to_merge,
     only_reply,
 )
 from azimuth.cluster.front.search.rows import (
@@ -62,7 +63,7 @@ def plan_search(args: Sequence[bytes], protocol: int, *, has_one_shard: bool) ->
     matching = words_of(option for option in options if option.name not in _OUTPUT)
     expiry_check = (*args[:3], *matching, b"NOCONTENT", b"LIMIT", b"0", checked)
     if has_one_shard:
-        return Plan(tuple(args), only_reply, expiry_check, timeout_of(named))
+        return Plan(tuple(args), only_reply, expiry_check, timeout_of(named), nothing_to_merge)
     search = _Search(args[2], options, offset, count, protocol)
     words = (*args[:3], *words_of(option for option in options if option.name != b"LIMIT"))
     return Plan((*words, *search.added_options()), search.merge, expiry_check, timeout_of(named))
@@ -159,7 +160,9 @@ class _Search:
                 del parts[part]
         total = total if self._counts_all else len(page)
         if self._protocol == 3:
-            return replies.encode_results(total, list(map(replies.encode_result, page)), value_format)
+            return replies.encode_results(
+                total, len(page), b"".join(map(replies.encode_result, page)), value_format
+            )
         elements = [replies.encode(part, 2) for parts in page for part in parts.values()]
         return encode_array([encode_integer(total), *elements])
 

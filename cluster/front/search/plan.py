@@ -4,12 +4,33 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Err, TryAgain, shown
-from azimuth.cluster.front.search.replies import UNEXPECTED_SHAPE, unexpected_reply
+from azimuth.cluster.front.search.replies import UNEXPECTED_SHAPE, decoded_bytes, unexpected_reply
 
 REPLY_BYTES_MAX: Final = 64 << 20  # of all shards' replies to one query together
 MERGED_ROWS_MAX: Final = 100_000  # documents, rows or groups that the shards may return for one merge
 
+HIT_OVERHEAD_BYTES: Final = 900  # of a merge's own objects
+LESS_DATA: Final = "ask for fewer documents with LIMIT, or for fewer fields with RETURN or LOAD"
+
 Words = tuple[bytes, ...]
+
+
+def merge_bytes(replies: Sequence[bytes], width: int = 2, overhead_bytes: int = HIT_OVERHEAD_BYTES) -> int:
+    """Estimate the memory for decoding all `replies` at once, merging them, and encoding the result. A hit or
+    row has at least `width` elements in RESP2, and the merge needs `overhead_bytes` for it."""
+    size = 0
+    for reply in replies:
+        if reply[:1] in (b"*", b"~"):
+            rows = int(reply[1 : reply.index(b"\r\n")]) // width
+        else:
+            rows = reply.count(b"\n+values\r\n")  # each result of RESP3 has this field
+        size += decoded_bytes(reply) + 2 * len(reply) + overhead_bytes * rows
+    return size
+
+
+def nothing_to_merge(replies: Sequence[bytes]) -> int:
+    """Return 0, the memory for a merge that passes its only reply on."""
+    return 0
 
 
 class Plan(NamedTuple):
@@ -19,6 +40,7 @@ class Plan(NamedTuple):
     # An FT.SEARCH for the keys that the query is about. Those that have expired are removed first.
     expiry_check: Words = ()
     timeout_ms: int | None = None  # the query's TIMEOUT, if it has one
+    memory_of: Callable[[Sequence[bytes]], int] = merge_bytes  # estimates what `merge` needs for the replies
 
     def reply_from(self, replies: Sequence[bytes]) -> bytes:
         """Return the client's reply, given the shards' `replies`. Raises ReplyError if they cannot be
@@ -41,13 +63,6 @@ def only_reply(replies: Sequence[bytes]) -> bytes:
     if len(replies) != 1:
         raise TryAgain("A shard was added during the search")
     return replies[0]
-
-
-def reply_too_large() -> Err:
-    return Err(
-        f"The shards' replies are larger than {REPLY_BYTES_MAX >> 20} MB: ask for fewer documents with "
-        "LIMIT, or for fewer fields with RETURN or LOAD"
-    )
 
 
 def check_row_count(count: int, count_max: int = MERGED_ROWS_MAX) -> None:

@@ -1,6 +1,6 @@
 """Decodes the search module's replies, and encodes merged ones in RESP2 or RESP3."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator
 from itertools import chain
 from typing import Any, Final
 
@@ -8,6 +8,7 @@ import hiredis
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import (
+    CRLF,
     encode_array,
     encode_bulk,
     encode_integer,
@@ -18,6 +19,8 @@ from azimuth.cluster.front.protocol.resp import (
 
 _pack: Any = vars(hiredis)["pack_command"]  # encodes a tuple of strings in C; it has no type annotation
 
+PIECE_BYTES: Final = 16 << 10  # how much of a long sequence is decoded at a time
+LINE_OVERHEAD_BYTES: Final = 36  # of Python objects, for each line of a reply; a string has two lines
 
 # Raised by code that reads a decoded reply, if another version of the module gives that reply another shape.
 UNEXPECTED_SHAPE: Final = (AttributeError, LookupError, TypeError, ValueError)
@@ -32,6 +35,28 @@ def decode(reply: bytes) -> Any:
     reader = hiredis.Reader()
     reader.feed(reply)
     return reader.gets()
+
+
+def decoded_bytes(data: bytes) -> int:
+    """Estimate the memory of `data` as Python objects, including the decoder's copy."""
+    return 2 * len(data) + LINE_OVERHEAD_BYTES * data.count(CRLF)
+
+
+def decode_each(data: bytes, start: int, bytes_max: int) -> Iterator[Any]:
+    """Decode the values that follow each other from `start` on, a few at a time. Raises Err if one of them
+    needs more memory than `bytes_max`."""
+    reader, incomplete_bytes = hiredis.Reader(), 0
+    for at in range(start, len(data), PIECE_BYTES):
+        if incomplete_bytes > bytes_max:
+            raise Err(
+                f"One row needs more than {bytes_max >> 20} MB of memory: ask for fewer fields or shorter "
+                "lists, or raise client_memory_bytes_max"
+            )
+        reader.feed(piece := data[at : at + PIECE_BYTES])
+        incomplete_bytes += decoded_bytes(piece)
+        while (value := reader.gets()) is not False:
+            incomplete_bytes = 0
+            yield value
 
 
 def as_map(fields: Any) -> dict[bytes, Any]:
@@ -61,11 +86,12 @@ def encode_result(result: dict[bytes, Any]) -> bytes:
     return encode_map([(b"+%b\r\n" % name, encode(value, 3)) for name, value in result.items()], 3)
 
 
-def encode_results(total: int, results: Sequence[bytes], value_format: bytes) -> bytes:
-    """Build the RESP3 reply of FT.SEARCH or FT.AGGREGATE from encoded documents or rows."""
+def encode_results(total: int, count: int, results: bytes, value_format: bytes) -> bytes:
+    """Build the RESP3 reply of FT.SEARCH or FT.AGGREGATE from `count` encoded documents or rows."""
     return (
-        b"%%5\r\n+attributes\r\n*0\r\n+total_results\r\n:%d\r\n+format\r\n+%b\r\n+results\r\n%b+warning\r\n*0\r\n"
-    ) % (total, value_format, encode_array(results))
+        b"%%5\r\n+attributes\r\n*0\r\n+total_results\r\n:%d\r\n+format\r\n+%b\r\n"
+        b"+results\r\n*%d\r\n%b+warning\r\n*0\r\n"
+    ) % (total, value_format, count, results)
 
 
 def split(reply: bytes) -> tuple[bytes, list[bytes]]:

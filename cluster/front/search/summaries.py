@@ -9,7 +9,15 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_set
 from azimuth.cluster.front.search import replies
 from azimuth.cluster.front.search.options import AGGREGATE_OPTIONS, SEARCH_OPTIONS, split_options
-from azimuth.cluster.front.search.plan import Plan, check_row_count, not_mergeable, only_reply, quoted
+from azimuth.cluster.front.search.plan import (
+    Plan,
+    check_row_count,
+    merge_bytes,
+    not_mergeable,
+    nothing_to_merge,
+    only_reply,
+    quoted,
+)
 from azimuth.cluster.front.search.rows import as_number
 
 # How the numbers in FT.INFO are merged. All others are added up, except in `_DEFINITION`.
@@ -69,6 +77,9 @@ def _merge_statistic(name: bytes, values: Sequence[bytes], protocol: int) -> byt
 
 
 def plan_tag_values(args: Sequence[bytes], protocol: int) -> Plan:
+    def memory_of(shard_replies: Sequence[bytes]) -> int:
+        return 0 if len(shard_replies) == 1 else merge_bytes(shard_replies)
+
     def merge(shard_replies: Sequence[bytes]) -> bytes:
         if len(shard_replies) == 1:
             return shard_replies[0]
@@ -76,7 +87,7 @@ def plan_tag_values(args: Sequence[bytes], protocol: int) -> Plan:
         check_row_count(len(tags))
         return encode_set(list(map(encode_bulk, sorted(tags))), protocol)
 
-    return Plan(tuple(args), merge)
+    return Plan(tuple(args), merge, memory_of=memory_of)
 
 
 def plan_profile(args: Sequence[bytes], *, has_one_shard: bool) -> Plan:
@@ -104,14 +115,14 @@ def plan_profile(args: Sequence[bytes], *, has_one_shard: bool) -> Plan:
             raise Err("Timeout limit was reached")
         return only_reply(shard_replies)
 
-    return Plan(tuple(args), merge)
+    return Plan(tuple(args), merge, memory_of=nothing_to_merge)
 
 
 def plan_spellcheck(args: Sequence[bytes], protocol: int, *, has_one_shard: bool) -> Plan:
     """Plan FT.SPELLCHECK. With FULLSCOREINFO a shard returns its number of documents, the terms that it has,
     and the number of documents for each suggestion."""
     if has_one_shard:
-        return Plan(tuple(args), only_reply)
+        return Plan(tuple(args), only_reply, memory_of=nothing_to_merge)
     return Plan((*args, b"FULLSCOREINFO"), partial(_merge_suggestions, protocol=protocol))
 
 

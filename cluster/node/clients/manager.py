@@ -171,7 +171,7 @@ class Clients(Part):
             forwarder,
             sessions_max=lambda: context.settings.sessions_max,
             memory_bytes_max=context.settings.client_memory_bytes_max,
-            cached_bytes=context.script_cache.text_bytes,
+            cached_bytes=lambda: context.script_cache.text_bytes() + search.held_bytes(),
             lost_tracking=context.settings.lost_tracking,
             own_log=changes,
         )

@@ -8,6 +8,8 @@ timeout the query fails with the reason. There is no partial result.
    answers causes neither duplicates nor gaps.
 3. All shards have the same definition of the index.
 4. No shard is still filling the index.
+
+An answer for which this node has no memory is treated as lost, so its shard is asked again (memory.py).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,8 +18,10 @@ from itertools import pairwise
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import Err, ReplyError, TryAgain
+from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
 from azimuth.cluster.front.search.index_state import IndexState, read_state
 from azimuth.cluster.front.search.plan import quoted
+from azimuth.cluster.node.search.memory import MEMORY_DELAY, SearchMemory
 from azimuth.cluster.node.search.messages import (
     DefinitionsDiffer,
     Message,
@@ -35,6 +39,8 @@ DIFFERENT_US: Final = 300_000  # definitions that differ for this long are not j
 
 
 class FanOutHost(Protocol):
+    memory: SearchMemory
+
     def now_us(self) -> int: ...
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def send(self, to: NodeId, message: Message) -> None: ...
@@ -64,7 +70,7 @@ class _Asked:
     delay: str = ""  # why that node has not answered
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Request:
     """A query and its progress."""
 
@@ -78,6 +84,7 @@ class Request:
     retries: int = 0
     asked: dict[ShardId, _Asked] = field(default_factory=dict)
     answers: dict[ShardId, ShardAnswer] = field(default_factory=dict)
+    held_bytes: int = 0  # of the replies in `answers`
 
 
 class FanOut:
@@ -85,6 +92,7 @@ class FanOut:
         self._host = host
         self._number = host.now_us()  # so that a restarted node ignores answers to its earlier queries
         self._waiting: dict[int, tuple[Request, ShardId]] = {}  # by the number of the shard's query
+        self._holders: list[Request] = []  # those that hold large replies, oldest first
         self._is_polling = False
 
     def start(self, request: Request) -> None:
@@ -140,6 +148,7 @@ class FanOut:
         for asked in request.asked.values():
             del self._waiting[asked.number]
         request.asked.clear()
+        self._discard(request, list(request.answers))
         request.on_error(error)
 
     def on_delay(self, delay: ShardDelay) -> None:
@@ -150,11 +159,21 @@ class FanOut:
                 self._fail(request, Err(f"Shard {shard} {delay.reason}, which may have caused the failure"))
 
     def on_answer(self, answer: ShardAnswer) -> None:
-        if (waiting := self._waiting.pop(answer.number, None)) is None:
+        if (waiting := self._waiting.get(answer.number)) is None:
             return
-        request, shard = waiting
-        del request.asked[shard]
+        (request, shard), memory = waiting, self._host.memory
+        if request.held_bytes + len(answer.reply) > memory.reply_bytes_max:
+            answer = answer._replace(reply=memory.reply_too_large().resp())
+        size, is_first = len(answer.reply), self._holders[:1] in ([], [request])
+        if size >= GROWTH_BYTES_MIN and not memory.has_room(size, is_first=is_first):
+            request.asked[shard].delay = MEMORY_DELAY
+            return
+        del self._waiting[answer.number], request.asked[shard]
         request.answers[shard] = answer
+        request.held_bytes += size
+        memory.held_bytes += size
+        if request.held_bytes >= GROWTH_BYTES_MIN and request not in self._holders:
+            self._holders.append(request)
         if not request.asked:
             try:
                 gathered = self._complete_or_retry(request)
@@ -163,6 +182,15 @@ class FanOut:
                 return
             if gathered is not None:
                 request.on_done(gathered)
+                self._discard(request, list(request.answers))
+
+    def _discard(self, request: Request, shards: Sequence[ShardId]) -> None:
+        """Remove the answers of `shards` from `request`, and release their memory."""
+        size = sum(len(request.answers.pop(shard).reply) for shard in shards)
+        request.held_bytes -= size
+        self._host.memory.held_bytes -= size
+        if request.held_bytes < GROWTH_BYTES_MIN and request in self._holders:
+            self._holders.remove(request)
 
     def _complete_or_retry(self, request: Request) -> Gathered | None:
         """Return the result if the answers are complete. Otherwise ask again, and return None."""
@@ -205,8 +233,7 @@ class FanOut:
         if self._host.now_us() + delay_us + BACKOFF_US_MAX > request.began_us + request.timeout_us:
             raise TryAgain(problem)
         request.retries += 1
-        for shard in shards:
-            del request.answers[shard]
+        self._discard(request, shards)
         self._ask_missing(request, delay_us)
         if not request.asked:  # this node's own map of the slots is incomplete
             raise TryAgain(problem)

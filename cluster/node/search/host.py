@@ -4,13 +4,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
-from azimuth.cluster.front.engine.lane import ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.search.memory import MeteredReply, SearchMemory
 from azimuth.cluster.node.search.messages import Message, encode
 from azimuth.cluster.node.search.shard_queries import Slots
 from azimuth.cluster.shard.messages import SearchMessage
@@ -28,9 +28,11 @@ class SearchHost:
         lanes: Lanes,
         table: Callable[[], CommandTable | None],
         receive: Callable[[NodeId, Message], None],
+        memory: SearchMemory,
     ) -> None:
         """`receive` gets the messages that this node sends to itself."""
         self._context, self._lanes, self._table, self._receive = context, lanes, table, receive
+        self.memory = memory
         self.now_us, self.call_later = context.host.now_us, context.host.call_later
         self.primary_of, self.served_term = context.primary_of, context.served_term
         self.execute, self.send_functions = lanes.execute, self.send
@@ -75,4 +77,4 @@ class SearchHost:
     def transact(self, commands: list[Words], protocol: int, on_reply: Callable[[bytes], None]) -> None:
         block = b"".join([_MULTI, *map(encode_command, commands), _EXEC])
         lane = self._lanes.shared(Route.PRIMARY, protocol, None)
-        lane.submit_block(ReplyTo(on_reply), block, skipped=len(commands) + 1)
+        lane.submit_block(MeteredReply(self.memory, on_reply), block, skipped=len(commands) + 1)

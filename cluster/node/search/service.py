@@ -18,15 +18,17 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.errors import Err, InDoubt, NoPermission, ReplyError
+from azimuth.cluster.front.clients.memory_budget import MemoryBudget
 from azimuth.cluster.front.commands.read_only import write_refused
 from azimuth.cluster.front.engine.acl_rules import selectors_that_allow
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.memory_meter import meter_of
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.front.search import summaries, valkey_search
-from azimuth.cluster.front.search.aggregation import Result, plan_aggregate
+from azimuth.cluster.front.search.aggregation import plan_aggregate
 from azimuth.cluster.front.search.cursors import Cursors
 from azimuth.cluster.front.search.definitions import (
     Definitions,
@@ -39,20 +41,16 @@ from azimuth.cluster.front.search.hits import plan_search
 from azimuth.cluster.front.search.index_state import IndexState
 from azimuth.cluster.front.search.options import Option
 from azimuth.cluster.front.search.permissions import KeyAccess
-from azimuth.cluster.front.search.plan import (
-    REPLY_BYTES_MAX,
-    Plan,
-    RetryWithPlan,
-    only_reply,
-    reply_too_large,
-)
+from azimuth.cluster.front.search.plan import Plan, RetryWithPlan, nothing_to_merge, only_reply
 from azimuth.cluster.front.search.rescan import plan_synonyms
+from azimuth.cluster.front.search.results import Result
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.search.definitions import DROP_ALL, ClusterDefinitions
 from azimuth.cluster.node.search.fan_out import FanOut, Gathered, Request
 from azimuth.cluster.node.search.host import SearchHost
+from azimuth.cluster.node.search.memory import SearchMemory
 from azimuth.cluster.node.search.messages import (
     DefinitionsDiffer,
     Message,
@@ -62,6 +60,7 @@ from azimuth.cluster.node.search.messages import (
     decode,
 )
 from azimuth.cluster.node.search.shard_queries import ShardQueries
+from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
 from azimuth.cluster.shard.messages import SearchMessage
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.sequencer import OnReply
@@ -97,7 +96,6 @@ class _Call:
     on_done: OnReply
     client: Client
     prefixes: Sequence[bytes] = ()  # of the index, once the shards have answered
-    reply_bytes: int = 0  # of all shards
 
 
 class Search(Part):
@@ -110,17 +108,19 @@ class Search(Part):
         turns: Turns,
         table: Callable[[], CommandTable | None],
         write_refusal: Callable[[], str],
+        budget: Callable[[], MemoryBudget],
     ) -> None:
-        """Create the service. `table` returns the node's current command table, and `write_refusal` returns
-        why the primary refuses writes, or ""."""
+        """Create the service. `table` returns the node's current command table, `write_refusal` returns why
+        the primary refuses writes, or "", and `budget` returns the clients' memory budget."""
         self._context, self._turns = context, turns
         self._table, self._write_refusal = table, write_refusal
-        host = self._host = SearchHost(context, lanes, table, self._receive)
+        self._memory = SearchMemory(budget)
+        host = self._host = SearchHost(context, lanes, table, self._receive, self._memory)
         shards = [shard.id for shard in context.topology.shards]
         self.definitions = ClusterDefinitions(host, shards, context.shard.id, first_number=host.now_us())
         self._fan_out = FanOut(host)
         self._queries = ShardQueries(host)
-        self._cursors = Cursors(host.now_us)
+        self._cursors = Cursors(host.now_us, lambda: self._memory.share_bytes)
         self._accesses: dict[tuple[str, str], KeyAccess] = {}  # by user and command
         self._accesses_for: tuple[object, object] = (None, None)  # the users and the command table
 
@@ -145,6 +145,7 @@ class Search(Part):
     def on_lanes_lost(self) -> None:
         """Drop the work of this node's engine, because it has stopped serving."""
         self.definitions.forget()
+        self._memory.on_lanes_lost()
         self._queries.forget(has_engine_failed=self._context.raft.is_leader)
 
     def on_message(self, sender: NodeId, message: SearchMessage) -> None:
@@ -170,6 +171,10 @@ class Search(Part):
     # -- for sessions (`SearchService`)
     # ------------------------------------------------------------------------
 
+    def held_bytes(self) -> int:
+        """Return the memory of the cursors and of the replies to queries in progress."""
+        return self._cursors.held_bytes + self._memory.held_bytes
+
     def authorize(self, client: Client, spec: CommandSpec) -> KeyAccess:
         """Return the keys that the client may access with a search command. Raises NoPermission if it may not
         run the command."""
@@ -189,13 +194,16 @@ class Search(Part):
 
     def execute(self, client: Client, spec: CommandSpec, args: list[bytes], on_done: OnReply) -> None:
         """Run a search command, and pass its reply to `on_done`, which is not called before this returns."""
+        on_done = partial(_count_reply, client, on_done)
         try:
             access = self.authorize(client, spec)
             call = _Call(spec.name, args, client.user, client.protocol, access, on_done, client)
             self._check(call, client.database)
             if spec.is_write:
                 self._change(call)
-            elif spec.name == "ft.cursor":
+                return
+            self._check_earlier_replies(client)
+            if spec.name == "ft.cursor":
                 reply = self._cursors.answer(args, call.user, call.protocol, call.access.check)
                 self._context.host.call_soon(partial(on_done, reply))
             else:
@@ -251,6 +259,18 @@ class Search(Part):
         elif name in ("ft.create", "ft.aliasadd", "ft.aliasupdate"):
             check_name(args[1], "index" if name == "ft.create" else "alias")
 
+    def _check_earlier_replies(self, client: Client) -> None:
+        """Raise Err if the client's transaction has gathered too many replies for another query. The replies
+        of a client that has gone are needed only as far as they can be recorded."""
+        if (meter := meter_of(client)) is None:
+            return
+        bytes_max = RECORDED_REPLY_BYTES_MAX if meter.is_closed else self._memory.share_bytes
+        if meter.reply_bytes > bytes_max:
+            raise Err(
+                f"The replies of this transaction are larger than {bytes_max >> 20} MB: send the queries "
+                "outside MULTI, or raise client_memory_bytes_max"
+            )
+
     def _ask(
         self,
         call: _Call,
@@ -295,10 +315,8 @@ class Search(Part):
                 call.on_done(_UNKNOWN_INDEX)  # no permission was checked
             else:
                 call.prefixes = gathered.state.prefixes if gathered.state else ()
-                call.reply_bytes = sum(map(len, gathered.replies))
-                if call.reply_bytes > REPLY_BYTES_MAX:
-                    raise reply_too_large()
-                self._turns.expect(MERGE_COST * call.reply_bytes)
+                self._turns.expect(MERGE_COST * sum(map(len, gathered.replies)))
+                self._memory.check_merge(plan.memory_of(gathered.replies))
                 try:
                     reply = plan.reply_from(gathered.replies)
                 except RetryWithPlan as retry:
@@ -317,7 +335,13 @@ class Search(Part):
                 return plan_search(args, protocol, has_one_shard=has_one_shard)
             case "ft.aggregate":
                 open_cursor = partial(self._open_cursor, call)
-                return plan_aggregate(args, protocol, open_cursor, has_one_shard=has_one_shard)
+                return plan_aggregate(
+                    args,
+                    protocol,
+                    open_cursor,
+                    has_one_shard=has_one_shard,
+                    row_bytes_max=self._memory.share_bytes,
+                )
             case "ft.info":
                 return summaries.plan_info(args, protocol)
             case "ft.tagvals":
@@ -330,16 +354,11 @@ class Search(Part):
                 return summaries.plan_profile(args, has_one_shard=has_one_shard)
             case _:
                 assert call.name in _ABOUT_DEFINITIONS, call.name
-                return Plan(tuple(args), only_reply)
+                return Plan(tuple(args), only_reply, memory_of=nothing_to_merge)
 
     def _open_cursor(self, call: _Call, option: Option, result: Result) -> bytes:
         return self._cursors.open(
-            option,
-            result,
-            user=call.user,
-            prefixes=call.prefixes,
-            size=call.reply_bytes,
-            protocol=call.protocol,
+            option, result, user=call.user, prefixes=call.prefixes, protocol=call.protocol
         )
 
     # -- changes of definitions
@@ -412,6 +431,13 @@ class Search(Part):
             )
 
         delete_more([])
+
+
+def _count_reply(client: Client, on_done: OnReply, reply: bytes) -> None:
+    """Charge `reply` to its client, and pass it to `on_done`. A transaction keeps it until its end."""
+    if (meter := meter_of(client)) is not None:
+        meter.add_arriving_reply(len(reply))
+    on_done(reply)
 
 
 def _first_error(replies: Sequence[bytes]) -> bytes:

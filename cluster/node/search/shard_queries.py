@@ -21,7 +21,8 @@ from azimuth.cluster.front.search import replies, valkey_search
 from azimuth.cluster.front.search.definition_store import command_to_read, read_definitions
 from azimuth.cluster.front.search.document_deletion import command_to_delete_documents
 from azimuth.cluster.front.search.index_state import command_to_check, read_state, without_version
-from azimuth.cluster.front.search.plan import REPLY_BYTES_MAX, Words, reply_too_large
+from azimuth.cluster.front.search.plan import Words
+from azimuth.cluster.node.search.memory import MEMORY_DELAY, NO_MEMORY, TOO_LARGE, SearchMemory
 from azimuth.cluster.node.search.messages import Message, ShardAnswer, ShardDelay, ShardQuery
 from azimuth.cluster.types import NodeId
 
@@ -31,6 +32,8 @@ Slots = tuple[tuple[int, int], ...]
 
 
 class ShardQueriesHost(Protocol):
+    memory: SearchMemory
+
     def now_us(self) -> int: ...
     def send(self, to: NodeId, message: Message) -> None: ...
 
@@ -45,7 +48,8 @@ class ShardQueriesHost(Protocol):
 
     def transact(self, commands: list[Words], protocol: int, on_reply: Callable[[bytes], None]) -> None:
         """Execute `commands` as one transaction on the primary's engine, with all permissions. `on_reply`
-        gets the reply to EXEC once it is committed, and is never called if the node stops serving."""
+        gets the reply to EXEC once it is committed, and is never called if the node stops serving. It gets
+        `TOO_LARGE` or `NO_MEMORY` if the reply was discarded."""
         ...
 
 
@@ -123,8 +127,9 @@ class ShardQueries:
             index = None  # the deletion works without the definition, but is slow for vectors
         self._run(sender, query, command_to_delete_documents(name, stamp, index))
 
-    def _run(self, sender: NodeId, query: ShardQuery, words: Words) -> None:
-        """Execute the command `words`, if there is one, together with the check of the query's index."""
+    def _run(self, sender: NodeId, query: ShardQuery, words: Words, error: bytes = b"") -> None:
+        """Execute the command `words`, if there is one, together with the check of the query's index. An
+        `error` is sent instead of the command's reply."""
         commands = [words] if words else []
         if (name := query.index_name) is not None:
             waits = self._host.has_valkey_search() and name not in self._caught_up
@@ -133,16 +138,23 @@ class ShardQueries:
         is_guarded = name is not None and valkey_search.is_query(words) and self._host.has_valkey_search()
         if is_guarded:
             commands = valkey_search.guarded(*commands)
-        on_reply = partial(self._on_reply, sender, query, self._host.own_slots(), is_guarded)
+        on_reply = partial(self._on_reply, sender, query, self._host.own_slots(), is_guarded, error)
         self._host.transact(commands, query.protocol, on_reply)
 
     def _on_reply(
-        self, sender: NodeId, query: ShardQuery, slots: Slots, is_guarded: bool, reply: bytes
+        self, sender: NodeId, query: ShardQuery, slots: Slots, is_guarded: bool, error: bytes, reply: bytes
     ) -> None:
         host = self._host
         self._running.discard((sender, query.number))
         if query.reads_documents and slots != host.own_slots():
             self.on_query(sender, query)  # keys may have been deleted before the query ran
+            return
+        if reply == TOO_LARGE and not error:  # the sender needs the state too, to check the permissions
+            self._running.add((sender, query.number))
+            self._run(sender, query, (), host.memory.reply_too_large().resp())
+            return
+        if reply == NO_MEMORY:
+            host.send(sender, ShardDelay(query.number, MEMORY_DELAY))
             return
         if reply[:1] != b"*":
             host.send(sender, ShardDelay(query.number, "is busy with a script, or has no search module"))
@@ -163,8 +175,7 @@ class ShardQueries:
                 self._remember_state(query.index_name, content)
             if host.has_valkey_search() and (index := read_state(state)) and not index.is_filling:
                 self._caught_up.add(query.index_name)
-        result = reply_too_large().resp() if len(reply) > REPLY_BYTES_MAX else bytes(reply[at:])
-        host.send(sender, ShardAnswer(query.number, slots, state, result))
+        host.send(sender, ShardAnswer(query.number, slots, state, error or bytes(reply[at:])))
 
     def _remember_state(self, name: bytes, content: bytes) -> None:
         if len(self._known_states) >= KNOWN_STATES_MAX:
