@@ -14,10 +14,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import takewhile
 from string import digits
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import hiredis
 
+from azimuth.cluster.forwarder.forwarder import SILENT_PRIMARY_US
 from azimuth.cluster.front.engine.close_reasons import CloseReason, Manner
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.native_path import lost_replies
@@ -286,12 +287,9 @@ class SettlementCheck:
             self.on_limit(node, address, Excuse.LIMIT_PAUSED)
         elif self._was_unreachable(node, REPLY_US_MAX):
             self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
-        now_us = self.sim.world.now
-        # A command on an open unbound connection cannot be settled, so it waits for a former primary's reply.
-        if not (
-            self._maybe_excuse(node, address, op, now_us - REPLY_US_MAX, _WAITING)
-            or self._maybe_excuse(node, address, op, now_us, [Excuse.LIMIT_UNBOUND])
-        ):
+        awaits_reply = any(link.awaits_former_primary(node, address) for link in self.links.values())
+        limits = (*_WAITING, Excuse.LIMIT_UNBOUND) if awaits_reply else _WAITING
+        if not self._maybe_excuse(node, address, op, self.sim.world.now - REPLY_US_MAX, limits):
             self._report(node, op, f"never answered {address}")
 
     def _sample_own_state(self, node: NodeId, address: str) -> None:
@@ -358,11 +356,12 @@ class SettlementCheck:
     def _was_paused(self, node: NodeId, within_us: int) -> bool:
         return node in self._paused_us and self._paused_us[node] >= self.sim.world.now - within_us - SAMPLE_US
 
-    def has_stopped_serving(self, node: NodeId, since_us: int) -> bool:
-        """Return whether `node` has stopped serving as a primary at or after the time `since_us`."""
+    def has_changed_serving(self, node: NodeId, side: Literal["old", "new"], since_us: int) -> bool:
+        """Return whether `node` has stopped ("old") or begun ("new") to serve as a primary at or after the
+        time `since_us`."""
         recent = takewhile(lambda noted: noted[0] >= since_us, reversed(self.sim.trace.noted))
         return any(
-            (actor, event) == (node, "serving_changed") and fields["old"] == "primary"
+            (actor, event) == (node, "serving_changed") and fields[side] == "primary"
             for _, actor, event, fields in recent
         )
 
@@ -383,7 +382,7 @@ class SettlementCheck:
         """Return whether `limit` has applied to a client at or after the time `since_us`."""
         clients = address, _ANY_CLIENT
         if limit is Excuse.LIMIT_OWN_PRIMARY:
-            return self.has_stopped_serving(node, since_us)
+            return self.has_changed_serving(node, "old", since_us)
         if limit is Excuse.LIMIT_RESENDS:
             lost = [at_us for client in clients for at_us in self._lost_us.get((node, client), ())]
             return sum(at_us >= since_us for at_us in lost) > LOST_CONNECTIONS_MAX
@@ -515,6 +514,15 @@ class _ObservedLink(LinkObserver):
         if self._has_ended or self._forwarder != node or self._address not in (address, _ANY_CLIENT):
             return []
         return [*filter(None, [self._ending]), *([Excuse.LIMIT_UNBOUND] if self._may_be_unbound else [])]
+
+    def awaits_former_primary(self, node: NodeId, address: str) -> bool:
+        """Return whether this is a client's unbound connection to a node that has not been the primary for
+        the whole of the last seconds. The forwarder cannot settle its commands, so it waits for replies."""
+        if Excuse.LIMIT_UNBOUND not in self.open_limits(node, address):
+            return False
+        leader, since_us = self._leader.node, self._world.now - SILENT_PRIMARY_US - IN_TRANSIT_US_MAX
+        is_new = self._check.has_changed_serving(self._leader.id, "new", since_us)
+        return leader is None or not leader.serves or is_new
 
     def on_reply_reached_c(self, data: bytes) -> None:
         self._bytes_before_c -= len(data)
