@@ -1,12 +1,15 @@
 """A router's knowledge of the cluster, derived from the latest report of each node that it reaches.
 
 1. A shard's primary is the node that reports to serve in the highest term that any member reports. So a
-   primary that is paused or isolated is replaced as soon as another member has begun a newer term.
+   primary that is paused or isolated is replaced as soon as another member has begun a newer term. That
+   member may itself be cut off from its peers, so a primary that keeps reporting to serve is used again.
 2. The slots come from the layout with the highest epoch, and never go back to an older one.
 
 Outdated knowledge delays a command but never gives a wrong answer, because only the primary of the owning
 shard executes it.
 """
+
+from typing import Final
 
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.front.commands.routes import Address, Layout, NodeReport
@@ -14,6 +17,8 @@ from azimuth.cluster.front.engine.identity import NodeIdentity
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
 HOLDS_SHARED_STATE = True
+
+CONFIRMING_REPORTS: Final = 20  # of a primary behind a newer term; at least 200 ms, while commands wait
 
 
 class RoutingTable:
@@ -29,6 +34,8 @@ class RoutingTable:
         self.identities: dict[NodeId, NodeIdentity] = {}  # of all nodes that have ever reported
         self._reached_at: dict[NodeId, Address] = {}
         self._commit_indexes: dict[ShardId, int] = {}
+        # For each shard whose primary is behind a member's term: these two, and the primary's reports since
+        self._doubts: dict[ShardId, tuple[Primary, int, int]] = {}
         self.layout = Layout("", -1, {}, {})  # the one from which the slots come
         self.owners: list[ShardId] = []  # by slot
 
@@ -70,19 +77,27 @@ class RoutingTable:
             self._update_slots(report.layout)
         self._reached_at[report.node] = address
         self.identities[report.node] = NodeIdentity.of(report)
-        self._update_primary(report.shard)
+        self._update_primary(report.shard, report.node)
 
     def remove_report(self, node: NodeId) -> None:
         """Forget the report of a node that no longer answers."""
         self._update_primary(self.reports.pop(node).shard)
 
-    def _update_primary(self, shard: ShardId) -> None:
+    def _update_primary(self, shard: ShardId, reporter: NodeId | None = None) -> None:
+        """Choose the shard's primary again, after a new report of `reporter` or the loss of a report."""
         members = [report for report in self.reports.values() if report.shard == shard]
         # Not the highest ever seen: a new shard may get the id of a removed one.
         self._commit_indexes[shard] = max((report.commit_index for report in members), default=0)
-        newest = max(members, key=lambda report: (report.term, report.is_primary), default=None)
-        if newest is not None and newest.is_primary:
-            self.primaries[shard] = Primary(newest.node, newest.term)
+        doubt = self._doubts.pop(shard, None)
+        serving = [Primary(report.node, report.term) for report in members if report.is_primary]
+        primary = max(serving, key=lambda one: one.term, default=None)
+        term = max((report.term for report in members), default=0)
+        if primary is not None and primary.term < term:
+            reports = doubt[2] + (reporter == primary.node) if doubt and doubt[:2] == (primary, term) else 0
+            self._doubts[shard] = primary, term, reports
+            primary = primary if reports >= CONFIRMING_REPORTS else None
+        if primary is not None:
+            self.primaries[shard] = primary
         else:
             self.primaries.pop(shard, None)
 

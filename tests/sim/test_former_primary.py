@@ -1,9 +1,9 @@
-"""A forwarder does not wait for ever on a connection that a power cut has ended without a reset."""
+"""A forwarder does not wait for ever because of outdated knowledge of a primary."""
 
 import pytest
 
 from azimuth.cluster.forwarder.forwarder import LIVE_PRIMARY_US
-from tests.sim.forwarding_stage import plain_stage
+from tests.sim.forwarding_stage import connect_through_follower, plain_stage
 from tests.sim.regressions.stage import MS, SECOND
 
 pytestmark = pytest.mark.nightly
@@ -34,3 +34,19 @@ def test_blocked_client_of_an_unbound_connection_is_disconnected(is_elected_agai
     assert (stage.primary() is primary) == is_elected_again
     stage.heal()
     assert stage.until(lambda: bool(closed), "the client is disconnected", LIVE_PRIMARY_US + SECOND)
+
+
+def test_router_uses_its_primary_again_beside_an_isolated_member_with_a_newer_term():
+    stage = plain_stage(router=True)
+
+    def script():
+        client, follower, primary, _ = connect_through_follower(stage)
+        term = stage.raft(primary).term
+        primary.process.guarded(lambda: stage.node(primary).transfer(follower.id))
+        stage.until(lambda: stage.raft(follower).term > term, "the follower is a candidate")
+        stage.isolate(follower)
+        stage.go(SECOND // 2)
+        assert stage.primary() is primary and stage.raft(primary).term == term
+        stage.acked(stage.incr(follower, client), within_us=SECOND)
+
+    assert stage.play(script) == []
