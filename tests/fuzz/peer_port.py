@@ -164,6 +164,10 @@ def changed_message(rng: random.Random, original: PeerMessage) -> PeerMessage | 
 class NoChecks:
     """A replacement for the simulator's safety checks, which assume that no member lies."""
 
+    def committed_offset(self, process: object) -> int:
+        """Report every change as committed, so that no read counts as early."""
+        return 1 << 62
+
     def __getattr__(self, name: str):
         return lambda *_: LinkObserver() if name == "observe_link" else None
 

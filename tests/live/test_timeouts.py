@@ -56,7 +56,7 @@ def test_scaled_defaults_show_in_the_output_the_json_and_the_report(tmp_path):
 
 
 def test_every_view_shows_scaled_limits_and_late_steps():
-    run = simulate(step(300, "kill", "az-a", for_ms=600), write_gap_ms_max=100).observations
+    run = simulate(step(300, "kill", "az-a", for_ms=600), ms=2500, write_gap_ms_max=100).observations
     record = Record(**{each.name: getattr(run, each.name) for each in fields(run)})
     assert record.as_json()["step_outcomes"][0]["late_ms"] == 0
     (done,) = record.steps

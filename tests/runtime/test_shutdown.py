@@ -19,7 +19,7 @@ class FakeNode:
         self.did: list[str] = []
         self.clients = SimpleNamespace(
             sessions={1: SimpleNamespace(disconnect_if_silent=self.disconnect_if_silent)},
-            info=SimpleNamespace(totals=SimpleNamespace(sessions_opened=1), commands_seen=self.commands_seen),
+            info=SimpleNamespace(connections_received=lambda: 1, commands_seen=self.commands_seen),
             is_moving_blocked=False,
             dismiss_all=lambda: self.did.append("dismiss"),
             disconnect_all=lambda: self.did.append("disconnect"),
