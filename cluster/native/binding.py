@@ -494,6 +494,13 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     def discard_announced(self, number: int) -> None:
         lib.client_discard_announced(self._clients[number])
 
+    def take_order_wait_us(self, number: int) -> int:
+        """Return how long the input of a client that was just handed off has waited for other clients'
+        commands at a forwarder. This takes no lock, because C sets the field only before a handoff."""
+        client = self._clients[number]
+        waited_us, client.order_wait_us = client.order_wait_us, 0
+        return int(waited_us)
+
     def delays_others(self, number: int) -> bool:
         """Return whether later commands of other clients wait for the announced input, if they name its keys.
         This takes no lock, because only Python's calls change the field."""

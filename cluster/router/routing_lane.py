@@ -149,12 +149,17 @@ class RoutingLane(ClientLane):
         self._waiting_since_us: dict[ShardId, int] = {}  # since when no request has run there
         self._retry_us = RETRY_FIRST_US
         self._has_retry_timer = self._is_backing_off = False
+        self._lacks_primary = False  # for the oldest unsent request
 
     # -- ClientLane ------------------------------------------------------------------------------------------
 
     @property
     def busy(self) -> bool:
         return bool(self._requests) or any(link.lane.busy for link in self._links.values())
+
+    @property
+    def has_waiting_requests(self) -> bool:
+        return bool(self._unsent) and not (self._lacks_primary or self._refused or self._is_backing_off)
 
     def submit(self, receiver: Receiver, raw: bytes) -> None:
         self.submit_block(receiver, raw, 0)
@@ -194,7 +199,10 @@ class RoutingLane(ClientLane):
 
     def retry(self) -> None:
         """Send the requests that can be sent now, and deliver the replies that are next in order."""
+        had_unsent = bool(self._unsent)
         self._send_unsent()
+        if had_unsent:
+            self._session.pipeline.report_progress(has_reply=False)
         while self._requests and (request := self._requests[0]).reply is not None:
             if request.union and not request.union.maybe_add(request.reply, self._retry_for_client):
                 return
@@ -235,7 +243,7 @@ class RoutingLane(ClientLane):
 
     def _send_unsent(self) -> None:
         while self._unsent and not (self._refused or self._runs_alone or self._is_backing_off):
-            request = self._unsent[0]
+            request, self._lacks_primary = self._unsent[0], False
             try:
                 if (refusal := self._session.refusal) is not None:
                     self._answer(request, refusal.resp())
@@ -310,6 +318,7 @@ class RoutingLane(ClientLane):
                 return True
         has_timed_out = self._has_timed_out(request, shard)
         if shard not in self._links:
+            self._lacks_primary = True
             self._session.on_outage()
         if self._in_flight:  # each reply causes a retry
             return False

@@ -9,29 +9,12 @@ python router_tasks.py recovering-client URL
 import itertools
 import select
 import sys
-from contextlib import suppress
 from functools import partial
-from unittest.mock import patch
 
-from celery import Celery, uuid
+from celery import Celery
 from celery.result import AsyncResult
-from redis.client import PubSub
 
 PREFIX = "{a}"  # keeps all keys in one slot, which belongs to the second of two shards
-
-
-def subscribe_and_wait(app: Celery, task_id: str) -> None:
-    """Subscribe to a task's result, and wait for the confirmation.
-
-    Celery does not wait by itself. But the guarantee for messages begins with the confirmation, and on an
-    overloaded machine a whole task can overtake its SUBSCRIBE.
-    """
-    consumer, channel = app.backend.result_consumer, app.backend.get_key_for_task(task_id)
-    with patch.object(PubSub, "handle_message", autospec=True, side_effect=PubSub.handle_message) as handle:
-        consumer.consume_from(task_id)
-        while not any(list(call.args[1][:2]) == [b"subscribe", channel] for call in handle.call_args_list):
-            with suppress(TimeoutError):
-                consumer.drain_events(timeout=1)
 
 
 def subscriber_socket(app: Celery) -> object:
@@ -63,10 +46,8 @@ def main(role: str, url: str) -> None:
         app.worker_main(["worker", "--pool=solo", "--without-mingle", "--without-gossip"])
         return
     for number in itertools.count():
-        task_id = uuid()
-        subscribe_and_wait(app, task_id)
         first_socket = subscriber_socket(app)
-        result = double.apply_async([number], task_id=task_id)
+        result = double.delay(number)
         if role == "recovering-client":  # `get` would call `on_interval` only once
             app.backend.add_pending_result(result)
             app.backend.wait_for_pending(

@@ -13,6 +13,7 @@ SCRIPTS_TEST = STATE + "test_scripts_outlive_a_restart_of_all_nodes"
 REFUSAL_TEST = STATE + "test_script_that_returns_a_refusal_runs_once_behind_a_router_with_shards"
 BUSY_TEST = STATE + "test_script_that_returns_busy_runs_once_although_the_engine_then_is_busy"
 
+ARRIVAL_TESTS = "tests/router/test_arrival_order.py::"
 MUTANTS = (
     Mutant(
         why="a lane sends the waiting write of a client that has gone",
@@ -154,5 +155,19 @@ MUTANTS = (
         old="(is_wanted && reply->runs_script && reply->kind != REPLY_EXEC)",
         new="false",
         test=BUSY_TEST,
+    ),
+    Mutant(
+        why="a command overtakes an earlier one that waits for its handshake",
+        file="cluster/front/session/native_order.py",
+        old="return is_connecting or has_unsent or",
+        new="return has_unsent or",
+        test=ARRIVAL_TESTS + "test_first_watch_sees_a_write_that_arrives_after_it[plain_router]",
+    ),
+    Mutant(
+        why="the wait for another client's command does not count toward the abandonment of a write",
+        file="cluster/front/session/abandonment.py",
+        old="self._progress_us -= waited_us",
+        new="pass",
+        test=ARRIVAL_TESTS + "test_wait_for_another_client_counts_toward_the_abandonment_of_a_write",
     ),
 )

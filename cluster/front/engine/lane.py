@@ -318,6 +318,11 @@ class ClientLane:
         return self._roles_pending > 0 and 0 < self._sent_us <= then_us
 
     @property
+    def has_waiting_requests(self) -> bool:
+        """Whether a router's lane holds back requests until a primary that it has reached answers."""
+        return False
+
+    @property
     def other_node(self) -> OtherNode | None:
         """The node to which the lane leads, or None if it leads to the local engine or to several nodes."""
         return None

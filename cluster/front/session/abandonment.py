@@ -40,6 +40,11 @@ class Abandonment:
         if not self._has_requeued:
             self.on_progress()
 
+    def add_wait(self, waited_us: int) -> None:
+        """Record that the current commands had already waited for `waited_us` when the session got them."""
+        if self._progress_us is not None:
+            self._progress_us -= waited_us
+
     def on_commands_requeued(self) -> None:
         """Record that the native path has put the commands of a lost connection back into the input, where
         they look like new ones."""

@@ -168,7 +168,9 @@ class ThreadClient(SocketTransport):
             return
         session.replies.large_reply_bytes = self._core.large_reply_bytes(self._number)
         self._native_path.restore(self._number)
+        waited_us = self._core.take_order_wait_us(self._number)
         self._pass_input(session, run, announced - len(run), ended=ended)
+        session.pipeline.abandonment.add_wait(waited_us)
 
     def _pass_input(self, session: Session, run: bytes, waiting_bytes: int, *, ended: bool) -> None:
         """Give the session `run`, and announce `waiting_bytes` more bytes that stay in C."""

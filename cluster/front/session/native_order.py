@@ -2,7 +2,7 @@
 
 While Python has a command, C holds back the later commands of other clients that name the same key or channel
 (cluster/native/include/order.h). They may run once they cannot overtake it, or once it waits for something
-that may take long, such as a primary.
+that may take long, such as a primary. A forwarder's handshake with a known primary is no such wait.
 """
 
 from functools import partial
@@ -24,12 +24,13 @@ class OrderRelease:
         self._native_path = native_path
         self._session = session
         self._is_due = False
+        self._is_early = False  # the check that is due may run before the flush of the newest commands
         self._has_reply = False  # the session has got a reply since it last dispatched a command
 
     def check_soon(self, *, has_reply: bool) -> None:
         """Schedule a check behind the flush of the session's lanes, after it has dispatched commands or has
         got a reply."""
-        self._has_reply = has_reply
+        self._has_reply, self._is_early = has_reply, self._is_due
         if not self._is_due:
             self._is_due = True
             self._native_path.call_soon(partial(call_for, self._session, self._check))
@@ -39,13 +40,27 @@ class OrderRelease:
         self._is_due = False
         if not (session.native_id and core.delays_others(session.native_id)):
             return
+        if self._is_early and not self._native_path.has_engine_lanes:
+            self.check_soon(has_reply=self._has_reply)
+            return
         is_blocked = session.replies.blocked_in is not None
+        if not self._native_path.has_engine_lanes and self._awaits_other_node():
+            return  # that answer causes the next check
         if self._are_commands_sent() or (was_blocked and not session.lanes.is_connecting):
             core.release_others(session.native_id)
         elif is_blocked:
             self._is_due = True
             check = partial(self._check, was_blocked=not session.lanes.is_connecting)
             self._native_path.io.call_later(BLOCKED_CHECK_US, partial(call_for, session, check))
+
+    def _awaits_other_node(self) -> bool:
+        """Return whether a forwarded command waits for a handshake or for another shard's reply, or is a
+        subscription without its confirmation. A message can be published at any shard."""
+        session = self._session
+        lane = session.lanes.dedicated
+        is_connecting = session.pipeline.stall is Stall.UNAVAILABLE and session.lanes.awaits_leader
+        has_unsent = lane is not None and lane.has_waiting_requests
+        return is_connecting or has_unsent or session.subscriber.awaits_confirmation
 
     def _are_commands_sent(self) -> bool:
         """Return whether no later command can overtake those of the session, or may wait for them."""

@@ -158,7 +158,7 @@ class Pipeline:
         if self._is_dismissed and not self._client.closed and self.stall not in (Stall.CLOSING, Stall.DRAIN):
             self._output.cork(False)
         self.update_reading()
-        self._report_progress(has_reply=False)
+        self.report_progress(has_reply=False)
 
     def update_reading(self) -> None:
         """Pause or resume reading from the client's socket, depending on how much of its input waits."""
@@ -355,7 +355,8 @@ class Pipeline:
                 break
         return command
 
-    def _report_progress(self, *, has_reply: bool) -> None:
+    def report_progress(self, *, has_reply: bool) -> None:
+        """Let the native path check whether it can continue with this client, or with others."""
         if self.commands.lender is not None:
             self.commands.lender.on_progress(has_reply=has_reply)
 
@@ -417,7 +418,7 @@ class Pipeline:
             self.abandonment.on_progress()
         self.replies.complete(data, count)
         if self.stall is None:
-            self._report_progress(has_reply=True)
+            self.report_progress(has_reply=True)
         elif not self.replies:
             self.on_drained()
 

@@ -110,6 +110,11 @@ class Subscriber:
         return size + (0 if self.subscriptions is None else self.subscriptions.memory_bytes)
 
     @property
+    def awaits_confirmation(self) -> bool:
+        """Whether a subscribe or unsubscribe command is in flight."""
+        return bool(self._in_flight)
+
+    @property
     def _has_paused(self) -> bool:
         """Whether this node or router has paused the subscriptions. A forwarder ends its own pause."""
         return self.subscriptions is not None and self.subscriptions.is_paused and not self._is_forwarder

@@ -1,7 +1,7 @@
 /* Keeps a later command from overtaking a delayed one that names the same key or channel. order.h has the
    rule. */
 
-#include "front.h"
+#include "forward.h"
 #include "system.h"
 
 enum {
@@ -49,18 +49,22 @@ static bool may_delay_others(const Front *front, const Client *client) {
 /* One pass over the keys of some commands. */
 typedef struct {
     Order *order;
-    uint64_t number;     /* of the arrival to mark the keys with; 0 to change nothing */
-    uint64_t own;        /* the arrival of the same client's commands on their lane, which is no conflict */
-    bool is_logged_in;   /* otherwise the commands must not be able to delay all others */
-    bool ignores_writes; /* a write does not conflict with earlier writes */
-    bool has_keys, has_conflict; /* the results */
+    uint64_t number;   /* of the arrival to mark the keys with; 0 to change nothing */
+    uint64_t own;      /* the arrival of the same client's commands on their lane, which is no conflict */
+    bool is_logged_in; /* otherwise the commands must not be able to delay all others */
+    const Client *forwarded; /* the client, if its commands need connections to primaries */
+    /* The results: */
+    bool has_keys, has_conflict;
+    bool has_write_conflict; /* a write follows a write, which `has_conflict` leaves out */
+    bool lacks_connection;   /* `forwarded` has none to the primary of some key */
 } Scan;
 
 static void check_marks(Scan *scan, Marks marks, bool writes) {
     uint64_t finished = scan->order->finished;
     bool follows_read = marks.read > finished && marks.read != scan->own;
     bool follows_write = marks.write > finished && marks.write != scan->own;
-    scan->has_conflict |= writes ? follows_read || (follows_write && !scan->ignores_writes) : follows_write;
+    scan->has_conflict |= writes ? follows_read : follows_write;
+    scan->has_write_conflict |= writes && follows_write;
 }
 
 static void add_mark(Scan *scan, uint64_t *mark) {
@@ -117,8 +121,11 @@ static void scan_data_command(Front *front, Scan *scan, const Slice *args, int c
     KeyRange ranges[KEY_RANGES_MAX] = {{1, 1, 1}};
     int ranges_count = count > MARKED_ARGS_MAX ? 1 : find_keys(spec, args, count, ranges);
     for (int i = 0; i < ranges_count; i++)
-        for (int at = ranges[i].first; at <= ranges[i].last; at += ranges[i].step)
+        for (int at = ranges[i].first; at <= ranges[i].last; at += ranges[i].step) {
             scan_key(scan, args[at], spec->flags & COMMAND_MAY_WRITE);
+            if (scan->forwarded != NULL && !scan->lacks_connection)
+                scan->lacks_connection = !forward_has_connection(front, scan->forwarded, args[at]);
+        }
     if (scan->order->last_subscription > scan->order->finished && may_publish(front, spec, args))
         scan->has_conflict = true;
 }
@@ -144,12 +151,20 @@ static void scan_commands(Front *front, Scan *scan, Slice input, int commands_ma
     }
 }
 
+/* Scan the client's open transaction and its input. */
+static void scan_input(Front *front, Scan *scan, const Client *client) {
+    scan->forwarded = is_forwarder(front) ? client : NULL;
+    scan_commands(front, scan, buffer_slice(&client->transaction.commands), MARKED_COMMANDS_MAX);
+    scan_commands(front, scan, buffer_slice(&client->input), MARKED_COMMANDS_MAX);
+}
+
 /* Give the client's open transaction and its input an arrival, if they have keys or the client `waits`. */
 static void delay_input(Front *front, Client *client, bool waits) {
     Order *order = &front->order;
     Scan scan = {.order = order, .number = next_number(order), .is_logged_in = !client->needs_login};
-    scan_commands(front, &scan, buffer_slice(&client->transaction.commands), MARKED_COMMANDS_MAX);
-    scan_commands(front, &scan, buffer_slice(&client->input), MARKED_COMMANDS_MAX);
+    scan_input(front, &scan, client);
+    if (scan.lacks_connection)
+        order->last_connecting = scan.number;
     if (scan.has_keys || waits)
         client->arrival = add_arrival(front, (Arrival){.client = waits ? client->id : 0, .is_unsent = true});
 }
@@ -174,13 +189,17 @@ bool order_maybe_wait(Front *front, Client *client, const Request *request, bool
     if (buffer_size(&front->order.arrivals) == 0 || has_arrival(front, client) ||
         !may_delay_others(front, client))
         return false;
-    /* Python keeps its writes in order. If each waited for the last one's reply, a hot key would be slow. */
-    Scan scan = {.order = &front->order, .own = client->lane_arrival, .ignores_writes = needs_python};
-    if (!client->transaction.is_open)
+    Scan scan = {.order = &front->order, .own = client->lane_arrival};
+    if (needs_python && is_forwarder(front)) /* Python then sends the commands behind the request too */
+        scan_input(front, &scan, client);
+    else if (!client->transaction.is_open)
         scan_commands(front, &scan, request->bytes, 1);
     else if (slice_is(request->args[0], "exec"))
         scan_commands(front, &scan, buffer_slice(&client->transaction.commands), MARKED_COMMANDS_MAX);
-    if (!scan.has_conflict)
+    /* Python keeps its writes in order, unless only the earlier one waits for a connection. If each waited
+       for the last one's reply, a hot key would be slow. */
+    bool may_overtake = front->order.last_connecting > front->order.finished && !scan.lacks_connection;
+    if (!scan.has_conflict && !(scan.has_write_conflict && (!needs_python || may_overtake)))
         return false;
     delay_input(front, client, true);
     if (!needs_python && front->route == ROUTE_PRIMARY && request->blocks &&
@@ -236,19 +255,18 @@ void order_on_handoff(Front *front, Client *client) {
         delay_input(front, client, false);
 }
 
-void order_add_input(Front *front, uint64_t *newest, Slice input) {
-    Order *order = &front->order;
-    Scan scan = {.order = order, .number = next_number(order)};
-    if (keeps_order(front))
-        scan_commands(front, &scan, input, MARKED_COMMANDS_MAX);
-    if (scan.has_keys)
-        *newest = add_arrival(front, (Arrival){.previous = *newest, .is_unsent = true});
-}
-
 void order_on_input(Front *front, Client *client, size_t start) {
+    if (client->holder == HERE || start > BACKLOG_BYTES || !may_delay_others(front, client))
+        return;
+    Order *order = &front->order;
     Slice input = {buffer_start(&client->input) + start, buffer_size(&client->input) - start};
-    if (client->holder != HERE && start <= BACKLOG_BYTES && may_delay_others(front, client))
-        order_add_input(front, &client->arrival, input);
+    Scan scan = {.order = order, .number = next_number(order)};
+    scan.forwarded = is_forwarder(front) ? client : NULL;
+    scan_commands(front, &scan, input, MARKED_COMMANDS_MAX);
+    if (scan.lacks_connection)
+        order->last_connecting = scan.number;
+    if (scan.has_keys)
+        client->arrival = add_arrival(front, (Arrival){.previous = client->arrival, .is_unsent = true});
 }
 
 void order_release(Front *front, Client *client, uint64_t newest) {
@@ -277,6 +295,18 @@ static bool is_outdated(const Front *front, const Arrival *arrival) {
            arrival->is_forwarded != is_forwarder(front);
 }
 
+/* Accept the commands of a client that has waited since `since_us`. A forwarder counts that time toward the
+   wait after which the end of the client's input abandons them. */
+static void end_wait(Front *front, Client *client, int64_t since_us) {
+    bool begins_wait = is_forwarder(front) && client->inflight == 0;
+    front_take_commands(front, client);
+    if (begins_wait && client->inflight > 0)
+        client->progress_us = since_us;
+    else if (begins_wait && client->holder != HERE)
+        client->order_wait_us = turn_us() - since_us;
+    client_has_events(front, client);
+}
+
 bool order_advance(Front *front) {
     Order *order = &front->order;
     uint64_t submitted = front->submitted, waiting = order->waiting;
@@ -286,10 +316,8 @@ bool order_advance(Front *front) {
             Client *client = client_find(front, oldest->client);
             oldest->client = 0;
             order->waiting--;
-            if (client != NULL && !client->gone) {
-                front_take_commands(front, client);
-                client_has_events(front, client);
-            }
+            if (client != NULL && !client->gone)
+                end_wait(front, client, oldest->since_us);
             continue;
         }
         const Lane *lane = unconfirmed_lane(front, oldest);

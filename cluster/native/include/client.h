@@ -144,6 +144,7 @@ typedef struct {
     /* See order.h: */
     uint64_t arrival;           /* the number of the client's newest arrival that is not sent; 0 if there is none */
     uint64_t announced_arrival; /* its value when input was last announced to Python */
+    int64_t order_wait_us;      /* how long a forwarder has held back the input that it has just handed off */
     uint64_t lane_arrival;      /* the number of the newest one whose commands C has queued on a lane */
     /* See reply_cache.c: */
     Buffer cached_replies; /* those that wait for the replies to commands in flight */

@@ -242,8 +242,6 @@ void order_on_submitted(Front *front, Client *client, const Request *request); /
 void order_end_dispatch(Front *front, Client *client); /* releases the arrivals whose commands C has accepted */
 void order_on_handoff(Front *front, Client *client);
 void order_on_input(Front *front, Client *client, size_t start); /* for the bytes of `input` from `start` on */
-/* Give the commands in `input` an arrival, which follows `*newest` and replaces it, if they have keys. */
-void order_add_input(Front *front, uint64_t *newest, Slice input);
 /* Record that the client's arrivals up to `newest` have left its input and Python. */
 void order_release(Front *front, Client *client, uint64_t newest);
 /* Finish arrivals, and accept the commands that have waited for them. Returns whether there may be more to send. */

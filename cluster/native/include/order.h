@@ -45,6 +45,7 @@ typedef struct {
     uint64_t batches_flushed, batch_answered;
     Marks all_keys;             /* of FLUSHALL, and of subscriptions to keyspace notifications */
     Marks all_channels;         /* of subscriptions to patterns */
+    uint64_t last_connecting;   /* at a forwarder: the last arrival that needs a new connection */
     uint64_t last_subscription; /* of any kind; a script may publish on any channel */
     OrderBucket buckets[ORDER_BUCKETS];
 } Order;
