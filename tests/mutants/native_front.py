@@ -49,9 +49,9 @@ MUTANTS = (
     ),
     Mutant(
         why="a cached reply outlives the user's permission",
-        file="cluster/native/binding.py",
-        old="if policy.holds_commands:",
-        new="if False:",
+        file="cluster/native/table_binding.py",
+        old="        self._empty_cache()\n        self._forget_hosts()",
+        new="        self._forget_hosts()",
         test=CACHE + "test_ping_needs_the_users_current_permission",
     ),
     Mutant(
