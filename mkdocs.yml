@@ -91,7 +91,6 @@ nav:
       - reference/logs.md
       - reference/settings.md
       - reference/hosts.md
-      - reference/data-directory.md
       - reference/kubernetes.md
       - reference/log-compaction.md
       - reference/log-archive.md
@@ -106,6 +105,7 @@ nav:
       - reference/performance.md
   - Internals:
       - internals/architecture.md
+      - internals/write-path.md
       - internals/changes.md
       - internals/native-path.md
       - internals/settlement.md

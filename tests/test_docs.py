@@ -171,7 +171,9 @@ def test_functions_named_in_the_documents_exist() -> None:
     assert named > 3
 
 
-@pytest.mark.parametrize("document", ["docs/internals/architecture.md", "docs/internals/native-path.md"])
+@pytest.mark.parametrize(
+    "document", [f"docs/internals/{page}.md" for page in ("architecture", "write-path", "native-path")]
+)
 def test_identifiers_and_c_files_in_the_code_tour_exist(document: str) -> None:
     files = [path for pattern in ("*.py", "*.c") for path in (ROOT / "cluster").rglob(pattern)]
     words = {word for path in files for word in re.findall(r"\w+", path.read_text(encoding="utf-8"))}
