@@ -89,6 +89,11 @@ class SteppedCore(InlineCore):
         self._client_ends[client].end()
         self._run(self.time_us)
 
+    def reset_connection(self, client):
+        """Reset the client's connection, and let the core notice it."""
+        self._client_ends[client].reset()
+        self._run(self.time_us)
+
     def attach(self, lane, socket=None):
         on_closed = partial(self._closed_lanes.append, lane)
         self._lane_ends[lane] = self._open(self._for_lanes, lambda: lane, on_closed)

@@ -43,6 +43,17 @@ def test_reads_do_not_wait_for_reads(front):
     assert front.sent(front.shared) == encode("GET k") + ROLE
 
 
+def test_blocking_pop_that_has_waited_is_not_sent_after_its_connection_was_reset(front):
+    reader, consumer = front.client(), front.client()
+    front.send(reader, "ECHO e; LLEN q")
+    front.send(consumer, "BLPOP q 0")
+    lane = front.accept_dedicated()
+    front.core.reset_connection(consumer)
+    front.core.release_others(reader)
+    front.turn()
+    assert not front.sent(lane)
+
+
 @pytest.mark.parametrize("end", ["timeout", "close"])
 def test_wait_ends_although_python_never_sends_the_command(front, end):
     subscriber = front.client()

@@ -20,7 +20,7 @@ static bool is_null(Slice reply) {
 HandoffReason blocking_dispatch(Front *front, Client *client, const Request *request) {
     Blocking *blocking = &client->blocking;
     Batch *batch = &front->translated;
-    if (client->ended)
+    if (client->ended || client->lost)
         return REASON_CLOSED; /* nobody would receive the element */
     bool is_repeatable = !slice_is(request->args[0], "xread") || find_word(request->args, request->count, 1, "$") == 0;
     bool attempts = is_repeatable && blocking->immediate_replies >= IMMEDIATE_REPLIES_MIN;

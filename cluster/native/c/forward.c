@@ -203,7 +203,7 @@ static HandoffReason forward_unwatch(Front *front, Client *client, const Request
 }
 
 static HandoffReason forward_blocking(Front *front, Client *client, const Request *request) {
-    if (client->ended)
+    if (client->ended || client->lost)
         return REASON_CLOSED; /* nobody would receive the element */
     if (!request->writes && find_word(request->args, request->count, 1, "$") > 0)
         return REASON_ARGUMENTS; /* Python replaces it with an ID, so that the command can be sent again */
