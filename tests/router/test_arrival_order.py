@@ -82,3 +82,17 @@ def test_wait_for_another_client_counts_toward_the_abandonment_of_a_write(cluste
         writer.hang_up()
     world.run(2 * ARRIVAL_US_MAX)
     assert b"OK" not in writer.replies and writer.closed
+
+
+@pytest.mark.parametrize("cluster", ["sharded_router"], indirect=True)
+def test_handshake_with_a_stalled_shard_prolongs_no_wait_for_another_shard(cluster, monkeypatch):
+    clients = connect(cluster, 4, is_new=True)
+    monkeypatch.setattr(NodeCommands, "open", lambda *args: None)  # the new client's handshake gets no answer
+    steps = [
+        Step("GET q", []),
+        Step("SET q v", []),
+        Step("ECHO e; INCR k", [b"e", 1]),  # `k` and `q` are in different shards
+        Step("GET k", [b"1"]),
+    ]
+    send_at_once(cluster, clients, steps)
+    assert [client.replies for client in clients] == [step.replies for step in steps]

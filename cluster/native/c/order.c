@@ -12,6 +12,10 @@ enum {
 
 static const uint64_t SPREADING_FACTOR = 0x9E3779B97F4A7C15ull; /* similar keys have similar hashes */
 
+/* The bits of `Arrival.shards`. If there are more shards than bits, some share one. */
+enum { SHARD_BITS = 63 };
+static const uint64_t CHANNELS = (uint64_t)1 << SHARD_BITS, ALL_SHARDS = CHANNELS - 1;
+
 /* -- arrivals ------------------------------------------------------------------------------------------- */
 
 static uint64_t count_arrivals(const Order *order) { return buffer_size(&order->arrivals) / sizeof(Arrival); }
@@ -55,6 +59,7 @@ typedef struct {
     const Client *forwarded; /* the client, if its commands need connections to primaries */
     /* The results: */
     bool has_keys, has_conflict;
+    uint64_t shards;
     bool has_write_conflict; /* a write follows a write, which `has_conflict` leaves out */
     bool lacks_connection;   /* `forwarded` has none to the primary of some key */
 } Scan;
@@ -88,13 +93,16 @@ static void scan_key(Scan *scan, Slice key, bool writes) {
 /* Scan a command that subscribes or unsubscribes, as a read of its channels. */
 static void scan_subscription(Scan *scan, const Slice *args, int count) {
     Order *order = scan->order;
+    scan->shards |= CHANNELS;
     add_mark(scan, &order->last_subscription);
     if (count == 1 || count > MARKED_ARGS_MAX || (args[0].data[0] | 0x20) == 'p')
         add_mark(scan, &order->all_channels.read);
     for (int at = 1; at < count && at < MARKED_ARGS_MAX; at++) {
         scan_key(scan, args[at], false);
-        if (scan->is_logged_in && starts_with(args[at], "__key"))
+        if (scan->is_logged_in && starts_with(args[at], "__key")) {
+            scan->shards |= ALL_SHARDS;
             add_mark(scan, &order->all_keys.read);
+        }
     }
 }
 
@@ -114,6 +122,10 @@ static bool may_publish(Front *front, const CommandSpec *spec, const Slice *args
     return script->spec == NULL || script->mentions_publish;
 }
 
+static uint64_t shard_bit(const Front *front, Slice key) {
+    return (uint64_t)1 << front->shards.owners[key_slot(key.data, key.size)] % SHARD_BITS;
+}
+
 static void scan_data_command(Front *front, Scan *scan, const Slice *args, int count) {
     const CommandSpec *spec = table_find(&front->table, args, count);
     if (spec == NULL || count < 2 || count < abs(spec->arity))
@@ -123,11 +135,15 @@ static void scan_data_command(Front *front, Scan *scan, const Slice *args, int c
     for (int i = 0; i < ranges_count; i++)
         for (int at = ranges[i].first; at <= ranges[i].last; at += ranges[i].step) {
             scan_key(scan, args[at], spec->flags & COMMAND_MAY_WRITE);
+            if (front->route == ROUTE_SHARDS)
+                scan->shards |= shard_bit(front, args[at]);
             if (scan->forwarded != NULL && !scan->lacks_connection)
                 scan->lacks_connection = !forward_has_connection(front, scan->forwarded, args[at]);
         }
-    if (scan->order->last_subscription > scan->order->finished && may_publish(front, spec, args))
+    if (scan->order->last_subscription > scan->order->finished && may_publish(front, spec, args)) {
         scan->has_conflict = true;
+        scan->shards |= CHANNELS;
+    }
 }
 
 /* Scan the first whole commands in `input`, at most `commands_max` of them. */
@@ -140,11 +156,14 @@ static void scan_commands(Front *front, Scan *scan, Slice input, int commands_ma
         if (is_subscription(args[0])) {
             scan_subscription(scan, args, count);
         } else if (count == 3 && (slice_is(args[0], "publish") || slice_is(args[0], "spublish"))) {
+            scan->shards |= CHANNELS;
             scan_key(scan, args[1], true);
             check_marks(scan, scan->order->all_channels, true);
         } else if (slice_is(args[0], "flushall") || slice_is(args[0], "flushdb")) {
-            if (scan->is_logged_in)
+            if (scan->is_logged_in) {
+                scan->shards |= ALL_SHARDS;
                 add_mark(scan, &scan->order->all_keys.write);
+            }
         } else {
             scan_data_command(front, scan, args, count);
         }
@@ -166,7 +185,8 @@ static void delay_input(Front *front, Client *client, bool waits) {
     if (scan.lacks_connection)
         order->last_connecting = scan.number;
     if (scan.has_keys || waits)
-        client->arrival = add_arrival(front, (Arrival){.client = waits ? client->id : 0, .is_unsent = true});
+        client->arrival = add_arrival(
+            front, (Arrival){.client = waits ? client->id : 0, .is_unsent = true, .shards = scan.shards});
 }
 
 /* -- commands that C dispatches ------------------------------------------------------------------------- */
@@ -266,7 +286,8 @@ void order_on_input(Front *front, Client *client, size_t start) {
     if (scan.lacks_connection)
         order->last_connecting = scan.number;
     if (scan.has_keys)
-        client->arrival = add_arrival(front, (Arrival){.previous = client->arrival, .is_unsent = true});
+        client->arrival = add_arrival(
+            front, (Arrival){.previous = client->arrival, .is_unsent = true, .shards = scan.shards});
 }
 
 void order_release(Front *front, Client *client, uint64_t newest) {
@@ -295,9 +316,15 @@ static bool is_outdated(const Front *front, const Arrival *arrival) {
            arrival->is_forwarded != is_forwarder(front);
 }
 
-/* Accept the commands of a client that has waited since `since_us`. A forwarder counts that time toward the
-   wait after which the end of the client's input abandons them. */
-static void end_wait(Front *front, Client *client, int64_t since_us) {
+/* Accept the commands of the client that waits in `arrival`, which may then have moved. A forwarder counts
+   that time toward the wait after which the end of the client's input abandons them. */
+static void end_wait(Front *front, Arrival *arrival) {
+    Client *client = client_find(front, arrival->client);
+    int64_t since_us = arrival->since_us;
+    arrival->client = 0;
+    front->order.waiting--;
+    if (client == NULL || client->gone)
+        return;
     bool begins_wait = is_forwarder(front) && client->inflight == 0;
     front_take_commands(front, client);
     if (begins_wait && client->inflight > 0)
@@ -307,17 +334,26 @@ static void end_wait(Front *front, Client *client, int64_t since_us) {
     client_has_events(front, client);
 }
 
+/* End the waits that only the arrivals for other shards prolong, so that a stalled shard delays no other. */
+static void end_waits_for_other_shards(Front *front) {
+    Order *order = &front->order;
+    uint64_t unsent_shards = 0;
+    for (uint64_t number = order->finished + 1; order->waiting > 0 && number < next_number(order); number++) {
+        Arrival *arrival = find_arrival(order, number);
+        if (arrival->client != 0 && !(arrival->shards & unsent_shards))
+            end_wait(front, arrival);
+        arrival = find_arrival(order, number);
+        unsent_shards |= arrival->is_unsent ? arrival->shards : 0;
+    }
+}
+
 bool order_advance(Front *front) {
     Order *order = &front->order;
     uint64_t submitted = front->submitted, waiting = order->waiting;
     for (Arrival *oldest; buffer_size(&order->arrivals) > 0;) {
         oldest = find_arrival(order, order->finished + 1);
         if (oldest->client != 0) {
-            Client *client = client_find(front, oldest->client);
-            oldest->client = 0;
-            order->waiting--;
-            if (client != NULL && !client->gone)
-                end_wait(front, client, oldest->since_us);
+            end_wait(front, oldest);
             continue;
         }
         const Lane *lane = unconfirmed_lane(front, oldest);
@@ -331,6 +367,8 @@ bool order_advance(Front *front) {
         buffer_take(&order->arrivals, sizeof *oldest);
         order->finished++;
     }
+    if (front->route == ROUTE_SHARDS)
+        end_waits_for_other_shards(front);
     return front->submitted > submitted || order->waiting < waiting;
 }
 

@@ -4,7 +4,8 @@
    needs Python, a new lane, or the replies to its client's earlier commands. It gets an `Arrival`, and its
    keys and channels are marked with that record's number. A later command waits only if it names one of them,
    and one of the two commands writes. It is then delayed too, and runs when all earlier arrivals are
-   finished. No other command waits, because its order cannot be observed. */
+   finished; at a router, those for the same shards. No other command waits, because its order cannot be
+   observed. */
 
 #pragma once
 
@@ -22,6 +23,7 @@ typedef struct {
     bool is_unsent;    /* the commands are in the client's input, or Python has them */
     uint64_t lane;     /* the lane that has them until the engine has certainly read them; 0 if none */
     uint64_t reply;    /* the number of their last reply on that lane */
+    uint64_t shards;   /* at a router with shards: a bit for each shard that they use, and one for channels */
     int64_t since_us;
     bool is_forwarded; /* the node was a forwarder at that time */
 } Arrival;
