@@ -124,5 +124,8 @@ def test_deletions_around_a_read_run_at_most_once_if_the_primary_crashes_on_full
     world.run(moment_us)
     world.crash(primary.id)
     world.run_until(lambda: len(client.replies) == 3 or client.closed)
-    assert client.replies == [b"a", 3, b"b"][: len(client.replies)]
+    first, length, second = client.replies
+    assert (first, second) == (b"a", b"b") and not client.closed
+    # Full disks record no read's reply, and a read that is repeated would see the second deletion.
+    assert length == 3 or text(length).startswith("REFUSED ")
     assert world.client(world.primary()).call("LRANGE", "list", 0, -1) == [b"c", b"d"]
