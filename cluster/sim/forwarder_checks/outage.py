@@ -20,7 +20,8 @@ class OutageCheck(DialogueClient):
     """A client of a router that sends pipelines of reads for all shards.
 
     After one command has failed for lack of a primary, the next error for the same shard must follow the
-    previous reply at once, unless the router has known a primary in between. The router must not be paused.
+    previous reply at once, unless the router has known a primary in between, or the command's slot has
+    only then moved to that shard. The router must not be paused.
     """
 
     kind = "outage"
@@ -31,6 +32,7 @@ class OutageCheck(DialogueClient):
         self._unanswered: list[Words] = []
         self._timed_out: set[ShardId] = set()  # in this pipeline, and without a primary ever since
         self._last_reply_us = 0
+        self._owners: list[ShardId] = []  # by slot, as the router knew them at the last reply
 
     def converse(self) -> Dialogue:
         commands: list[Words] = []
@@ -44,14 +46,15 @@ class OutageCheck(DialogueClient):
         now_us, process, words = self.sim.world.now, machine.process, self._unanswered.pop()
         waited_us, self._last_reply_us = now_us - self._last_reply_us, now_us
         assert isinstance(process, RouterProcess), "this check needs a router"
+        owners_before, self._owners = self._owners, process.router.routes.owners
         if error_code(reply) not in ("CLUSTERDOWN", "LOADING") or not process.router.routes.shards:
             return
-        shard = process.router.routes.owner(key_slot(words[1].encode()))
+        shard = self._owners[slot := key_slot(words[1].encode())]
         if shard not in self._timed_out:
             self._sample(process, shard, self._timed_out, is_first=True)
             return
         self.sim.trace.marks["outage_checked"] += 1
-        if waited_us > self.sim.config.primary_wait_us // 2:
+        if owners_before[slot] == shard and waited_us > self.sim.config.primary_wait_us // 2:
             text = f"{' '.join(words)} has waited {waited_us // 1000} ms for shard {shard}"
             self.report(REPEATED_WAIT, f"{text}, after an earlier command of its pipeline had timed out")
 
