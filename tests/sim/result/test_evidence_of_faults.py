@@ -23,7 +23,8 @@ def test_run_without_steps_is_not_verified_unless_its_file_allows_that():
     ("target", "expected"), [("primary:0001", {}), ("replica:0001", {"failovers_min": "not_verified"})]
 )
 def test_run_with_too_few_failovers_is_not_verified(target, expected):
-    assert unmet(simulate(step(300, "kill", target), failovers_min=1)) == expected
+    # The run outlasts the timeout of the clients, because a killed node's reset can be lost.
+    assert unmet(simulate(step(300, "kill", target), ms=2500, failovers_min=1)) == expected
 
 
 @pytest.mark.parametrize(
