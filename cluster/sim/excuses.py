@@ -130,6 +130,7 @@ class Excuse(Enum):
         "reference/router.md#the-order-of-a-pipeline",
         "A redirected command can run after a later command for another slot.",
     )
+    LATE_WRITE_IN_DOUBT = _IN_DOUBT, "A write that was answered INDOUBT may be committed after later ones."
     WRITE_WITHOUT_NUMBER = (
         _UPGRADE_FROM_0_3,
         "A write needs no completion record while writes are not settled.",

@@ -156,6 +156,12 @@ DIRECTED_RUNS = {
         segment_bytes=4 << 10,
         **PLAIN_ROUTER,
     ),
+    Excuse.LATE_WRITE_IN_DOUBT: directed(
+        *at("pause_followers", 200, lasts_ms=600),
+        forwarder_checks=("order",) * 4,
+        old_release_percent=100.0,
+        **SHARDED_ROUTER,
+    ),
     Excuse.REDIRECTED_COMMAND_LATE: directed(
         *moves(), forwarder_checks=("order",) * 3, sync_max_us=10 * MS, **SHARDED_ROUTER
     ),

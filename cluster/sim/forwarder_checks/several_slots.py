@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.client import Pending
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import IN_DOUBT, Dialogue, Words, error_code
 from azimuth.cluster.sim.excuses import Excuse
@@ -76,7 +77,8 @@ class OrderCheck(DialogueClient):
     There is one exception, as with any Redis Cluster: a node that has received two commands together may
     refuse the first, and run the second for another slot.
 
-    A write in doubt may still run at any time, so the client then continues with new keys.
+    A write in doubt may still be committed at any time, even after the pipeline's writes for other slots. So
+    the client then continues with new keys.
     """
 
     kind = "order"
@@ -85,6 +87,8 @@ class OrderCheck(DialogueClient):
         super().__init__(sim, number, router)
         self._keys = self._new_keys()
         self._is_in_doubt = False  # about a write of the latest pipeline
+        self._unanswered: list[Words] = []  # of the latest pipeline, last first
+        self._answered_in_doubt: set[str] = set()
         self._later: dict[str, list[str]] = {}  # for each value, those that follow it in its pipeline
         self._slots: dict[str, Slot] = {}
         self._sent_to: dict[str, list[NodeId]] = {}  # for each value, the node of each attempt
@@ -103,6 +107,7 @@ class OrderCheck(DialogueClient):
             commands += [("SET", key, value), ("GET", key)][: self.rng.randint(1, 2)]
         values = [words[2] for words in commands if words[0] == "SET"]
         self._later |= {value: values[place + 1 :] for place, value in enumerate(values)}
+        self._unanswered = commands[::-1]
         self._is_in_doubt = True  # the dialogue is not resumed if its connection ends
         replies = yield commands
         self._is_in_doubt = IN_DOUBT in map(error_code, replies)
@@ -114,6 +119,12 @@ class OrderCheck(DialogueClient):
                 written = commands[place - 1][2].encode()
                 self.sim.trace.marks["order_checked"] += self.check_reply(words, reply, written)
 
+    def check_outgoing_reply(self, machine: Machine, pending: Pending, reply: object) -> None:
+        super().check_outgoing_reply(machine, pending, reply)
+        words = self._unanswered.pop()
+        if error_code(reply) == IN_DOUBT:
+            self._answered_in_doubt.update(words[2:])
+
     def _on_forwarded(self, forwarder: NodeId, leader: NodeId, args: Sequence[bytes]) -> None:
         if args[0] == b"SET" and (nodes := self._sent_to.get(args[2].decode("latin-1"))) is not None:
             nodes.append(leader)
@@ -124,8 +135,12 @@ class OrderCheck(DialogueClient):
                 continue
             if self._slots[value] != self._slots[later] and not self.sim.config.plain:
                 was_refused = self._sent_to[later][-1] in self._sent_to[value][:-1]
-                is_ordered = self.sim.config.pipeline_order == "total"
-                if not is_ordered or Excuse.REDIRECTED_COMMAND_LATE.use_if(was_refused, self.sim.trace.marks):
-                    self.sim.trace.marks["other_slot_committed_first"] += 1
+                marks = self.sim.trace.marks
+                if (
+                    self.sim.config.pipeline_order != "total"
+                    or Excuse.REDIRECTED_COMMAND_LATE.use_if(was_refused, marks)
+                    or Excuse.LATE_WRITE_IN_DOUBT.use_if(value in self._answered_in_doubt, marks)
+                ):
+                    marks["other_slot_committed_first"] += 1
                     continue
             self.report(ORDER, f"{value} is committed after {later}, which follows it in its pipeline")
