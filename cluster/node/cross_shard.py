@@ -53,7 +53,7 @@ class CrossShardEffects(Part):
         self._lanes = lanes
         self.publications = PublicationQueue(context)
         self._strays = CrossShardWrites(keys_of, self._is_ours, self._remove)
-        self.awaiting_primary: set[object] = set()  # the requests whose PUBLISH this replica has passed on
+        self.awaiting_primary: set[object] = set()  # the requests whose PUBLISH this replica passes on
         # Other shards' messages published on this engine
         self._forwarded: Counter[tuple[bytes, bytes]] = Counter()
         self._received: OrderedDict[tuple[NodeId, int], None] = OrderedDict()  # sender and number
@@ -98,12 +98,13 @@ class CrossShardEffects(Part):
         context = self._context
         channel, message = words[1:]
         request = session.pending_request
+        self.awaiting_primary.add(request)  # a lost check of the permission is answered too, with TRYAGAIN
 
         def answered(reply: bytes) -> None:
             if reply != b"+OK\r\n":
+                self.awaiting_primary.discard(request)
                 on_done(reply if reply[:1] == b"-" else NoPermission(_text_of(reply)).resp())
                 return
-            self.awaiting_primary.add(request)
             self._send_from_replica(channel, message, on_published)
 
         def on_published(error: ReplyError | None) -> None:

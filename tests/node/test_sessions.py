@@ -74,13 +74,16 @@ def test_tracking_that_a_busy_engine_has_refused_is_switched_on_again(
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("is_passed_on", [False, True])
 def test_publish_on_a_replica_is_not_in_doubt_if_only_that_replica_changes_its_role(
-    world: World, replica: Member
+    world: World, replica: Member, is_passed_on: bool, monkeypatch
 ) -> None:
     client = world.client(replica)
+    effects = replica.node.clients.cross_shard
+    step = "_send_from_replica" if is_passed_on else "publish_from_replica"
+    run_step = getattr(effects, step)
+    monkeypatch.setattr(effects, step, lambda *args: (run_step(*args), replica.node.lose_lanes()))
     client.send("PUBLISH", "news", "m")
-    world.run_until(lambda: bool(replica.node.clients.cross_shard.awaiting_primary))
-    replica.node.lose_lanes()
     world.run_until(lambda: bool(client.replies))
     assert client.replies == [0]
 
