@@ -209,6 +209,19 @@ def test_login_outlasts_a_change_of_the_password_and_a_failover_of_a_plain_clust
     assert client.call("SET", "k", "v") == b"OK"
 
 
+def test_client_gets_its_ticket_as_soon_as_its_primary_steps_down():
+    world, member = with_users(NativePlainWorld)
+    world.run(3 * SECOND)  # for the tickets' keys
+    client = sessionless_client(world, f"AUTH {WRITER} {temporary_password(1)}")
+    member.node.transfer(next(node for node in sorted(world.members) if node != member.id))
+    world.primary(but=member.id)
+    world.run(SECOND // 10)
+    assert not len(member.node.clients.sessionless)
+    set_users(world, access_of(2))
+    world.run(SECOND // 10)
+    assert client.call("SET", "k", "v") == b"OK"
+
+
 def test_network_rule_disconnects_the_client_and_ends_the_admission_of_its_host():
     world = NativeWorld()
     refused, other = (sessionless_client(world, address=f"10.0.0.{host}:1") for host in (1, 2))

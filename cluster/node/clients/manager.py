@@ -734,6 +734,9 @@ class Clients(Part):
         starts to drain, interrupt the blocking commands."""
         if serving is not Serving.PRIMARY:
             self._context.lose_lanes()
+            # A follower's tickets need a confirmation, which would come too late at a change of users.
+            if len(self.sessionless) and self._tickets.forwards_logins:
+                self._context.host.call_soon(self.sessionless.open_all)
         elif self._context.replica.draining_to is not None:
             self.unblock_for_failover()
         if serving not in (Serving.PROMOTING, Serving.PRIMARY):
