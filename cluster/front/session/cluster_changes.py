@@ -85,6 +85,14 @@ class Confirmation:
             raise error(f"Not executed: the primary of {primary} must authorize it, and does not answer")
         return False
 
+    def maybe_hold_refused_write(self, command: Command, spec: CommandSpec) -> bool:
+        """Hold a write that a migration forbids until the primary is confirmed, and return whether it is
+        held. A deposed primary does not know that its successor has ended the migration."""
+        node = self._host.engine_host
+        if not spec.is_write or node is None or not node.write_refusal or not node.is_primary:
+            return False
+        return self.maybe_hold(command, max(Reach.SHARD, reach_of(spec, self._host)))
+
     def forget(self) -> None:
         """Release the last command. It needs a new confirmation if it is dispatched again."""
         self._command = None

@@ -229,6 +229,8 @@ class Dispatcher:
         disposition, transaction = spec.disposition, self._transactions.current
         if spec.full_name in ABOUT_SCRIPTS and disposition is Disposition.PLAIN and host.is_forwarding:
             self._sender.cache_evaluated_script(command, spec, is_forwarded=True)
+        if self._confirmation.maybe_hold_refused_write(command, spec):
+            return
         is_queued = disposition is not Disposition.TRANSACTION and spec.name not in command_sets.LEAVING
         if transaction is not None and is_queued:
             self._transactions.queue(command, spec, transaction)

@@ -47,6 +47,25 @@ def test_cluster_copies_applies_the_stream_and_takes_writes_after_promotion():
     world.converge()
 
 
+@pytest.mark.parametrize("is_queued", [False, True])
+def test_deposed_primary_does_not_refuse_a_write_after_its_successor_was_promoted(is_queued):
+    world, _ = streaming("n", plain=True)
+    old = world.primary()
+    client = world.client(old)
+    if is_queued:
+        client.call("MULTI")
+    world.pause(old.id)
+    world.primary(but=old.id)
+    assert world.ask("cancel", "first") == ""
+    world.isolate(old.id)
+    client.send("INCR", "n")
+    world.resume(old.id)
+    world.run(1_000)
+    world.heal()
+    world.run_until(lambda: len(client.replies) > is_queued)
+    assert client.replies[-1] == (b"QUEUED" if is_queued else 2)
+
+
 def test_start_is_refused_on_a_cluster_with_keys_which_keeps_taking_writes():
     world = FollowingWorld(plain=True)
     client = world.client(world.primary())
