@@ -20,6 +20,7 @@ from azimuth.cluster.sim.archive.history import Execution, Write
 from azimuth.cluster.sim.forwarder_checks.caches import BroadcastCacheCheck
 from azimuth.cluster.sim.forwarder_checks.several_slots import KeylessCheck
 from azimuth.cluster.sim.invariants.abandoned_commands import ABANDONED
+from azimuth.cluster.sim.invariants.pipeline_waits import PipelineWait
 from azimuth.cluster.sim.invariants.settlement import UNSETTLED
 from azimuth.cluster.sim.kernel.config import ReferenceLoad, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.model.parser import pack
@@ -80,6 +81,22 @@ def test_outage_excuses_an_error_only_after_the_whole_wait(has_router, has_reaso
         stage.done(stage.incr(follower, client))
 
     assert ["answered LOADING" in line for line in stage.play(script)] == [True] * (not has_reason)
+
+
+@both
+def test_short_wait_excuses_an_error_only_during_a_handshake(has_reason):
+    stage = booted(plain_stage(unavailable_wait_us=20 * MS))
+    check, follower = stage.sim.settlement, stage.others(stage.primary())[0]
+    link = check.observe_link(follower.process, stage.primary().id)
+    link.on_request(pack([INTRODUCTION, b"token", b"1", b"client-9"]) + pack([SESSION, b"key"]))
+    if not has_reason:
+        link.on_reply(b"+OK\r\n+bound 1 1\r\n")
+    stage.go(3 * SECOND)
+    check.waits[follower.id, "client-9"] = PipelineWait(follower.process)
+    op = SimpleNamespace(began_us=stage.sim.world.now, number=0)
+    stage.go(30 * MS)
+    check.on_error(follower.id, "client-9", op, "LOADING", lambda: ([[b"GET", b"k"]], 0))
+    assert kinds(stage) == [UNSETTLED] * (not has_reason)
 
 
 @both

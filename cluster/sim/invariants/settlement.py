@@ -123,6 +123,7 @@ class SettlementCheck:
         self._owners = owners
         self._applied_us: dict[tuple[NodeId, str, Excuse], int] = {}  # the last time, by node and client
         self._lost_us: dict[tuple[NodeId, str], list[int]] = {}  # the ends of connections that had commands
+        self._handshake_us: dict[tuple[NodeId, str], int] = {}  # the last step of one, by node and client
         self._refused_us: dict[tuple[NodeId, str], int] = {}  # the last refusal of a client's command
         self._unreachable_us: dict[NodeId, int] = {}  # the last time at which a node could reach no primary
         self._outage_began_us: dict[NodeId, int] = {}  # the first such time since it last had one for long
@@ -147,6 +148,9 @@ class SettlementCheck:
 
     def on_connection_ended(self, node: NodeId, address: str, noticed_us: int) -> None:
         self._lost_us.setdefault((node, address), []).append(noticed_us)
+
+    def on_handshake_step(self, node: NodeId, address: str) -> None:
+        self._handshake_us[node, address] = self.sim.world.now
 
     def on_refused(self, node: NodeId, address: str) -> None:
         self._refused_us[node, address] = self.sim.world.now
@@ -263,7 +267,7 @@ class SettlementCheck:
         was_paused = self._was_paused(node, IN_TRANSIT_US_MAX)
         has_outage = was_paused or self._was_unreachable(node, IN_TRANSIT_US_MAX)
         if has_command and CloseReason.TEMPORARY_ERROR in reasons:
-            return has_outage or self._outage_wait_us(node) < WAIT_US_MIN
+            return has_outage or self._may_time_out_in_handshake(node, address, since_us)
         if CloseReason.NO_PRIMARY in reasons:
             return was_paused or self._has_lasting_outage(node)
         return has_outage and CloseReason.DISMISSED in reasons
@@ -371,8 +375,18 @@ class SettlementCheck:
         """Return whether the wait of `op` can end although its primary serves: a short wait can end during a
         handshake, and any wait while the primary of a settlement is full."""
         since_us = op.began_us - TIMEOUT_APPLIES_US  # the rest of a pipeline does not wait again
-        is_short = self._outage_wait_us(node) < WAIT_US_MIN
-        return is_short or self._has_applied(node, address, Excuse.LIMIT_FULL_NODE, since_us)
+        was_full = self._has_applied(node, address, Excuse.LIMIT_FULL_NODE, since_us)
+        return was_full or self._may_time_out_in_handshake(node, address, since_us)
+
+    def _may_time_out_in_handshake(self, node: NodeId, address: str, since_us: int) -> bool:
+        """Return whether `node` waits only briefly for a primary, and has been connecting to one for a client
+        at or after the time `since_us`."""
+        if self._outage_wait_us(node) >= WAIT_US_MIN:
+            return False
+        steps_us = [self._handshake_us.get((node, client), since_us - 1) for client in (address, _ANY_CLIENT)]
+        return max(steps_us) >= since_us or any(
+            link.is_opening(node, address) for link in self.links.values()
+        )
 
     def _may_lack_primary(self, address: str, op: Op, pipeline: _Pipeline) -> bool:
         """Return whether the router may lack the primary of a shard that the next command of `op` needs. A
@@ -488,6 +502,7 @@ class _ObservedLink(LinkObserver):
         self._ending: Excuse | None = None  # why the leader has refused or ended the connection
         self._bytes_before_c = 0  # of the replies that are sent, and have not reached the data thread
         self._may_buffer_commands = False  # the data thread has received the end of the handshake
+        check.on_handshake_step(forwarder, self._address)
 
     def on_request(self, data: bytes) -> None:
         self._commands.feed(data)
@@ -567,6 +582,7 @@ class _ObservedLink(LinkObserver):
         self._apply(limit)
 
     def _on_bound(self, reply: object) -> None:
+        self._check.on_handshake_step(self._forwarder, self._address)
         if isinstance(reply, bytes):
             self._check.on_handshake_answered.notify(self._forwarder, self._leader.id, self._address)
         if isinstance(reply, hiredis.ReplyError) and str(reply).startswith(_FULL):
@@ -580,9 +596,16 @@ class _ObservedLink(LinkObserver):
     def _may_have_old_member(self) -> bool:
         return isinstance(node := self._leader.node, AzimuthNode) and node.may_have_old_member
 
+    def is_opening(self, node: NodeId, address: str) -> bool:
+        """Return whether this is a client's connection whose handshake is sent, and not yet answered."""
+        return self._is_open_for(node, address) and self._on_bound in self._awaited
+
+    def _is_open_for(self, node: NodeId, address: str) -> bool:
+        return not self._has_ended and self._forwarder == node and self._address in (address, _ANY_CLIENT)
+
     def open_limits(self, node: NodeId, address: str) -> list[Excuse]:
         """Return the limits that apply to a client as long as this connection is open."""
-        if self._has_ended or self._forwarder != node or self._address not in (address, _ANY_CLIENT):
+        if not self._is_open_for(node, address):
             return []
         return [*filter(None, [self._ending]), *([Excuse.LIMIT_UNBOUND] if self._may_be_unbound else [])]
 
