@@ -20,7 +20,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 import msgpack
 
@@ -225,4 +225,4 @@ def _packed(slots: Iterable[Slot]) -> list[tuple[int, int]]:
 def _unpacked(ranges: Sequence[tuple[int, int]]) -> frozenset[Slot]:
     if not all(0 <= first <= last < SLOT_COUNT for first, last in ranges):
         raise ValueError("a slot out of range")
-    return frozenset(Slot(slot) for first, last in ranges for slot in range(first, last + 1))
+    return cast("frozenset[Slot]", frozenset().union(*(range(first, last + 1) for first, last in ranges)))

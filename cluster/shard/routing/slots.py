@@ -73,13 +73,10 @@ def parse_slot_range(text: str) -> SlotRange:
 
 def ranges_of(slots: Iterable[int]) -> list[SlotRange]:
     """Return the fewest ranges that cover exactly `slots`, in ascending order."""
-    ranges: list[SlotRange] = []
-    for slot in sorted(set(slots)):
-        if ranges and ranges[-1].last + 1 == slot:
-            ranges[-1] = SlotRange(ranges[-1].first, Slot(slot))
-        else:
-            ranges.append(SlotRange(Slot(slot), Slot(slot)))
-    return ranges
+    given = set(slots)
+    firsts = sorted([slot for slot in given if slot - 1 not in given])
+    lasts = sorted([slot for slot in given if slot + 1 not in given])
+    return [SlotRange(Slot(first), Slot(last)) for first, last in zip(firsts, lasts, strict=True)]
 
 
 def check_coverage(ranges: Sequence[SlotRange]) -> None:
