@@ -1,48 +1,114 @@
-"""A shard runs for half an hour with little memory and small disks, while value sizes change and nodes fail.
+"""A cluster in the deployed configuration runs for two hours under load and faults, and no process may grow.
 
-AZIMUTH_ENDURANCE_S shortens the run. Each node has a memory cgroup and a tmpfs, so the test needs root. The
-pages of a tmpfs count against the cgroup, and fit into the part that a node reserves for its own process.
+The cluster has TLS, users, two shards and a router that reads in its zone. Each node has little memory and a
+small disk. A mixed load runs throughout, and checks that no write is lost or doubled. Each minute is a round:
+
+1. The primaries move to random nodes, and a random fault begins.
+2. One shard is filled until it refuses writes, with values of another size than in the last round.
+3. The fault ends, most of those values are deleted, and the primaries move back.
+4. All processes are measured. They have the same roles in every round, so their figures can be compared.
+
+A restart would hide a leak, so the router, one node of each shard and the engine of the first shard's node
+run throughout.
+
+AZIMUTH_ENDURANCE_S shortens the run. It has at least 20 rounds, which follow each other without a pause if
+necessary. The samples are kept in build/endurance.jsonl.
+
+Each node has a memory cgroup and a tmpfs, so the test needs root. The pages of a tmpfs count against the
+cgroup, and fit into the part that a node reserves for its own process.
 """
 
+import hashlib
 import itertools
+import json
 import os
 import random
 import shutil
+import signal
+import ssl
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property, partial
+from pathlib import Path
 
+import hiredis
 import psutil
 import pytest
 import redis
 
+from azimuth.cluster.control.admin_client import Unreachable
+from azimuth.cluster.control.local.processes import identify, send_signal
+from azimuth.cluster.control.local.status import has_caught_up
 from azimuth.cluster.control.local.up import down
+from azimuth.cluster.control.operations.users import change_access
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
-from tests.e2e.small_logs import NODES, SmallLogs
-from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_with_parent
-from tests.support.running_cluster import NO_RETRY
-from tests.support.waiting import wait_until
+from azimuth.cluster.live.harness.crashes import logged_bugs
+from azimuth.cluster.live.router import THIS_RELEASE, TemporaryRouter
+from azimuth.cluster.shard.routing.members import shard_of
+from azimuth.cluster.shard.routing.slots import key_slot
+from tests.e2e.mixed_load import (
+    MixedLoad,
+    call,
+    expiring_keys,
+    probe_p99_us,
+    short_connections,
+    subscribers,
+)
+from tests.e2e.plain_clients import plain_client
+from tests.e2e.router_metrics import samples as router_samples
+from tests.e2e.small_logs import SmallLogs
+from tests.support.cgroups import (
+    command_in_cgroup,
+    memory_cgroups,
+    oom_kills,
+    parent_cgroup,
+    start_with_parent,
+)
+from tests.support.checked_load import CheckedLoad, RedirectedClient
+from tests.support.growth import PID, STOCK, compare_quarters, format_table
+from tests.support.stock_engine import Connection, stock_engine, valkey_binary
+from tests.support.waiting import DEADLINE_S, wait_until
 
-DURATION_S = float(os.environ.get("AZIMUTH_ENDURANCE_S", "1800"))
+DURATION_S = float(os.environ.get("AZIMUTH_ENDURANCE_S", "7200"))
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.nightly,
-    pytest.mark.timeout(DURATION_S + 1800),
+    pytest.mark.timeout(2 * DURATION_S + 3600),
     pytest.mark.skipif(not (can_mount() and parent_cgroup()), reason="needs root and a memory cgroup"),
 ]
+SAMPLES_PATH = Path(__file__).parents[2] / "build" / "endurance.jsonl"
 MB = 1 << 20
 MEMORY_BYTES = 512 * MB  # which gives a `maxmemory` of 170 MB
+ROUTER_MEMORY_BYTES = 128 * MB  # as for the chart's sidecar
 DISK_MB = 96
 LOG_BYTES = 12 * MB  # two segments of this size are reserved for the log
 BATCH_BYTES = MB // 2
 HANG_S = 6.0
 LOG_LINES = 30  # in the report of a node's exit
-PAUSE_S = 3.0  # between rounds, so that the test leaves most of the machine to others
+LISTS = 8  # of the checked load
+USER, PASSWORD = "app", "secret"
+
+# Only one shard is filled. The other always has few data, so that a small leak shows in its engines.
+STEADY_SHARD, FILLED_SHARD = "0001", "0002"
+TAGS = {STEADY_SHARD: "{b}", FILLED_SHARD: "{a}"}  # a hash tag of each shard
+FILL_TAG = "{x}"  # another slot of the filled shard
+NODES = [f"{shard}-00{number}" for shard in TAGS for number in (1, 2, 3)]
+# These are the preferred primaries, so the cluster does not move them by itself during a measurement.
+USUAL_PRIMARIES = ("0001-001", "0002-001")
+ZONE_REPLICA = "0002-002"  # the router is in this node's zone, which has no usual primary
+NEVER_RESTARTED = ("0001-001", ZONE_REPLICA)
+
 # The value size of each round, and whether its values are random. Zeros fill the memory and cost almost no
 # disk. Random values fill the disk first. Larger values do not fit into the blocks that smaller ones leave.
 VALUES = [(100_000, True), (4_000, False), (30_000, False), (2_000, False), (200_000, False)]
-FAULTS = [None, None, "hang primary", "kill zone", "hang replica", "kill zone"]
+# Each quarter of the run has every value size equally often.
+ROUNDS = 4 * len(VALUES) * max(1, round(DURATION_S / 60 / (4 * len(VALUES))))
+ROUND_S = DURATION_S / ROUNDS
+RESTARTING_FAULTS = ("kill", "stop", "kill engine")
+FAULTS = (*RESTARTING_FAULTS, "hang", "hang engine", "isolate")
 WRITE = "for i, key in ipairs(KEYS) do redis.call('SETRANGE', key, ARGV[1], ARGV[2] .. key) end"
 COUNT_INTACT = """
 local intact = 0
@@ -58,18 +124,56 @@ class WatchedCluster(SmallLogs):
     """A cluster in memory cgroups. Every wait for it fails at once if a node has exited by itself."""
 
     def __init__(self, directory, cgroups):
-        options = {"election_timeout_ms": (1500, 3000)}
+        options = {"shards": len(TAGS), "tls": True, "election_timeout_ms": (1500, 3000)}
         super().__init__(directory, options=options, log_bytes=LOG_BYTES, size_fraction=1)
         self._cgroups = cgroups
         self._parents = {}  # of the nodes that should be running
 
+    @cached_property
+    def ca(self):
+        return self.launcher.config.tls_in(self.launcher.directory) / "ca.crt"
+
+    @cached_property
+    def _tls(self):
+        return ssl.create_default_context(cafile=self.ca)
+
+    @contextmanager
+    def connect(self, address):
+        """Yield a connection to a node or a router, on which the user has logged in."""
+        with Connection(address, self._tls) as connection:
+            call(connection, "AUTH", USER, PASSWORD)
+            yield connection
+
+    def stock_client(self, address):
+        login = {"username": USER, "password": PASSWORD, "ssl": True, "ssl_ca_certs": str(self.ca)}
+        return plain_client(self, address, socket_timeout=DEADLINE_S, **login)
+
     def start(self, node):
         self._parents[node] = start_with_parent(self.launcher, node, self._cgroups[node])
 
-    def kill(self, node):
+    def end(self, nodes, *, is_graceful):
         self.assert_no_node_has_exited()
-        self.kill_az(self.az_of(node))
-        self._parents.pop(node).wait()
+        (self.launcher.stop if is_graceful else self.launcher.kill)(nodes)
+        for node in nodes:
+            self._parents.pop(node).wait()
+
+    def move_primaries_to(self, nodes):
+        """Make each of `nodes` the primary of its shard, by a planned failover if necessary."""
+
+        def is_primary(node):
+            if (primary := self.primary(shard_of(node))) != node:
+                with suppress(Unreachable):
+                    self.admin.transfer(primary, node)
+            return primary == node
+
+        for node in nodes:
+            wait_until(partial(is_primary, node), f"{node} is a primary")
+
+    def wait_caught_up(self):
+        """Wait until all nodes serve, and have applied what is committed now. Under load, the lag of all
+        replicas may never be zero at once."""
+        targets = {}
+        wait_until(lambda: has_caught_up(self.overview()["shards"], targets), "all replicas have caught up")
 
     def close(self):
         super().close()
@@ -78,6 +182,7 @@ class WatchedCluster(SmallLogs):
 
     def overview(self):
         self.assert_no_node_has_exited()
+        time.sleep(0.2)  # the status of six nodes is expensive, and waits ask for it repeatedly
         return super().overview()
 
     def assert_no_node_has_exited(self):
@@ -88,36 +193,40 @@ class WatchedCluster(SmallLogs):
                 kills = oom_kills(self._cgroups[node])
                 pytest.fail("\n".join([f"{node} has exited with {status} ({kills} OOM kills):", *lines]))
 
+    def assert_no_node_has_failed(self):
+        """Assert that no node has exited, run out of memory or logged a bug."""
+        self.assert_no_node_has_exited()
+        for node in NODES:
+            reasons = [event["reason"] for event in self.events(node, "engine_died")]
+            assert not [reason for reason in reasons if "memory" in reason], node
+            assert oom_kills(self._cgroups[node]) == 0, node
+            assert list(logged_bugs((self.data(node) / "node.log").read_text())) == [], node
 
-class Workload:
-    """One client, and its record of the acknowledged keys. Each value ends with the name of its key."""
 
-    def __init__(self, cluster):
+class Filler:
+    """A client that fills one shard, and its record of the acknowledged keys. Each value ends with the name
+    of its key."""
+
+    def __init__(self, cluster, client):
         self.keys = {}  # by round: the size of the values, and the keys
         self.written_bytes = 0
         self._cluster = cluster
         self._numbers = itertools.count()
         self._random = random.Random(1)
-        self._clients = [
-            redis.Redis(host, port, socket_timeout=4, retry=NO_RETRY) for host, port in cluster.addresses
-        ]
-
-    def close(self):
-        for client in self._clients:
-            client.close()
+        self._client = client
 
     def call(self, *command):
-        """Send an idempotent command to each node in turn until it succeeds. Raises OutOfMemoryError."""
+        """Send an idempotent command until it succeeds. Raises OutOfMemoryError."""
         replies = []
 
         def is_answered():
             self._cluster.assert_no_node_has_exited()
             try:
-                replies.append(self._clients[0].execute_command(*command))
+                replies.append(self._client.execute_command(*command))
             except redis.OutOfMemoryError:
                 raise
             except redis.RedisError:
-                self._clients.append(self._clients.pop(0))
+                pass
             return bool(replies)
 
         wait_until(is_answered, f"{command[0]} is answered")
@@ -125,7 +234,7 @@ class Workload:
 
     def write_batch(self, number, size, is_random):
         """Write new keys in round `number`, and return whether they were accepted."""
-        keys = [f"{{k}}{next(self._numbers)}" for _ in range(BATCH_BYTES // size)]
+        keys = [f"{FILL_TAG}{next(self._numbers)}" for _ in range(BATCH_BYTES // size)]
         try:
             if is_random:
                 pairs = [(key, self._random.randbytes(size) + b"=" + key.encode()) for key in keys]
@@ -139,8 +248,12 @@ class Workload:
         self.written_bytes += BATCH_BYTES
         return True
 
-    def fill(self, number, size, is_random, on_started):
-        """Wait until writes are accepted, call `on_started`, and write until they stay refused."""
+    def lengthen_log_of_steady_shard(self):
+        """Write so much that the steady shard takes a snapshot in every other round, but keeps few data."""
+        for _ in range(LOG_BYTES // 2 // BATCH_BYTES):
+            self.call("SET", f"{TAGS[STEADY_SHARD]}large", self._random.randbytes(BATCH_BYTES), "PX", 100)
+
+    def wait_until_writes_are_accepted(self, number, size, is_random):
         attempts = itertools.count(1)
 
         def is_accepted():
@@ -152,7 +265,9 @@ class Workload:
             return False
 
         wait_until(is_accepted, "writes are accepted again")
-        on_started()
+
+    def fill(self, number, size, is_random):
+        """Write until writes stay refused."""
         refusals = 0
         while refusals < 5:
             refusals = 0 if self.write_batch(number, size, is_random) else refusals + 1
@@ -162,7 +277,15 @@ class Workload:
         for number, (size, keys) in self.keys.items():
             for some in batches(keys):
                 assert self.call("EVAL_RO", COUNT_INTACT, len(some), *some, size, "=") == len(some), number
-        assert self.call("DBSIZE") == sum(len(keys) for _, keys in self.keys.values())
+
+    def assert_no_deleted_key_exists(self):
+        cluster, slot = self._cluster, key_slot(FILL_TAG.encode())
+        with cluster.connect(cluster.address(cluster.primary(FILLED_SHARD))) as connection:
+            assert call(connection, "CLUSTER", "COUNTKEYSINSLOT", slot) == self.key_count
+
+    @property
+    def key_count(self):
+        return sum(len(keys) for _, keys in self.keys.values())
 
     def delete_most(self, *, everything):
         """Delete three of every four keys, or all keys."""
@@ -209,83 +332,226 @@ def least_free_bytes(disks):
         thread.join()
 
 
-def inject(fault, cluster, repairs):
-    """Start `fault`, and add its repair to the ExitStack `repairs`. The first node is never killed, so that a
-    leak has the whole run to show."""
-    launcher, primary = cluster.launcher, cluster.primary()
-    if fault == "kill zone":
-        victim = primary if primary != NODES[0] else NODES[1]
-        cluster.kill(victim)
-        repairs.callback(cluster.start, victim)
-    elif fault is not None:
-        victim = primary if fault == "hang primary" else next(node for node in NODES if node != primary)
-        launcher.pause([victim])
-        timer = threading.Timer(HANG_S, launcher.resume, [[victim]])
-        timer.start()
-        repairs.callback(timer.join)
+def draw_faults(chance):
+    """Yield faults without end, each kind equally often."""
+    while True:
+        yield from chance.sample(FAULTS, len(FAULTS))
 
 
-def assert_levels_off(samples, what, slack):
-    """Assert that the peak of the last third of `samples` is at most `slack` above the earlier peak."""
-    split = 2 * len(samples) // 3
-    assert max(samples[split:]) <= max(samples[:split]) + slack, f"{what} keeps growing: {samples}"
+@contextmanager
+def injected(fault, cluster, chance):
+    """Inject `fault` into a random node or its whole zone, and yield a description.
+
+    Nodes that have ended start again after the `with` block, so they have much to catch up on. Other faults
+    end after `HANG_S`. A node that must not restart hangs instead.
+    """
+    launcher, restarts = cluster.launcher, fault in RESTARTING_FAULTS
+    candidates = [node for node in NODES if not (restarts and node in NEVER_RESTARTED)]
+    primaries = [cluster.primary(shard) for shard in TAGS]
+    (target,) = chance.choices(candidates, [4 if node in primaries else 1 for node in candidates])
+    zone = cluster.az_of(target)
+    victims = launcher.nodes_of_az(zone) if fault == "isolate" or chance.random() < 0.5 else [target]
+    description = f"{fault} " + ", ".join(f"{node}{' (primary)' * (node in primaries)}" for node in victims)
+    hanging = [node for node in victims if fault == "hang" or (restarts and node in NEVER_RESTARTED)]
+    victims = [node for node in victims if node not in hanging]
+    with ExitStack() as repairs, ThreadPoolExecutor() as timers:
+
+        def repair_later(repair, *arguments):
+            repairs.callback(timers.submit(lambda: (time.sleep(HANG_S), repair(*arguments))).result)
+
+        if fault in ("kill", "stop"):
+            cluster.end(victims, is_graceful=fault == "stop")
+            for node in victims:
+                repairs.callback(cluster.start, node)
+        elif fault == "isolate":
+            launcher.isolate(zone, cut=True)
+            repair_later(launcher.isolate, zone, False)
+        else:
+            for engine in [identify(cluster.engine_pid(node)) for node in victims]:
+                send_signal(engine, signal.SIGKILL if restarts else signal.SIGSTOP)
+                repair_later(send_signal, engine, signal.SIGCONT)
+        if hanging:
+            launcher.pause(hanging)
+            repair_later(launcher.resume, hanging)
+        yield description
 
 
-def test_shard_with_little_memory_and_disk_survives_changing_values_and_faults(tmp_path):
+def measure_latencies(cluster, router, stock, duration_s):
+    """Return the p99 of reads at every server, and of writes where they are accepted, by server and figure.
+    Raises OSError or hiredis.ReplyError if a command fails."""
     with ExitStack() as stack:
-        cgroups = stack.enter_context(memory_cgroups(NODES, MEMORY_BYTES))
-        mounts = stack.enter_context(ExitStack())  # unmounted after the nodes have ended
-        cluster = stack.enter_context(WatchedCluster(tmp_path / "c", cgroups))
-        down(cluster.launcher)
-        disks = [mounts.enter_context(small_disk(cluster.data(node))) for node in NODES]
-        least_free = stack.enter_context(least_free_bytes(disks))
-        for node in NODES:
-            cluster.start(node)
-        cluster.launcher.wait_serving()
-        workload = Workload(cluster)
-        stack.callback(workload.close)
-        memory, descriptors = {node: [] for node in NODES}, {node: [] for node in NODES}
-        end = time.monotonic() + DURATION_S
-        for number in itertools.count():
-            (size, is_random), fault = VALUES[number % len(VALUES)], FAULTS[number % len(FAULTS)]
-            before = workload.written_bytes
-            with ExitStack() as repairs:
-                start_fault = lambda fault=fault: inject(fault, cluster, repairs)  # noqa: E731
-                workload.fill(number, size, is_random, start_fault)
-                workload.assert_nothing_is_lost()  # reads go on while writes are refused
-            # Random values reach the end of the disk only if they begin with free memory.
-            workload.delete_most(everything=is_random or (number + 1) % len(VALUES) == 0)
-            cluster.wait_caught_up()
-            time.sleep(PAUSE_S)
+        # Each server's connection, and the shard that it is probed with
+        servers = {node: (cluster.connect(cluster.address(node)), shard_of(node)) for node in NODES}
+        servers["router"] = cluster.connect(router.address), FILLED_SHARD
+        servers[STOCK] = stock.connect(), STEADY_SHARD
+        probes = {}
+        for server, (opening, shard) in servers.items():
+            connection, key = stack.enter_context(opening), f"{TAGS[shard]}probe"
+            probes[server, "read_p99_us"] = connection, ("GET", key)
+            if server in NODES and server not in USUAL_PRIMARIES:
+                call(connection, "READONLY")
+            else:
+                probes[server, "write_p99_us"] = connection, ("SET", key, 1, "EX", 10)
+        return probe_p99_us(probes, duration_s)
 
-            cluster.assert_no_node_has_exited()
-            for node, process in cluster.launcher.running().items():
-                memory[node].append(psutil.Process(process.pid).memory_info().rss // MB)
-                descriptors[node].append(psutil.Process(process.pid).num_fds())
-                reasons = [event["reason"] for event in cluster.events(node, "engine_died")]
-                assert not [reason for reason in reasons if "memory" in reason], node
-                assert oom_kills(cgroups[node]) == 0, node
-            assert least_free[0] > 0, "a disk was full"
-            print(
-                f"round {number}: {(workload.written_bytes - before) // MB} MB in values of {size} bytes, "
-                f"fault: {fault}, least free disk: {least_free[0] // MB} MB, "
-                f"nodes: {[memory[node][-1] for node in NODES]} MB, "
-                f"{[descriptors[node][-1] for node in NODES]} descriptors"
-            )
-            if number + 1 >= len(FAULTS) and time.monotonic() >= end:
-                break
 
-        workload.assert_nothing_is_lost()
+def take_sample(cluster, router, stock, disks):
+    """Measure all processes while the usual primaries serve. Returns the figures by process."""
+    latencies = {}
+
+    def is_measured():
+        cluster.move_primaries_to(USUAL_PRIMARIES)
+        with suppress(OSError, hiredis.ReplyError):  # a busy machine can cause an election
+            latencies.update(measure_latencies(cluster, router, stock, ROUND_S / 3))
+        return bool(latencies)
+
+    wait_until(is_measured, "all servers have answered the probes")
+    pids = {"router": router.program.pid}
+    for node, process in cluster.launcher.running().items():
+        pids |= {node: process.pid, engine_of(node): cluster.engine_pid(node)}
+    sample = {name: resources_of(pid) for name, pid in pids.items()} | {STOCK: {}}
+    for node, disk in disks.items():
+        sample[node]["disk_mb"] = round(DISK_MB - disk.free_bytes / MB, 2)
+    for (server, figure), value in latencies.items():
+        sample[server][figure] = value
+    return sample
+
+
+def engine_of(node):
+    return f"{node} engine"
+
+
+def resources_of(pid):
+    process = psutil.Process(pid)
+    memory = process.memory_info()
+    return {
+        PID: pid,
+        # The kernel drops the pages of mapped files when the cgroup is full, which could hide a leak.
+        "memory_mb": round((memory.rss - memory.shared) / MB, 2),
+        "descriptors": process.num_fds(),
+        "threads": process.num_threads(),
+    }
+
+
+def start_cluster(stack, directory):
+    """Start the cluster and create its user. Returns the cluster, and its disks by node. The ExitStack
+    `stack` removes them."""
+    cgroups = stack.enter_context(memory_cgroups(NODES, MEMORY_BYTES))
+    mounts = stack.enter_context(ExitStack())  # unmounted after the nodes have ended
+    cluster = stack.enter_context(WatchedCluster(directory, cgroups))
+    down(cluster.launcher)
+    disks = {node: mounts.enter_context(small_disk(cluster.data(node))) for node in NODES}
+    for node in NODES:
+        cluster.start(node)
+    cluster.launcher.wait_serving()
+    user = {
+        "name": USER,
+        "rules": "~* &* +@all",
+        "passwords": [hashlib.sha256(PASSWORD.encode()).hexdigest()],
+    }
+    change_access(cluster.launcher, "user create", user)
+    return cluster, disks
+
+
+def start_router(stack, cluster):
+    """Start a router like the chart's sidecar, and return it. The ExitStack `stack` ends it."""
+    (cgroup,) = stack.enter_context(memory_cgroups(["router"], ROUTER_MEMORY_BYTES)).values()
+    arguments = [f"{host}:{port}" for host, port in cluster.addresses]
+    arguments += ["--ca", str(cluster.ca), "--metrics-port", "0", "--pipeline-order", "slot"]
+    arguments += ["--zone", cluster.az_of(ZONE_REPLICA), "--read-from", "zone"]
+    arguments += ["--primary-wait-ms", "15000"]  # elections take longer here than by default
+    command = command_in_cgroup(cgroup, THIS_RELEASE)
+    return stack.enter_context(TemporaryRouter(cluster.launcher, *arguments, azimuth=command))
+
+
+def make_loads(stack, cluster, router):
+    """Return the checked load and the mixed load. Both use the router, and also the nodes directly."""
+    clients = [
+        stack.enter_context(cluster.stock_client(router.address)),
+        RedirectedClient(cluster.addresses, ca=cluster.ca, username=USER, password=PASSWORD),
+    ]
+    to_router = partial(cluster.connect, router.address)
+    to_primary = partial(cluster.connect, cluster.address(USUAL_PRIMARIES[0]))
+    activities = {
+        "expiring keys": (partial(expiring_keys, to_router), 0.25),
+        "subscribers": (partial(subscribers, to_router), 0.5),
+        "connections to the router": (partial(short_connections, to_router), 0.5),
+        "connections to a node": (partial(short_connections, to_primary, TAGS[STEADY_SHARD]), 1.0),
+    }
+    return CheckedLoad(clients, lists=LISTS, may_fail=True, pause_s=0.3), MixedLoad(activities)
+
+
+def fill_during_fault(cluster, filler, number, fault, chance):
+    """Run the part of round `number` before its measurement, and return a description of it."""
+    size, is_random = VALUES[number % len(VALUES)]
+    before = filler.written_bytes
+    cluster.move_primaries_to([chance.choice([one for one in NODES if shard_of(one) == s]) for s in TAGS])
+    filler.lengthen_log_of_steady_shard()
+    filler.wait_until_writes_are_accepted(number, size, is_random)
+    with injected(fault, cluster, chance) as description:
+        filler.fill(number, size, is_random)
+        filler.assert_nothing_is_lost()  # reads go on while writes are refused
+    # Random values reach the end of the disk only if they begin with free memory.
+    filler.delete_most(everything=is_random or (number + 1) % len(VALUES) == 0)
+    filler.wait_until_writes_are_accepted(number, size, is_random)
+    cluster.wait_caught_up()
+    cluster.move_primaries_to(USUAL_PRIMARIES)
+    filler.assert_no_deleted_key_exists()
+    return f"{(filler.written_bytes - before) // MB} MB in values of {size} bytes; {description}"
+
+
+def assert_limits_were_reached(cluster, router, least_free_bytes):
+    """Assert that the load has used the mechanisms that it is meant to test."""
+    assert least_free_bytes < DISK_MB * MB // 2, "the load has not used the disks"
+    events = Counter()
+    for node, name in itertools.product(NODES, ("fragmentation_limit_set", "snapshot_made")):
+        events[shard_of(node), name] += len(cluster.events(node, name))
+    assert events[FILLED_SHARD, "fragmentation_limit_set"], events
+    assert all(events[shard, "snapshot_made"] for shard in TAGS), events
+    assert router_samples(router, "reads_total")[cluster.az_of(ZONE_REPLICA)] > ROUNDS
+
+
+def test_no_write_is_lost_and_no_process_grows_during_hours_of_load_and_faults(tmp_path, capsys):
+    chance, samples = random.Random(1), []
+    SAMPLES_PATH.parent.mkdir(exist_ok=True)
+    with ExitStack() as stack:
+        samples_file = stack.enter_context(SAMPLES_PATH.open("w", encoding="utf-8"))
+        cluster, disks = start_cluster(stack, tmp_path / "c")
+        least_free = stack.enter_context(least_free_bytes(disks.values()))
+        router = start_router(stack, cluster)
+        stock = stack.enter_context(stock_engine(valkey_binary()))
+        filler = Filler(cluster, stack.enter_context(cluster.stock_client(router.address)))
+        checked, mixed = make_loads(stack, cluster, router)
+        with checked, mixed:
+            began = time.monotonic()
+            for number, fault in zip(range(ROUNDS), draw_faults(chance), strict=False):
+                description = fill_during_fault(cluster, filler, number, fault, chance)
+                checked.wait_for_progress()
+                mixed.wait_for_progress()
+                # The measurement takes the last third of the round.
+                time.sleep(max(0, began + (number + 2 / 3) * ROUND_S - time.monotonic()))
+                samples.append(take_sample(cluster, router, stock, disks))
+                line = {"round": number, "at_s": round(time.monotonic() - began), "load": description}
+                print(json.dumps(line | {"processes": samples[-1]}), file=samples_file, flush=True)
+                print(f"round {number}: {description}; least free disk: {least_free[0] // MB} MB")
+
+                cluster.assert_no_node_has_failed()
+                assert router.bugs() == []
+                assert least_free[0] > 0, "a disk was full"
+                # A node of the filled shard may replace an engine that has fallen too far behind.
+                for name in (*NEVER_RESTARTED, engine_of(USUAL_PRIMARIES[0])):
+                    assert samples[-1][name][PID] == samples[0][name][PID], f"{name} has restarted"
+
+        filled_engines = [engine_of(node) for node in NODES if shard_of(node) == FILLED_SHARD]
+        comparisons = compare_quarters(samples, fluctuating=filled_engines)
+        with capsys.disabled():
+            print(f"\n{format_table(comparisons)}\nsamples: {SAMPLES_PATH}")
+            print(f"checked writes: {checked.acknowledged} acknowledged, {len(checked.in_doubt)} in doubt")
+            print(f"steps of the mixed load: {dict(mixed.steps)}\nits errors: {dict(mixed.errors)}")
+
+        checked.verify()
+        filler.assert_nothing_is_lost()
+        wait_until(lambda: filler.call("DBSIZE") == filler.key_count + LISTS, "the expiring keys are gone")
         cluster.assert_replicas_agree()
-        events = Counter()
-        for node in NODES:
-            assert_levels_off(memory[node], f"the memory of {node}", slack=24)
-            assert_levels_off(descriptors[node], f"the number of descriptors of {node}", slack=12)
-            events.update(
-                {
-                    name: len(cluster.events(node, name))
-                    for name in ("fragmentation_limit_set", "snapshot_made")
-                }
-            )
-        assert least_free[0] < DISK_MB * MB // 2, "the load has not used the disks"
-        assert all(events.values()), f"the load has not reached its limits: {events}"
+        assert_limits_were_reached(cluster, router, least_free[0])
+        assert [one for one in comparisons if one.has_grown] == []

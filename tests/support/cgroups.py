@@ -55,6 +55,11 @@ def memory_cgroups(nodes: Iterable[NodeId], limit_bytes: int) -> Iterator[dict[N
             path.rmdir()
 
 
+def command_in_cgroup(cgroup: Path, command: Iterable[str]) -> list[str]:
+    """Return a command line whose process joins `cgroup`, and then continues as `command`."""
+    return ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', str(cgroup), *command]
+
+
 def start_in_cgroup(launcher: Launcher, node: NodeId, cgroup: Path) -> None:
     subprocess.run([sys.executable, "-c", _START, cgroup, launcher.directory, node], check=True)
 

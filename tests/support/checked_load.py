@@ -35,6 +35,7 @@ DEFINITE_ERRORS = (
     NotExecutedError,
     redis.exceptions.BusyLoadingError,
     redis.exceptions.ClusterDownError,
+    redis.exceptions.OutOfMemoryError,
     redis.exceptions.ReadOnlyError,
     redis.exceptions.TryAgainError,
 )
@@ -50,10 +51,13 @@ class CheckedLoad:
     `to` makes a load that continues through failures, and `through` one in which no write may fail.
     """
 
-    def __init__(self, clients: Sequence[Any], *, lists: int, may_fail: bool) -> None:
+    def __init__(
+        self, clients: Sequence[Any], *, lists: int, may_fail: bool, pause_s: float = PAUSE_S
+    ) -> None:
         self._clients = clients
         self.client = clients[0]
         self._may_fail = may_fail
+        self._pause_s = pause_s if may_fail else 0
         self._acknowledged: dict[str, list[int]] = {key: [] for key in list_keys(lists)}
         self.in_doubt: set[int] = set()  # the values of writes whose outcome is unknown
         self._violations: list[str] = []
@@ -127,7 +131,7 @@ class CheckedLoad:
         client, step = self._clients[index], len(self._clients)
         keys = list(self._acknowledged)[index::step]
         for value, key in zip(itertools.count(index, step), itertools.cycle(keys)):
-            if self._stop.wait(PAUSE_S if self._may_fail else 0):
+            if self._stop.wait(self._pause_s):
                 return
             try:
                 length = client.execute_command("RPUSH", key, value)
