@@ -15,6 +15,7 @@ from azimuth.cluster.control.router.process import Listening, RouterPorts, Route
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.forwarder.caches.option import LOST_TRACKING_CHOICES, LostTracking
 from azimuth.cluster.front.commands.routes import Address
+from azimuth.cluster.front.engine.native_zone import READ_LEASE_US
 from azimuth.cluster.router.host import (
     PRIMARY_WAIT_US,
     CrossSlotMode,
@@ -23,7 +24,7 @@ from azimuth.cluster.router.host import (
     RouterSettings,
     format_address,
 )
-from azimuth.cluster.router.zone_reads import STALENESS_US, find_zone
+from azimuth.cluster.router.zone_reads import find_zone
 from azimuth.cluster.runtime.config import ClusterConfig, Limits, is_loopback
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 
@@ -131,7 +132,7 @@ def _parse_mode(context: click.Context, param: click.Parameter, text: str) -> in
     default=ReadFrom.PRIMARY.value,
     show_default=True,
     help="Send reads to the primaries (primary), or to a node in --zone. There they are never stale (zone), "
-    f"or faster and see other routers' writes within {STALENESS_US // 1000} ms (zone-session).",
+    f"or faster and see other routers' writes within {READ_LEASE_US // 1000} ms (zone-session).",
 )
 @click.option(
     "--lost-tracking",

@@ -43,6 +43,17 @@ class ZoneBinding(Guarded):
         """Set how far the wall clock is ahead of the monotonic one. This frequent call takes no lock."""
         self._reads.wall_offset_ms = offset_ms
 
+    def set_grants_leases(self, grants: bool) -> None:
+        """Set whether a primary grants read leases. This frequent call takes no lock."""
+        self._reads.grants_leases = grants
+
+    @locked
+    def take_granted_lease(self) -> bool:
+        """Return whether this node has granted a read lease since the last call. Because of the lock, every
+        later lease follows the calls of `set_commit_index` and `set_grants_leases` that precede this one."""
+        has_granted, self._reads.has_granted_lease = self._reads.has_granted_lease, False
+        return bool(has_granted)
+
     def set_applied(self, index: int, offset: int) -> None:
         """Record that a replica's state covers the entry `index`, whose effects end at `offset`. This also
         lets the reads that wait for an entry time out."""
@@ -58,10 +69,10 @@ class ZoneBinding(Guarded):
     # -- at a router ---------------------------------------------------------------------------------------
 
     @locked
-    def enable(self, staleness_us: int) -> None:
-        """Send reads to replicas from now on. A confirmation also covers the reads that arrive less than
-        `staleness_us` after its request."""
-        self._zone.is_on, self._zone.staleness_us = True, staleness_us
+    def enable(self, lease_us: int) -> None:
+        """Send reads to replicas from now on. Unless `lease_us` is 0, ask the primaries for read leases, and
+        use each for that long."""
+        self._zone.is_on, self._zone.lease_us = True, lease_us
 
     @locked
     def set_shard(self, index: int, nodes: ShardNodes, members: Sequence[int]) -> None:
@@ -75,7 +86,7 @@ class ZoneBinding(Guarded):
             if node < lib.ZONE_NODES_MAX:
                 zone.nodes[node].shard_plus_one = index + 1
         if nodes.primary != shard.primary:
-            shard.position, shard.confirmed, shard.requested = 0, 0, 0
+            shard.position, shard.confirmed, shard.leased, shard.requested = 0, 0, 0, 0
             shard.unknown_until, shard.is_unconfirmed = zone.last_request, True
         fits = nodes.replica_link < lib.ROUTED_SHARDS_MAX and nodes.replica < lib.ZONE_NODES_MAX
         shard.primary, shard.is_primary_local = nodes.primary, nodes.is_primary_local

@@ -6,6 +6,7 @@ from functools import partial
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.node.read_leases import ReadLeases
 from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.messages import FunctionsMessage
@@ -16,7 +17,7 @@ from azimuth.cluster.types import NodeId, Offset, Slot
 
 
 class ShardHost:
-    def __init__(self, context: NodeContext, clients: Clients, search: Search) -> None:
+    def __init__(self, context: NodeContext, clients: Clients, search: Search, leases: ReadLeases) -> None:
         self._context = context
         self._clients = clients
         self.now_us, self.call_later = context.host.now_us, context.call_later
@@ -26,6 +27,7 @@ class ShardHost:
         self.library_editor = clients.server_state.scripts.library_editor
         self.deletes_early, self.on_step_finished = search.is_enabled, search.run_held_queries
         self.settle, self.on_slots_given = clients.settle, clients.on_slots_given
+        self.maybe_end_read_leases = leases.maybe_end_for_move
 
     @property
     def orphans(self) -> frozenset[Slot]:

@@ -24,7 +24,7 @@ from azimuth.cluster.front.engine.client_record import ClientRecord
 from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.native_core import UpstreamKind
 from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.engine.native_zone import ShardNodes, Traffic
+from azimuth.cluster.front.engine.native_zone import READ_LEASE_US, ShardNodes, Traffic
 from azimuth.cluster.front.engine.upstreams import NativeIdentity, Upstream
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router.cluster_view import RouterView
@@ -34,9 +34,6 @@ from azimuth.cluster.types import Log, NodeId, ShardId
 
 HOLDS_SHARED_STATE = False
 
-STALENESS_US: Final = (
-    500_000  # in `zone-session`, a read sees every write that was acknowledged this long ago
-)
 RETRY_US: Final = 1_000_000
 UNKNOWN_ZONE: Final = "unknown"  # in the metrics, for a node that does not report its zone
 
@@ -117,7 +114,7 @@ class ZoneReads:
         """Use `native_path` from now on, which must have no connection yet."""
         self._native_path = native_path
         if native_path is not None and self._is_on:
-            native_path.core.zone.enable(STALENESS_US if self._mode is ReadFrom.ZONE_SESSION else 0)
+            native_path.core.zone.enable(READ_LEASE_US if self._mode is ReadFrom.ZONE_SESSION else 0)
             native_path.on_woken.add(partial(self._open_wanted_links, native_path))
 
     def _on_data_outside_c(self, node: NodeId) -> None:

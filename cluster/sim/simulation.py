@@ -44,6 +44,7 @@ from azimuth.cluster.sim.invariants.deadlines import (
     reboot_deadline_us,
     serve_deadline_us,
 )
+from azimuth.cluster.sim.invariants.read_leases import check_no_read_lease
 from azimuth.cluster.sim.invariants.router_blame import RouterBlame
 from azimuth.cluster.sim.kernel.conditions import ForAll
 from azimuth.cluster.sim.kernel.config import SimConfig
@@ -171,6 +172,8 @@ class Simulation(SimCluster):
         if not self.go(BOOT_US, lambda: process.router.has_contact):
             self._fail_liveness("the router reached no node although nothing was broken")
         self.router = process.machine
+        if self.config.staleness_us:
+            self.owners.on_given.add(partial(check_no_read_lease, self))
         if self.config.spare_azs and not self.config.load_balancer:
             restart_when_outdated(self, self.router)
         is_routed = (

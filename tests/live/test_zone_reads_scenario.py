@@ -19,13 +19,13 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from azimuth.cli.testing.scenario import find, load
+from azimuth.cluster.front.engine.native_zone import READ_LEASE_US
 from azimuth.cluster.live.app.application import identity_of
 from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.live.harness.result import Record
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.live.scenario_run import LiveRun
 from azimuth.cluster.router.host import ReadFrom
-from azimuth.cluster.router.zone_reads import STALENESS_US
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from tests.e2e.router_metrics import samples
@@ -33,7 +33,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 
-STALENESS_S = STALENESS_US / 1e6
+STALENESS_S = READ_LEASE_US / 1e6
 PAUSE_S = 0.02
 
 

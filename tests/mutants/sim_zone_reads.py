@@ -4,6 +4,7 @@ permissions."""
 from tests.mutants import ZONE_READ_TESTS, Mutant
 
 ROUTER, REPLICA = "cluster/native/c/zone_reads.c", "cluster/native/c/replica_reads.c"
+LEASES = "cluster/node/read_leases.py"
 IN_WORLD = "tests/router/test_zone_reads.py::"
 
 MUTANTS = (
@@ -31,8 +32,8 @@ MUTANTS = (
     Mutant(
         why="a confirmation is used after the bound of zone-session",
         file=ROUTER,
-        old="now_us() - shard->confirmed < zone->staleness_us",
-        new="zone->staleness_us > 0",
+        old="now_us() - shard->leased < zone->lease_us",
+        new="zone->lease_us > 0",
         test=IN_WORLD + "test_session_misses_a_write_of_another_client_only_for_the_bound",
     ),
     Mutant(
@@ -76,6 +77,34 @@ MUTANTS = (
         old="zone->layout != front->shards.layout",
         new="false",
         test=IN_WORLD + "test_session_sees_its_write_to_a_slot_that_has_moved_away_and_back",
+    ),
+    Mutant(
+        why="a slot move does not wait for the routers' read leases",
+        file=LEASES,
+        old="return not self.is_waiting",
+        new="return True",
+        test=IN_WORLD + "test_session_does_not_read_a_moved_slot_at_a_replica_that_is_cut_off",
+    ),
+    Mutant(
+        why="a router takes any confirmation for a read lease",
+        file=ROUTER,
+        old="multiplexer->is_lease ? request : shard->leased",
+        new="request",
+        test=ZONE_READ_TESTS + "test_session_has_no_read_lease_when_a_slot_moves",
+    ),
+    Mutant(
+        why="a new primary does not wait for the read leases of its predecessor",
+        file=LEASES,
+        old="self._context.raft.last_index > 1",
+        new="False",
+        test=IN_WORLD + "test_new_primary_moves_no_slot_while_a_read_lease_of_its_predecessor_may_last",
+    ),
+    Mutant(
+        why="a change of users does not wait for the routers' read leases",
+        file=LEASES,
+        old="self._take_granted() or not self._context.raft.is_leader",
+        new="not self._context.raft.is_leader",
+        test=IN_WORLD + "test_session_obeys_a_change_of_users_once_the_primary_stops_waiting",
     ),
     Mutant(
         why="a replica ignores that the user may not run a read",

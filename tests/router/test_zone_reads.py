@@ -7,13 +7,14 @@ import hiredis
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_zone import Traffic
+from azimuth.cluster.front.engine.native_zone import READ_LEASE_US, Traffic
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.router.host import ReadFrom
 from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.slot_moves.source import Phase
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move
 from tests.router.multiplexed_world import MultiplexingRouter
@@ -406,3 +407,99 @@ def test_session_sees_its_write_to_a_slot_that_has_moved_away_and_back(sharded):
     assert client.call("SET", key, "new") == b"OK"
     move_key(SECOND_SHARD, FIRST)
     assert router.run(client, ("GET", key)) == ([b"new"], {"behind": 1})
+
+
+# -- read leases ---------------------------------------------------------------------------------------------
+
+
+def cut_off(world, router: ZoneRouter) -> None:
+    """Keep the router's replica from learning of changes, and its data thread from learning of new slots."""
+    world.isolate(router.replica.id)
+    router.stop_refreshing()
+    router.router.native_path.upstreams.set_slots = lambda *arguments, **options: None
+
+
+def third_member(world, router: ZoneRouter):
+    """Return the member of the first shard that is neither its primary nor the router's replica."""
+    members = (world.members[node.id] for node in world.topology.shard(FIRST).nodes)
+    return next(one for one in members if one not in (world.primary(), router.replica))
+
+
+def test_session_does_not_read_a_moved_slot_at_a_replica_that_is_cut_off(sharded):
+    router, key = ZoneRouter(sharded, ReadFrom.ZONE_SESSION), sharded.first
+    client = router.reader(key)
+    cut_off(sharded, router)
+    move(sharded, key, FIRST, SECOND_SHARD)
+    assert sharded.client(sharded.primary(SECOND_SHARD)).call("SET", key, "new") == b"OK"
+    assert client.call("GET", key) == b"new"
+
+
+def test_slots_are_served_while_their_move_waits_for_read_leases(sharded):
+    router, key = ZoneRouter(sharded, ReadFrom.ZONE_SESSION), sharded.first
+    client, moves = router.reader(key), sharded.primary().node.moves
+    export = moves.start({key_slot(key.encode())}, SECOND_SHARD)
+    sharded.run(READ_LEASE_US + MOMENT)
+    assert export.phase is Phase.FIND and not moves.held
+    assert sharded.client(sharded.primary()).call("SET", key, "new") == b"OK"
+    assert router.run(client, ("GET", key)) == ([b"new"], {"zone": 1})
+    sharded.run_until(lambda: moves.export is None, SECOND)
+    assert not export.trouble
+
+
+def test_session_obeys_a_change_of_users_once_the_primary_stops_waiting(world):
+    set_rules(world, app="~* +get")
+    router = ZoneRouter(world, ReadFrom.ZONE_SESSION)
+    client = router.reader("k", login=("AUTH", "app", "any"))
+    cut_off(world, router)
+    set_rules(world, app="~* +set")
+    world.run_until(lambda: not world.primary().node.read_leases.is_waiting)
+    assert text_code(client.call("GET", "k")) == "NOPERM"
+
+
+def test_new_primary_moves_no_slot_while_a_read_lease_of_its_predecessor_may_last(sharded):
+    """A router that cannot reach the predecessor would not notice the failover, and keep that lease."""
+    router = ZoneRouter(sharded, ReadFrom.ZONE_SESSION)
+    router.reader(sharded.first)
+    router.stop_refreshing()
+    successor, last_granted_us = third_member(sharded, router), sharded.now - MOMENT
+    sharded.primary().node.transfer(successor.id)
+    sharded.run_until(lambda: successor.node.is_primary)
+    export = successor.node.moves.start({key_slot(sharded.first.encode())}, SECOND_SHARD)
+    sharded.run(last_granted_us + READ_LEASE_US - sharded.now)
+    assert export.phase is Phase.FIND
+    sharded.run_until(lambda: not export.left, SECOND)
+
+
+def test_forward_jump_of_the_clock_does_not_end_the_wait_for_read_leases(world):
+    primary = world.primary()
+    ZoneRouter(world, ReadFrom.ZONE_SESSION).reader("k")
+    timers = []
+    primary.host.call_later = lambda delay_us, callback: timers.append((delay_us, callback))
+    primary.node.read_leases.on_users_changed()
+    waited_us = -timers[0][0]  # the jump makes the first timer fire at once
+    while timers:
+        delay_us, callback = timers.pop()
+        waited_us += delay_us
+        assert primary.node.read_leases.is_waiting
+        callback()
+    assert waited_us >= 1.2 * READ_LEASE_US
+
+
+def test_changes_do_not_wait_if_no_router_has_asked_for_a_read_lease(sharded):
+    ZoneRouter(sharded, ReadFrom.ZONE).reader(sharded.first)
+    leases = sharded.primary().node.read_leases
+    set_rules(sharded, default="~* +@all")
+    assert not leases.is_waiting and leases.maybe_end_for_move()
+
+
+def test_shard_with_a_member_of_an_earlier_release_grants_no_read_lease(world):
+    router = ZoneRouter(world, ReadFrom.ZONE_SESSION)
+    old = third_member(world, router)
+    world.crash(old.id)
+    old.features = ALL_FEATURES - {Feature.ZONE_READS}
+    world.start(old.id)
+    world.run(2 * SECOND)
+    client = router.reader("k")
+    cut_off(world, router)
+    world.client(world.primary()).call("SET", "k", "new")
+    router.assert_falls_back(client, b"new", "behind")

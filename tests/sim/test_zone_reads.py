@@ -77,6 +77,12 @@ def test_reads_stay_linearizable_while_their_slot_moves() -> None:
     marks_of("zone", *moves, shards=2, workloads=shared("register", 100))
 
 
+def test_session_has_no_read_lease_when_a_slot_moves() -> None:
+    move = PlannedFault(300 * MS, "move_slots", 0.5, SECOND)
+    marks = marks_of("zone-session", move, shards=2, workloads=shared("register", 50), duration_us=1400 * MS)
+    assert marks["read_lease_checked"]
+
+
 def test_replica_applies_the_current_permissions() -> None:
     changes = PlannedFault(0, "change_passwords", 0, SECOND)
     retry = "router.zone_reads.RETRY_US"  # a replica serves no reads while its engine gets the new users

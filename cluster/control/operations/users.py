@@ -1,6 +1,7 @@
 """Changes the users and ACLs of a running cluster through the first shard's primary, then waits for all
 nodes."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -11,6 +12,7 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.node.users import RULES_REFUSED
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.shard.acl import Access, decode
 from azimuth.cluster.types import NodeId
 
@@ -35,7 +37,7 @@ def read_access(launcher: Launcher) -> Access:
 
 
 def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Changed:
-    """Commit a change of users or ACLs, and wait for it to reach the nodes.
+    """Commit a change of users or ACLs, and wait for it to reach the nodes and the routers' reads.
 
     `action` names the change, such as "user create", and `fields` holds its arguments (see
     cluster/shard/acl.py). Returns the new users and ACLs, and the nodes that do not have them yet. Raises
@@ -54,7 +56,7 @@ def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Ch
                 if status.access_version < access.version
                 or ((status.is_primary or status.is_replica) and not status.users_in_engine)
             ]
-            if not late:
+            if not late and not _may_have_read_leases(statuses.values()):
                 break
     silent = [node for node in nodes if node not in statuses]
     refused = tuple(
@@ -64,6 +66,13 @@ def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Ch
         if problem.startswith(f"{RULES_REFUSED} {fields.get('name')} ")
     )
     return Changed(access, tuple(sorted([*silent, *late])), refused)
+
+
+def _may_have_read_leases(statuses: Iterable[NodeStatus]) -> bool:
+    """Return whether a router may still read at a replica that lacks the users of these nodes. One node of
+    each shard must report that the leases have expired, unless the shard has only earlier releases."""
+    reports = {(status.shard, status.awaits_read_leases) for status in statuses}
+    return any(is_waiting and (shard, False) not in reports for shard, is_waiting in reports)
 
 
 def _change(client: AdminClient, launcher: Launcher, action: str, fields: dict[str, Any]) -> Access:

@@ -27,7 +27,9 @@ void replica_reads_confirm(Front *front, Multiplexer *multiplexer) {
     int64_t now = now_us(); /* after the request has arrived, to prove the lease (gate.py) */
     bool leads = front->route == ROUTE_PRIMARY && !front->broken && now < front->lease_until_us;
     bool may_confirm = leads && !front->policy.holds_commands && multiplexer->has_login;
-    multiplexer_confirm(multiplexer, may_confirm ? now / 1000 + reads->wall_offset_ms : 0);
+    bool is_lease = may_confirm && multiplexer->is_lease && reads->grants_leases;
+    reads->has_granted_lease |= is_lease;
+    multiplexer_confirm(multiplexer, may_confirm ? now / 1000 + reads->wall_offset_ms : 0, is_lease);
 }
 
 void replica_reads_on_request(Front *front, const Multiplexer *multiplexer) {

@@ -60,7 +60,7 @@ void zone_maybe_request(Front *front, Multiplexer *multiplexer) {
     zone->last_request = turn_us() > zone->last_request ? turn_us() : zone->last_request + 1;
     shard->requested = zone->last_request;
     shard->wants_confirmation = false;
-    multiplexer_request_confirmation(multiplexer, (uint64_t)shard->requested);
+    multiplexer_request_confirmation(multiplexer, (uint64_t)shard->requested, zone->lease_us > 0);
 }
 
 void zone_take_confirmation(Front *front, Multiplexer *multiplexer) {
@@ -73,6 +73,7 @@ void zone_take_confirmation(Front *front, Multiplexer *multiplexer) {
     shard->awaited_us = request < shard->requested || shard->wants_confirmation ? turn_us() : 0;
     if (!shard->is_unconfirmed) {
         shard->confirmed = request;
+        shard->leased = multiplexer->is_lease ? request : shard->leased;
         shard->primary_time_ms = multiplexer->time_ms;
         shard->position = multiplexer->position > shard->position ? multiplexer->position : shard->position;
     }
@@ -161,7 +162,7 @@ static bool is_position_current(Front *front, Client *client, ZoneShard *shard, 
         zone->moved_until = zone->last_request;
     }
     bool is_complete = shard->confirmed > shard->unknown_until && shard->confirmed > zone->moved_until;
-    if (is_complete && now_us() - shard->confirmed < zone->staleness_us)
+    if (is_complete && shard->leased != 0 && now_us() - shard->leased < zone->lease_us)
         return true;
     int64_t mark = update_mark(front, client, request);
     if (shard->confirmed > mark)
@@ -364,7 +365,7 @@ bool zone_on_tick(Front *front) {
         if (shard->awaited_us != 0 && turn_us() - shard->awaited_us >= ZONE_WAIT_US)
             shard->is_unconfirmed = true;
         bool is_due =
-            (zone->staleness_us > 0 || shard->is_unconfirmed) && turn_us() - shard->requested >= REFRESH_US;
+            (zone->lease_us > 0 || shard->is_unconfirmed) && turn_us() - shard->requested >= REFRESH_US;
         if (is_due && shard->replica != 0 && !shard->wants_confirmation) {
             want_confirmation(shard);
             has_work = true;

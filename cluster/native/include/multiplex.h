@@ -9,8 +9,8 @@
    it cannot charge to one of them. It pauses while the other side does not read, or opens streams faster than they are
    accepted. The side that opens streams always reads, so the two never wait for each other.
 
-   A frame is a header of 12 bytes in little-endian order (stream id: 8, size: 3, kind: 1), and for DATA, KEEP and
-   POSITION the payload.
+   A frame is a header of 12 bytes in little-endian order (stream id: 8, size: 3, kind: 1), and for DATA, KEEP,
+   POSITION and LEASE the payload.
 
    | kind     | meaning                                                             |
    |----------|---------------------------------------------------------------------|
@@ -22,14 +22,15 @@
    | REPEAT   | like DATA, with the kept payload, which has `size` bytes            |
    | CONFIRM  | asks a primary for its position. The id numbers the request         |
    | POSITION | the payload is a node's position (8) and its wall clock in ms (8)   |
+   | LEASE    | like POSITION, in an answer that grants a read lease                |
 
    KEEP and REPEAT carry published messages, which thus cross the connection once for all their subscribers. Only the
    side that accepts streams sends them, and only after the other side has sent CREDIT for stream 0 with ACCEPTS_REPEAT
    in its size. No stream has that id, so older releases ignore the frame.
 
-   The last two are for zone_reads.h. After ACCEPTS_POSITIONS in that same frame, POSITION with the id 0 precedes the
+   The last three are for zone_reads.h. After ACCEPTS_POSITIONS in that same frame, POSITION with the id 0 precedes the
    first data, and all data that follow a change of the position. With another id it answers CONFIRM, and then the time
-   0 is a refusal. CONFIRM is sent only to a node that has sent POSITION. */
+   0 is a refusal. CONFIRM is sent only to a node that has sent POSITION. Its size is 1 to ask for a read lease. */
 
 #pragma once
 
@@ -50,7 +51,8 @@ enum {
 };
 
 typedef enum {
-    FRAME_OPEN = 1, FRAME_DATA, FRAME_CREDIT, FRAME_CLOSE, FRAME_KEEP, FRAME_REPEAT, FRAME_CONFIRM, FRAME_POSITION
+    FRAME_OPEN = 1, FRAME_DATA, FRAME_CREDIT, FRAME_CLOSE, FRAME_KEEP, FRAME_REPEAT, FRAME_CONFIRM, FRAME_POSITION,
+    FRAME_LEASE
 } FrameKind;
 
 /* The commit indexes that Python and a leader's log in C know. Nothing that a node sends shows a later entry. */
@@ -95,6 +97,7 @@ struct Multiplexer {
     uint64_t position;
     uint64_t request; /* the last CONFIRM that has arrived or was answered, until the user has handled it; or 0 */
     int64_t time_ms;  /* in that answer */
+    bool is_lease;    /* that request asks for a read lease, or that answer grants one */
     uint64_t bound_term; /* in which `node` has last bound a stream (opening.h) */
     Stream **streams;
     uint32_t capacity, count, next_index, generation;
@@ -110,8 +113,8 @@ Stream *multiplexer_receive_until_open(Multiplexer *multiplexer, bool keeps_orde
 void multiplexer_postpone(Stream *stream);
 /* Send ACCEPTS_REPEAT, and perhaps ACCEPTS_POSITIONS, on a connection that this side has opened. */
 void multiplexer_announce(Multiplexer *multiplexer, bool accepts_positions);
-void multiplexer_request_confirmation(Multiplexer *multiplexer, uint64_t request);
-void multiplexer_confirm(Multiplexer *multiplexer, int64_t time_ms); /* answers `request` */
+void multiplexer_request_confirmation(Multiplexer *multiplexer, uint64_t request, bool wants_lease);
+void multiplexer_confirm(Multiplexer *multiplexer, int64_t time_ms, bool is_lease); /* answers `request` */
 bool multiplexer_is_paused(const Multiplexer *multiplexer); /* whether the connection must not be read now */
 Stream *multiplexer_open(Multiplexer *multiplexer);   /* returns NULL if it is broken or full */
 Stream *multiplexer_accept(Multiplexer *multiplexer); /* returns NULL if no new stream is waiting */

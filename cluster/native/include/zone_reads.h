@@ -4,6 +4,8 @@
    A *position* is a committed index of a shard's log. Each node tells a router its position ahead of all
    data that it sends (multiplex.h), and a primary *confirms* its position on request. The router sends a read
    with the highest position that it knows, and the replica runs the read once it has applied that entry.
+   A confirmation covers the reads that arrived before its request. One that is a *read lease* also covers
+   later ones, for a limited time (cluster/node/read_leases.py).
 
    A *run* is a client's reads that are in flight together, of which some are at replicas. Nothing else of the
    client is in flight meanwhile. If any of them fails, all that are undelivered return to the client's input,
@@ -52,6 +54,7 @@ typedef struct {
     int64_t requested;       /* the last request to the primary */
     int64_t confirmed;       /* the last one that it has confirmed */
     int64_t primary_time_ms; /* its wall clock at that moment */
+    int64_t leased;          /* the last request for which it has granted a read lease; 0 if there is none */
     int64_t awaited_us;      /* since when a confirmation is awaited; 0 if none is */
     bool wants_confirmation; /* a request is sent at the end of this turn */
     bool is_unconfirmed;     /* the last request was refused or not answered, so reads do not wait for one */
@@ -65,8 +68,7 @@ typedef struct {
 /* The router's state. */
 typedef struct {
     bool is_on;
-    int64_t
-        staleness_us; /* for how long a confirmation covers later reads; 0 if it covers only earlier ones */
+    int64_t lease_us; /* the duration of a read lease, from its request on; 0 if the router uses none */
     ZoneShard shards[ROUTED_SHARDS_MAX];
     uint32_t shards_count; /* all shards are at lower indexes */
     ZoneNode nodes[ZONE_NODES_MAX];
@@ -90,6 +92,8 @@ typedef struct {
     /* On a primary: */
     int64_t wall_offset_ms;     /* from `now_us` to the wall clock */
     int64_t announces_until_us; /* until then the followers learn of each commit at once */
+    bool grants_leases;         /* set by Python */
+    bool has_granted_lease;     /* since Python has last reset this */
     /* On a replica. An index counts as applied once the engine has reported the offset at which it ends. */
     uint64_t committed_index, committed_offset; /* what Python has applied; 0 unless the node serves reads */
     uint64_t polled_index, polled_offset;       /* their values when ROLE was sent */

@@ -79,6 +79,11 @@ class SlotsHost(Protocol):
         """
         ...
 
+    def maybe_end_read_leases(self) -> bool:
+        """Stop granting read leases until the outgoing move is over, and return whether all have expired. A
+        router with such a lease could read a slot at a replica that has missed the move."""
+        ...
+
     def offsets(self) -> tuple[Offset, Offset]:
         """Return the `(committed, applied)` offsets of the replication stream. The second is how far the
         local engine has applied the stream."""

@@ -7,7 +7,8 @@
 
 1. The target agrees to take the slots (OFFER). Their keys are collected while the slots are still served
    (FIND): SCAN finds the existing keys, and the effect stream shows new ones. If an effect's keys are unknown
-   (a newer engine's command), SCAN runs again before the copy.
+   (a newer engine's command), SCAN runs again before the copy. FIND also lasts until the routers' read leases
+   have expired (node/read_leases.py).
 2. Then, for a few slots at a time, new commands wait (HOLD) until all earlier ones are executed and
    committed. So the copy is complete, and no client can change the keys.
 3. The target commits each piece before the next one is sent (COPY).
@@ -114,6 +115,7 @@ class Export:
         self._hold_us = hold_us + HOLD_ROUND_TRIPS * self._host.round_trip_us
         self._request_us = REQUEST_ROUND_TRIPS * self._host.round_trip_us
         self._keys: dict[Slot, dict[bytes, None]] = {}
+        self._has_scanned = False  # the SCAN of the phase FIND is complete
         self._missed = False  # the keys of some effect were unknown
         self._to_copy: deque[bytes] = deque()
         self._pieces: deque[tuple[Item, ...]] = deque()
@@ -168,6 +170,8 @@ class Export:
         match self.phase:
             case Phase.OFFER if now_us > self._until_us:
                 self.give_up(f"shard {self.to} did not take them in time")
+            case Phase.FIND:
+                self._maybe_begin_steps()
             case Phase.HOLD | Phase.COPY if now_us > self._until_us:
                 keys = sum(len(self._keys.get(slot, ())) for slot in self.step)
                 slots = " ".join(map(str, ranges_of(self.step)))
@@ -236,9 +240,14 @@ class Export:
         if cursor != b"0":
             self._scan(cursor)
         elif self.phase is Phase.FIND:
-            self._next_step()
+            self._has_scanned = True
+            self._maybe_begin_steps()
         else:
             self._copy_step()
+
+    def _maybe_begin_steps(self) -> None:
+        if self._host.maybe_end_read_leases() and self._has_scanned:
+            self._next_step()
 
     def _note(self, keys: Sequence[bytes]) -> None:
         for key in keys:

@@ -16,8 +16,10 @@ PAUSE_US_MAX: Final = 40_000
 class PermissionCheck(DialogueClient):
     """A client that repeats a read whose permission every second version of the users revokes.
 
-    A read is checked if only one version can apply to it: all primaries had that version when the read was
-    sent, or as long before as the router's reads may be stale, and no node has a later one at the reply.
+    A read is checked if only one version can apply to it: that version was in force when the read was sent,
+    and no node has a later one at the reply. A version is in force when all primaries have it. With
+    `zone-session`, each shard must also have a node that no longer waits for read leases, which is when
+    `azimuth user` reports success. If the bound of that mode passes first, that suffices.
     """
 
     kind = "permission"
@@ -26,6 +28,7 @@ class PermissionCheck(DialogueClient):
         super().__init__(sim, number, router)
         self._keys = [self.new_key() for _ in range(3)]
         self._applied_us: dict[int, int] = {}  # when all primaries were first seen to have each version
+        self._in_force = 0
         self._newest = 0  # the highest version that any node was seen to have
 
     def check_error(self, reply: object, *also_expected: str) -> None:
@@ -35,8 +38,7 @@ class PermissionCheck(DialogueClient):
         (reply,) = yield [("AUTH", READER, PASSWORD)]
         while error_code(reply) in ("", "NOPERM") and not self.is_over:
             self._sample_versions()
-            since_us = self.sim.world.now - self.sim.config.staleness_us
-            version = max((one for one, at_us in self._applied_us.items() if at_us <= since_us), default=0)
+            version = self._in_force
             (reply,) = yield [(REVOKED_COMMAND, self.rng.choice(self._keys))]
             self._sample_versions()
             if version == self._newest and error_code(reply) in ("", "NOPERM"):
@@ -51,6 +53,19 @@ class PermissionCheck(DialogueClient):
         self._newest = max(self._newest, *map(_version_at, sim.machines_in_order))
         applied = min(_version_at(sim.primary_of(shard)) for shard in sim.shards)
         self._applied_us.setdefault(applied, sim.world.now)
+        since_us = sim.world.now - sim.config.staleness_us
+        in_force = [one for one, at_us in self._applied_us.items() if at_us <= since_us]
+        without_leases = {one.shard for one in sim.machines_in_order if _knows_leases_expired(one, applied)}
+        if without_leases >= set(sim.shards):
+            in_force.append(applied)
+        self._in_force = max([self._in_force, *in_force])
+
+
+def _knows_leases_expired(machine: Machine, version: int) -> bool:
+    """Return whether a node reports that no read lease precedes `version` of the users."""
+    node = machine.node
+    is_waiting = not isinstance(node, AzimuthNode) or node.inner.read_leases.is_waiting
+    return not is_waiting and _version_at(machine) >= version
 
 
 def _version_at(machine: Machine | None) -> int:

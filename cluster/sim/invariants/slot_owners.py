@@ -11,7 +11,7 @@ from azimuth.cluster.shard.routing.slot_ownership import Change, MoveId, Ownersh
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.types import ShardId, Slot
+from azimuth.cluster.types import ShardId, Slot, Subscribers
 
 
 class SlotOwners:
@@ -26,6 +26,7 @@ class SlotOwners:
             shard.id: sum(part.last - part.first + 1 for part in shard.slots) for shard in sim.topology.shards
         }
         self.emptied_shards: set[ShardId] = set()  # those that have owned no slot at some time
+        self.on_given = Subscribers[[ShardId]]()  # that shard has committed a record that gives slots away
 
     def owner(self, slot: Slot) -> ShardId:
         since = self._truth.since(slot)
@@ -53,6 +54,7 @@ class SlotOwners:
             )
             self._changes.append((self._sim.world.now, change))
             self._count_slots(change, shard)
+            self.on_given.notify(shard)
         self._truth = self._truth.merged(ownership)
 
     def _count_slots(self, change: Change, source: ShardId) -> None:

@@ -1,0 +1,89 @@
+"""Waits for the read leases of the routers with `--read-from zone-session`.
+
+A primary's confirmation of its position can be a read lease, with which a router reads at a replica for
+`READ_LEASE_US` without asking again. If the replica is cut off, neither learns of a change in that time. So
+two changes wait until all earlier leases of the shard have expired:
+
+1. A slot move waits before its first step, while the slots are still served. The primary grants no lease
+   until the move is over, so each read needs its own confirmation.
+2. A change of users is committed at once, because later leases include its position. The command that has
+   made the change waits until one node of each shard reports that the earlier ones have expired.
+
+Only a primary knows whether it has granted a lease. A new leader assumes that its predecessor has, and a
+follower assumes that its leader has. Earlier releases do not wait, so a shard with such a member grants none.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.engine.native_zone import READ_LEASE_US
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
+from azimuth.cluster.node.part import Part
+from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX
+
+# The wait is a chain of timers. A forward jump of the clock ends only one of them early, so there is a spare.
+STEP_US: Final = 25_000
+STEPS: Final = READ_LEASE_US * (100 + DRIFT_PERCENT_MAX) // 100 // STEP_US + 1
+
+
+class ReadLeases(Part):
+    """A node's wait for the read leases of its shard."""
+
+    def __init__(self, context: NodeContext, find_native_path: Callable[[], NativePath | None]) -> None:
+        self._context = context
+        self._find_native_path = find_native_path
+        self._steps_left = 0
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a router may still have a lease from before the last change of users, election or start of
+        a slot move."""
+        return self._steps_left > 0
+
+    def on_start(self) -> None:
+        if self._context.users.access.version:  # from a snapshot, which may have a recent change
+            self._restart_wait()
+
+    def on_tick(self, now_us: int) -> None:
+        self._update_granting()
+
+    def on_elected(self) -> None:
+        """Wait for the leases of earlier leaders. There were none if the log has only the new leader's first
+        entry."""
+        if self._context.raft.last_index > 1:
+            self._restart_wait()
+
+    def on_users_changed(self) -> None:
+        """Wait for the leases that do not include the users that this node has just applied."""
+        if self._take_granted() or not self._context.raft.is_leader:
+            self._restart_wait()
+
+    def maybe_end_for_move(self) -> bool:
+        """Stop granting leases because of the current slot move, and return whether all have expired."""
+        self._update_granting()
+        if self._take_granted():
+            self._restart_wait()
+        return not self.is_waiting
+
+    def _update_granting(self) -> None:
+        context = self._context
+        if (native_path := self._find_native_path()) is not None:
+            members = (node.id for node in context.shard.nodes)
+            would_all_wait = context.features.all_have(members, Feature.ZONE_READS)
+            native_path.core.zone.set_grants_leases(would_all_wait and context.moves.export is None)
+
+    def _take_granted(self) -> bool:
+        native_path = self._find_native_path()
+        return native_path is not None and native_path.core.zone.take_granted_lease()
+
+    def _restart_wait(self) -> None:
+        if not self.is_waiting:
+            self._context.host.call_later(STEP_US, self._on_step)
+        self._steps_left = STEPS + self.is_waiting  # a step that has begun does not count
+
+    def _on_step(self) -> None:
+        self._steps_left -= 1
+        if self.is_waiting:
+            self._context.host.call_later(STEP_US, self._on_step)

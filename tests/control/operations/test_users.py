@@ -1,0 +1,39 @@
+"""A change of users returns only when no router can read with the earlier permissions."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from azimuth.cluster.control.operations import users
+from azimuth.cluster.shard.acl import Access
+from tests.support.statuses import node_status
+
+WAITING, EXPIRED, OLD_RELEASE = {"awaits_read_leases": 1}, {"awaits_read_leases": 0}, {}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "must_wait"),
+    [
+        ([("0001", EXPIRED), ("0001", WAITING)], False),
+        ([("0001", OLD_RELEASE), ("0002", EXPIRED)], False),
+        ([("0001", WAITING), ("0001", OLD_RELEASE)], True),
+        ([("0001", EXPIRED), ("0002", WAITING)], True),
+    ],
+)
+def test_change_waits_until_a_node_of_each_shard_reports_expired_leases(monkeypatch, nodes, must_wait):
+    def statuses_with(reports):
+        return {
+            f"node-{at}": node_status(shard=shard, counters={"access_version": 2, **counters})
+            for at, (shard, counters) in enumerate(reports)
+        }
+
+    polls = [statuses_with(nodes), statuses_with((shard, EXPIRED) for shard, _ in nodes)]
+    launcher = SimpleNamespace(
+        config=SimpleNamespace(durability="sync"),
+        node_ids=lambda: ["node-0", "node-1"],
+        admin=lambda: nullcontext(SimpleNamespace(statuses=lambda _: polls.pop(0))),
+    )
+    monkeypatch.setattr(users, "_change", lambda *_: Access(2, {}))
+    assert users.change_access(launcher, "user delete", {"name": "app"}).behind == ()
+    assert len(polls) == (0 if must_wait else 1)
