@@ -7,6 +7,7 @@
 
 #include "forward.h"
 #include "system.h"
+#include "zone_waiting.h"
 
 enum {
     BEHIND_US = 50000,     /* how long a read waits for an engine that keeps answering */
@@ -40,12 +41,8 @@ void replica_reads_on_request(Front *front, const Multiplexer *multiplexer) {
 /* -- the engine's position ------------------------------------------------------------------------------ */
 
 void replica_reads_wake(Front *front) {
-    ReplicaReads *reads = &front->replica_reads;
-    reads->wanted_index = 0;
-    for (Client *client; (client = client_next(front, &reads->waiting)) != NULL;) {
-        client->zone.is_queued = false;
-        client_has_events(front, client);
-    }
+    front->replica_reads.wanted_index = 0;
+    wake_waiting(front, &front->replica_reads.waiting);
 }
 
 void replica_reads_on_role(Front *front, Slice reply) {
@@ -94,18 +91,13 @@ static bool has_applied(Front *front, uint64_t index) {
 static bool maybe_wait(Front *front, Client *client, uint64_t index) {
     ReplicaReads *reads = &front->replica_reads;
     ZoneClient *state = &client->zone;
-    if (state->delayed_at != client->record.commands + 1) {
-        state->delayed_at = client->record.commands + 1;
-        state->delayed_since_us = turn_us();
-    }
+    note_delay(client, turn_us());
     if (turn_us() - state->delayed_since_us >= BEHIND_US) {
-        state->fallback_until = index; /* so that the reads behind this one do not wait again */
+        state->missed_index = index;
         return false;
     }
     reads->wanted_index = index > reads->wanted_index ? index : reads->wanted_index;
-    if (!state->is_queued)
-        buffer_append(&reads->waiting, &client->id, sizeof client->id);
-    state->is_waiting = state->is_queued = true;
+    wait_in_queue(&reads->waiting, client);
     return true;
 }
 
@@ -212,7 +204,7 @@ bool replica_read_take(Front *front, Client *client, Request *request) {
     if (index < (int64_t)front->replica_reads.slots_index)
         index = (int64_t)front->replica_reads.slots_index;
     if (refusal == NULL && !has_applied(front, (uint64_t)index)) {
-        bool has_timed_out = client->zone.fallback_until > front->replica_reads.applied_index;
+        bool has_timed_out = client->zone.missed_index > front->replica_reads.applied_index;
         if (!has_timed_out && maybe_wait(front, client, (uint64_t)index))
             return false;
         refusal = BEHIND;

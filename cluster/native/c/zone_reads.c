@@ -3,6 +3,7 @@
 
 #include "forward.h"
 #include "system.h"
+#include "zone_waiting.h"
 
 enum {
     ZONE_WAIT_US = 100000,      /* for a confirmation, a connection to a replica, and the replica's reply */
@@ -16,13 +17,6 @@ enum {
 static ZoneShard *shard_of_node(ZoneReads *zone, uint64_t node) {
     uint16_t shard_plus_one = node < ZONE_NODES_MAX ? zone->nodes[node].shard_plus_one : 0;
     return shard_plus_one > 0 ? &zone->shards[shard_plus_one - 1] : NULL;
-}
-
-static void wake_waiting(Front *front) {
-    for (Client *client; (client = client_next(front, &front->zone.waiting)) != NULL;) {
-        client->zone.is_queued = false;
-        client_has_events(front, client);
-    }
 }
 
 void zone_forget_positions(ZoneReads *zone, uint64_t node) {
@@ -77,14 +71,10 @@ void zone_take_confirmation(Front *front, Multiplexer *multiplexer) {
         shard->primary_time_ms = multiplexer->time_ms;
         shard->position = multiplexer->position > shard->position ? multiplexer->position : shard->position;
     }
-    wake_waiting(front);
+    wake_waiting(front, &front->zone.waiting);
 }
 
 /* -- choosing the node ---------------------------------------------------------------------------------- */
-
-static uint64_t input_offset(const Client *client) {
-    return client->record.bytes_in - buffer_size(&client->input);
-}
 
 bool zone_is_in_run(const Client *client) { return client->inflight > 0 && client->zone.is_in_run; }
 
@@ -207,23 +197,6 @@ static void survey_shard(Front *front, Client *client, uint16_t index, Survey *s
     }
 }
 
-/* Record that the client's next command has been delayed since `since_us`, unless that is recorded. */
-static void note_delay(Client *client, int64_t since_us) {
-    if (client->zone.delayed_at != input_offset(client) + 1) {
-        client->zone.delayed_at = input_offset(client) + 1;
-        client->zone.delayed_since_us = since_us;
-    }
-}
-
-static void wait_for_state(Front *front, Client *client) {
-    client->zone.is_waiting = true;
-    if (client->inflight == 0)
-        note_delay(client, turn_us());
-    if (!client->zone.is_queued)
-        buffer_append(&front->zone.waiting, &client->id, sizeof client->id);
-    client->zone.is_queued = true;
-}
-
 /* Return why the read must go to the primaries whatever the state of its shards, or FALLBACK_NONE. */
 static Fallback find_own_obstacle(const Client *client, const Request *request) {
     if (input_offset(client) + request->bytes.size <= client->zone.fallback_until)
@@ -260,7 +233,9 @@ ReadPlan zone_plan(Front *front, Client *client, Request *request) {
             survey.lacks_state |= !is_position_current(front, client, &front->zone.shards[index], request);
     }
     if (survey.lacks_state) {
-        wait_for_state(front, client);
+        if (client->inflight == 0)
+            note_delay(client, turn_us());
+        wait_in_queue(&front->zone.waiting, client);
         return READ_WAITS;
     }
     return must_drain ? READ_WAITS : joins_run ? READ_IN_RUN : READ_AT_PRIMARY;
@@ -379,7 +354,7 @@ bool zone_on_tick(Front *front) {
             check_replies(front, client);
         }
     }
-    wake_waiting(front);
+    wake_waiting(front, &front->zone.waiting);
     return has_work || buffer_size(&front->upstreams.noted) > 0;
 }
 

@@ -120,5 +120,6 @@ typedef struct {
     uint64_t marked_until;
     uint64_t marked_at; /* `mark` has been checked for the command that begins one byte before this offset */
     int64_t delayed_since_us; /* since when the command at `delayed_at` has been delayed */
-    uint64_t delayed_at;
+    uint64_t delayed_at;      /* one more than that command's offset */
+    uint64_t missed_index; /* at a replica: a read has timed out on this entry, so later ones do not wait */
 } ZoneClient;
