@@ -176,7 +176,7 @@ class Engine(OpensLanes, Protocol):
         and the engine requests the same offset again."""
         ...
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | memoryview) -> None:
         """Send the next committed bytes of the replication stream to the replica engine. Allowed only after
         its PSYNC request was answered with `feed_full` or `feed_continue`."""
         ...

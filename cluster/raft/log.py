@@ -254,3 +254,4 @@ class RaftLog:
             count += 1
         del self._window[:count]
         self._offset = Index(self._offset + count)
+        self._slice, self._slice_key = (), (Index(0), Index(0), Index(0))  # it may hold an evicted entry

@@ -71,6 +71,10 @@ class LogStorage(Protocol):
         always included if it exists."""
         ...
 
+    def on_applied(self, index: Index) -> None:
+        """Record that the entries up to `index` are applied, so that a cache need not keep them."""
+        ...
+
 
 class MemoryStorage:
     """An in-memory `LogStorage` for tests."""
@@ -123,6 +127,9 @@ class MemoryStorage:
                 break
             found.append(entry)
         return found
+
+    def on_applied(self, index: Index) -> None:
+        """Do nothing, because this storage has no cache."""
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Store the hard state and entries. An entry at an existing index replaces that entry and all later

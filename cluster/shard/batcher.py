@@ -18,19 +18,19 @@ Between distant members, entries are also proposed at fixed intervals (pipelinin
 A few short commands can have any amount of effects. So once the backlog of unproposed effects has reached
 `backlog_bytes_max`, the tap is paused and the rest stays in the engine. A pause always ends without the tap,
 because it lasts only while an entry is in flight or can be proposed, or while the scanner has input. So the
-backlog grows beyond that limit to complete one atomic unit. An oversized unit that may be an expiry is read
-to its end, because expiry_cleanup.py needs it.
+backlog grows beyond that limit to complete one atomic unit, but not beyond the size limit of an entry. The
+exception is the first name that an expiry deletes, without which expiry_cleanup.py would make no progress.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
-from functools import reduce
+from collections.abc import Callable, Iterable, Iterator
+from io import BytesIO
 from typing import NamedTuple
 
-from azimuth.cluster.shard.effect_scanner import EffectScanner
+from azimuth.cluster.shard.effect_scanner import Chunk, EffectScanner
 from azimuth.cluster.shard.engine_version import UNKNOWN
 from azimuth.cluster.shard.pipelining import Pipelining
-from azimuth.cluster.shard.stream import encode_effects, extend_crc
+from azimuth.cluster.shard.stream import HEADER_BYTES, crc_after, encode_effects
 from azimuth.cluster.types import Index, Offset, Term
 
 # Larger than the largest command, but smaller than the limit of a peer message, so every entry can be sent.
@@ -39,6 +39,9 @@ SCAN_BYTES_MIN = 16 << 20  # scan boundaries further apart than this; a batch of
 INFLIGHT_BYTES_MAX = 16 << 20  # no further entry is proposed while this much is uncommitted
 HANDOFF_BYTES_MAX = 2 << 20  # limit on unproposed effects; with more, the native path would hand back at once
 BACKLOG_BYTES_MAX = 128 << 20  # the default limit on unproposed effects
+# A large backlog is kept in blocks of this size. The allocator returns each to the kernel once it is copied
+# into an entry, whereas the memory of the tap's small chunks would stay in the heap.
+BLOCK_BYTES = 4 << 20
 _NOT_RECLAIMED = "the effect stream was changed during a handoff"
 
 
@@ -71,7 +74,7 @@ class EffectBatcher:
         inflight_max: int = 8,
         gather_bytes: int = 32 << 10,
         entry_bytes_target: int = 1 << 20,
-        entry_bytes_max: int = ENTRY_BYTES_MAX,
+        entry_bytes_max: Callable[[], int] = lambda: ENTRY_BYTES_MAX,
         backlog_bytes_max: int = BACKLOG_BYTES_MAX,
         pause_tap: Callable[[bool], None] = lambda is_paused: None,
         hand_off: Callable[[], bool] | None = None,
@@ -81,6 +84,7 @@ class EffectBatcher:
         """Create a batcher that groups replicated commands into Raft entries. It uses these callbacks:
 
         * `propose` appends a payload to the Raft log and returns its index, or None if that is refused.
+        * `entry_bytes_max` returns the current size limit of an entry.
         * `pause_tap` pauses or resumes the calls of `on_effects`.
         * `hand_off` is called before each proposal if all earlier entries are committed. It returns True if
           the C extension will take over the Raft log. The batcher then skips the proposal, and tries again on
@@ -99,8 +103,8 @@ class EffectBatcher:
         self.gather_bytes = gather_bytes
         self._committed = Offset(0)
         self.major_minor = UNKNOWN  # version of the engine that produces the effects
-        self._entry_bytes_target = min(entry_bytes_target, entry_bytes_max)
-        self._entry_bytes_max = entry_bytes_max
+        self._entry_bytes_target = entry_bytes_target  # must not exceed any value of `entry_bytes_max`
+        self.entry_bytes_max = entry_bytes_max
         self.oversized = False  # one atomic unit is too large for an entry, so proposing has stopped
         self.may_be_expiry = False  # if `oversized`: deletions alone fill more than half of an entry
         self._backlog_bytes_max = backlog_bytes_max
@@ -111,7 +115,9 @@ class EffectBatcher:
         self._request_scan = request_scan
         self._scanner: EffectScanner | None = None
         self._scanned = Offset(0)  # the stream has been scanned for boundaries up to this offset
-        self._chunks: deque[bytes] = deque()
+        self._chunks: deque[Chunk] = deque()
+        self._block_end = Offset(0)  # the chunks up to this offset have been joined into blocks
+        self._truncation = Offset(0), b""  # if `oversized`: see `EffectScanner.truncation`
         self._boundaries: deque[Offset] = deque()
         self.proposed = Offset(0)
         self.tapped = Offset(0)
@@ -127,7 +133,7 @@ class EffectBatcher:
         self.oversized = False
         self._scanner = None
         self.inflight.clear()
-        self.proposed = self.tapped = self._committed = self._scanned = offset
+        self.proposed = self.tapped = self._committed = self._scanned = self._block_end = offset
         self.crc = crc
         if self._pipelining is not None:
             self._pipelining.reset()
@@ -150,16 +156,20 @@ class EffectBatcher:
         executed = self.executed
         return executed - self.tapped if executed - self.proposed > self._backlog_bytes_max else 0
 
-    @property
-    def unproposed(self) -> list[bytes]:
-        """The chunks of the replication stream from `proposed` to `tapped`."""
-        return list(self._chunks)
+    def take_oversized(self) -> list[Chunk]:
+        """Discard the backlog of an `oversized` batcher, and return the part of it that was scanned. If that
+        part ends with a deletion, the command is complete. The batcher is unusable until `reset`."""
+        assert self.oversized
+        end, ending = self._truncation
+        scanned = [*self._take(end - self.proposed), ending]
+        self._chunks.clear()
+        return scanned
 
     @property
     def can_hand_off(self) -> bool:
         """Whether the backlog of unproposed replication data is small enough for the C extension to take over
         the Raft log. The limit exists because the extension cannot split a backlog into several entries."""
-        return self.tapped - self.proposed <= min(HANDOFF_BYTES_MAX, self._entry_bytes_max)
+        return self.tapped - self.proposed <= min(HANDOFF_BYTES_MAX, self.entry_bytes_max())
 
     @property
     def wants_boundary(self) -> bool:
@@ -176,12 +186,23 @@ class EffectBatcher:
         assert not self.is_handed_off, _NOT_RECLAIMED
         self._chunks.append(data)
         self.tapped = Offset(self.tapped + len(data))
+        if self.tapped - max(self._block_end, self.proposed) >= BLOCK_BYTES:
+            self._join_block()
         if (scanner := self._scanner) is not None:
             was_idle = not scanner.has_input
             scanner.add(data)
             if was_idle and scanner.has_input:
                 self._request_scan()
         self.maybe_propose(term)
+
+    def _join_block(self) -> None:
+        """Replace the chunks that follow the last block by one block."""
+        size, parts = self.tapped - max(self._block_end, self.proposed), []
+        while size > 0:
+            parts.append(self._chunks.pop())
+            size -= len(parts[-1])
+        self._chunks.append(b"".join(reversed(parts)))
+        self._block_end = self.tapped
 
     def on_boundary(self, offset: Offset, term: Term) -> None:
         """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
@@ -242,14 +263,15 @@ class EffectBatcher:
             return False
         if self._maybe_start_scan() or (end := self._take_boundary()) is None:
             return False
-        parts = self._take(end - self.proposed)
-        header = encode_effects(self.proposed, self.crc, b"", self.major_minor)
-        index = self._propose(b"".join([header, *parts]))
+        buffer = BytesIO()  # unlike `join`, it frees each chunk before it copies the next
+        buffer.write(encode_effects(self.proposed, self.crc, b"", self.major_minor))
+        buffer.writelines(self._take(end - self.proposed))
+        index = self._propose(payload := buffer.getvalue())
         if index is None:
             self._boundaries.appendleft(end)
-            self._chunks.extendleft(reversed(parts))
+            self._chunks.appendleft(memoryview(payload)[HEADER_BYTES:])
             return False
-        self.crc = reduce(extend_crc, parts, self.crc)
+        self.crc = crc_after(payload)
         self.proposed = end
         if self._pipelining is not None:
             self._pipelining.on_proposed(is_first=not self.inflight)
@@ -259,7 +281,7 @@ class EffectBatcher:
     def _maybe_start_scan(self) -> bool:
         """Begin to look for earlier boundaries if the next one is too far away. Returns whether it did."""
         end = self._boundaries[0]
-        if end <= self._scanned or end - self.proposed <= min(self._scan_bytes_min, self._entry_bytes_max):
+        if end <= self._scanned or end - self.proposed <= min(self._scan_bytes_min, self.entry_bytes_max()):
             return False
         if end > self.tapped and not self._is_backlog_full:
             return False
@@ -280,10 +302,12 @@ class EffectBatcher:
         if scanner is None:
             return
         is_done = scanner.step()
-        is_oversized = scanner.largest_unit_bytes > self._entry_bytes_max
-        self.may_be_expiry = scanner.largest_deletion_bytes > self._entry_bytes_max // 2
-        if is_done or (is_oversized and self._is_backlog_full and not self.may_be_expiry):
-            self._scanner, self.oversized = None, is_oversized
+        bytes_max = self.entry_bytes_max()
+        is_oversized = scanner.largest_unit_bytes > bytes_max
+        self.may_be_expiry = scanner.largest_deletion_bytes > bytes_max // 2
+        needs_names = self.may_be_expiry and (scanner.has_input or scanner.awaits_deleted_name(bytes_max))
+        if is_done or (is_oversized and self._is_backlog_full and not needs_names):
+            self._scanner, self.oversized, self._truncation = None, is_oversized, scanner.truncation()
         elif scanner.has_input:
             self._request_scan()
         if not is_oversized and (is_done or self._is_backlog_full):
@@ -313,17 +337,16 @@ class EffectBatcher:
         if end.boundary > end.proposed:
             self._boundaries.append(end.boundary)
 
-    def _take(self, size: int) -> list[bytes]:
-        """Remove and return the chunks with the first `size` bytes of buffered replication data."""
-        chunks, parts = self._chunks, []
+    def _take(self, size: int) -> Iterator[Chunk]:
+        """Remove and yield the chunks with the first `size` bytes of buffered replication data."""
+        chunks = self._chunks
         while size:
             chunk = chunks.popleft()
             if len(chunk) > size:
-                chunks.appendleft(chunk[size:])
-                chunk = chunk[:size]
-            parts.append(chunk)
+                chunks.appendleft(memoryview(chunk)[size:])
+                chunk = memoryview(chunk)[:size]
             size -= len(chunk)
-        return parts
+            yield chunk
 
     def _take_boundary(self) -> Offset | None:
         """Choose the replication offset at which the next log entry ends.

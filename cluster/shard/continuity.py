@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode_load
-from azimuth.cluster.shard.stream import HEADER_BYTES, CommittedStream, decode_header, extend_crc
+from azimuth.cluster.shard.stream import CommittedStream, crc_after, decode_header, extend_crc
 from azimuth.cluster.types import Index, Offset
 
 HASHED_BYTES_MAX: Final = 16 << 20
@@ -144,8 +144,7 @@ def _new_entries(message: AppendEntries, raft: RaftNode) -> Sequence[Entry]:
 def _end_of(entry: Entry) -> StreamPosition | None:
     """Return the position of the stream after `entry`, or None if the entry does not change the stream."""
     if entry.kind is EntryKind.EFFECTS:
-        _, crc, end = decode_header(entry.payload)
-        return StreamPosition(end, extend_crc(crc, entry.payload[HEADER_BYTES:]))
+        return StreamPosition(decode_header(entry.payload)[2], crc_after(entry.payload))
     if entry.kind is EntryKind.LOAD:
         point = decode_load(entry.payload)[1].point
         return StreamPosition(point.offset, point.crc)

@@ -11,6 +11,8 @@ Rules:
    cleanup may stop after any entry.
 2. The caller starts a step only while the engine has applied all effects in the log, and calls `cancel_step`
    before that changes.
+3. The undone effects may be only the beginning of the unit, which bounds the memory (batcher.py). If the rest
+   is still too large, another cleanup follows. Each deletes at least one key or field of an expiry.
 
 Left out: a field whose name and key together exceed `DELETION_BYTES_MAX`, because no entry can name both.
 """
@@ -23,7 +25,7 @@ import hiredis
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
-from azimuth.cluster.shard.effect_scanner import DELETIONS, STEP_BYTES, pieces
+from azimuth.cluster.shard.effect_scanner import DELETIONS, STEP_BYTES, Chunk, pieces
 
 # A key's name may nearly fill an ordinary entry, so a deletion may be larger. It still fits a peer message.
 DELETION_BYTES_MAX: Final = ENTRY_BYTES_MAX + (3 << 20)
@@ -50,7 +52,7 @@ class ExpiryCleanup:
     each of which results in at most one log entry."""
 
     def __init__(
-        self, engine: OpensLanes, undone: Sequence[bytes], on_step_done: Callable[[bytes], None]
+        self, engine: OpensLanes, undone: Sequence[Chunk], on_step_done: Callable[[bytes], None]
     ) -> None:
         """Prepare the cleanup. `undone` has the chunks of the effects that followed the committed ones.
         `on_step_done` receives the effects that the caller must log, which may be empty."""
@@ -108,7 +110,7 @@ class ExpiryCleanup:
         self._database = found[1] if found else b"0"
         return b""
 
-    def _candidates_by_step(self, undone: Sequence[bytes]) -> Iterator[list[_Candidate]]:
+    def _candidates_by_step(self, undone: Sequence[Chunk]) -> Iterator[list[_Candidate]]:
         """Yield the candidates of each step. A step parses about `STEP_BYTES`, and may have no candidate."""
         assert self._database is not None
         database, step_bytes = self._database, 0

@@ -63,8 +63,8 @@ def messages_in(payload: bytes) -> Iterator[LoggedMessage]:
 
 def commands_in(payload: bytes) -> Iterator[list[bytes]]:
     """Yield the replicated commands in a log entry's payload."""
-    effects, reader = payload[HEADER_BYTES:], hiredis.Reader()
-    for begin in range(0, len(effects), _PIECE_BYTES):
-        reader.feed(effects[begin : begin + _PIECE_BYTES])
+    reader = hiredis.Reader()
+    for begin in range(HEADER_BYTES, len(payload), _PIECE_BYTES):
+        reader.feed(payload[begin : begin + _PIECE_BYTES])
         while (command := reader.gets()) is not False:
             yield command

@@ -34,6 +34,7 @@ from functools import partial
 from typing import assert_never
 
 from azimuth.cluster.engine.protocol import Engine
+from azimuth.cluster.errors import Err
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.batcher import BACKLOG_BYTES_MAX, ENTRY_BYTES_MAX, EffectBatcher, StreamEnd
@@ -65,6 +66,9 @@ from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Clock, Index, Log, NodeId, Offset, Term
 
 FEED_CHUNK_BYTES = 1 << 20
+# Only this much of an entry's end is copied for the feed. So the feed has released the entry when it asks for
+# the next one.
+FEED_COPY_BYTES = 2 << 20
 OFFSET_POLL_US = 1_000
 SCAN_PAUSE_US = 100
 ENGINE_RESTART_DELAY_US = 50_000  # lets the old engine process exit
@@ -73,6 +77,14 @@ CRASH_LOOP_US = 10_000_000  # an engine that fails again within this time is in 
 DRAIN_LIMIT_US = 2_000_000
 DRAIN_POLL_US = 500
 STUCK_US = 1_000_000  # an engine that is behind and applies nothing for this long is stuck
+
+
+def describe_oversized(entry_bytes_max: int) -> str:
+    """Return the beginning of the error for effects that have exceeded `entry_bytes_max`."""
+    cause = f"A script or transaction changed more than {entry_bytes_max >> 20} MB at once"
+    if entry_bytes_max == ENTRY_BYTES_MAX:
+        return f"{cause}, more than the log can carry"
+    return f"{cause}, more than fits into the memory budget (raise client_memory_bytes_max)"
 
 
 class ShardReplica:
@@ -94,6 +106,7 @@ class ShardReplica:
         ledger: Ledger | None = None,
         on_cut_wanted: Callable[[], None] = lambda: None,
         backlog_bytes_max: int = BACKLOG_BYTES_MAX,
+        entry_bytes_max: Callable[[], int] = lambda: ENTRY_BYTES_MAX,
     ) -> None:
         """Create the replica, which connects a Raft member to its engine.
 
@@ -102,7 +115,8 @@ class ShardReplica:
         from, and Raft delivers the entries after it. `has_databases` means that clients may select databases
         other than 0. `may_feed` and `may_promote` return False while modules are being loaded.
         `on_cut_wanted` is called when the `ledger` keeps an entry from ending; `on_cut` must then follow.
-        Unproposed effects beyond `backlog_bytes_max` are left in the engine.
+        Unproposed effects beyond `backlog_bytes_max` are left in the engine. `entry_bytes_max` returns the
+        current limit on the effects of one command, script or transaction.
         """
         self.ledger = ledger or PythonLedger()
         self._on_cut_wanted = on_cut_wanted
@@ -118,6 +132,7 @@ class ShardReplica:
         interval_us = raft.config.entry_interval_us
         self.batcher = EffectBatcher(
             self._propose,
+            entry_bytes_max=entry_bytes_max,
             backlog_bytes_max=backlog_bytes_max,
             pause_tap=lambda is_paused: None if engine is None else engine.pause_tap(is_paused),
             hand_off=lambda: host.maybe_hand_off(),
@@ -129,6 +144,7 @@ class ShardReplica:
         self.engine_version = ""
         self.lost_because = ""  # error text for clients when a client's command causes an engine restart
         self.undone_from: Offset | None = None  # set while lanes close: no effect from there on was proposed
+        self.undone_error = b""  # the reply to the commands that ran after `undone_from`
         self.outdated = ""  # why the engine was stopped as unable to apply the log; "" if it was not
         self.may_feed = may_feed
         self.may_promote = may_promote
@@ -628,7 +644,7 @@ class ShardReplica:
         last_index = self.stream.index if self._feed_limit is None else self._feed_limit
         while self._fed_index < last_index and not engine.feed_full_up():
             entries = self.raft.entries(Index(self._fed_index + 1), last_index, FEED_CHUNK_BYTES)
-            effects: list[bytes] = []
+            effects: list[memoryview] = []
             for entry in entries:
                 check_passable(entry)
                 if entry.kind is EntryKind.EFFECTS:
@@ -637,16 +653,19 @@ class ShardReplica:
                         return
                     effects.append(self._next_effects(entry.payload))
                 self._fed_index = entry.index
+            if effects and len(effects[0]) > FEED_COPY_BYTES:
+                engine.feed(effects[0][:-FEED_COPY_BYTES])
+                effects[0] = effects[0][-FEED_COPY_BYTES:]
             if effects:
                 engine.feed(b"".join(effects))
 
-    def _next_effects(self, payload: bytes) -> bytes:
+    def _next_effects(self, payload: bytes) -> memoryview:
         """Return the part of a log entry's replication data that has not been sent to the engine yet, and
         count it as sent."""
         start = int.from_bytes(payload[8:16], "little")
         skip = self._fed_offset - start  # > 0 when the engine resumed in the middle of an entry
         assert skip >= 0, "the feed would leave a gap"
-        data = payload[HEADER_BYTES + skip :]
+        data = memoryview(payload)[HEADER_BYTES + skip :]
         self._fed_offset = Offset(self._fed_offset + len(data))
         return data
 
@@ -834,16 +853,14 @@ class ShardReplica:
         """
         if self.batcher.oversized and not self.batcher.inflight:
             self._log.error("effects_too_large", bytes=self.batcher.tapped - self.batcher.proposed)
-            megabytes = ENTRY_BYTES_MAX >> 20
-            self.lost_because = (
-                f"A script or transaction changed more than {megabytes} MB at once, more than the log can "
-                "carry: it was undone, and so may this write have been"
-            )
-            self.undone_from = self.batcher.proposed
+            cause = describe_oversized(self.batcher.entry_bytes_max())
+            self.lost_because = f"{cause}: it was undone, and so may this write have been"
+            self.undone_error = Err(f"{cause}. It was undone, and this command had no effect").resp()
+            self.undone_from, undone = self.batcher.proposed, self.batcher.take_oversized()
             if self.batcher.may_be_expiry:
                 assert self.engine is not None
                 self.restart_engine(backs_off=False)
-                self._cleanup = ExpiryCleanup(self.engine, self.batcher.unproposed, self._on_cleanup_step)
+                self._cleanup = ExpiryCleanup(self.engine, undone, self._on_cleanup_step)
             else:
                 self._replace_engine()
             self.undone_from = None

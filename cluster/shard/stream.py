@@ -29,6 +29,7 @@ from azimuth.cluster.types import Index, Offset
 FORMAT_VERSION = 1
 _HEADER = struct.Struct("<B3sIQ")
 HEADER_BYTES = _HEADER.size
+_CRC_PIECE_BYTES = 256 << 10
 
 
 class StreamDiverged(AssertionError):
@@ -39,6 +40,15 @@ class StreamDiverged(AssertionError):
 def extend_crc(crc: int, data: bytes) -> int:
     """Return the running CRC-32C `crc` extended by `data`."""
     return int(google_crc32c.extend(crc, data))
+
+
+def crc_after(payload: bytes) -> int:
+    """Return the stream's checksum after the log entry with the EFFECTS `payload`. The library accepts no
+    memoryview, so the effects are copied in short pieces."""
+    crc: int = _HEADER.unpack_from(payload)[2]
+    for start in range(HEADER_BYTES, len(payload), _CRC_PIECE_BYTES):
+        crc = extend_crc(crc, payload[start : start + _CRC_PIECE_BYTES])
+    return crc
 
 
 def encode_effects(start: Offset, crc: int, data: bytes, major_minor: bytes = UNKNOWN) -> bytes:
@@ -100,7 +110,7 @@ class CommittedStream:
             raise StreamDiverged(
                 f"entry {index} continues {start} (crc {crc:08x}), we hold {self.offset} (crc {self.crc:08x})"
             )
-        self.crc = extend_crc(crc, payload[HEADER_BYTES:])
+        self.crc = crc_after(payload)
         self.offset = end
         self.index = self.whole_index = index
         self._entry_indexes.append(index)

@@ -9,8 +9,9 @@ Keys are tracked by name regardless of their database. A read may therefore wait
 same name in another database, which is safe and rare.
 
 Invariants: committed ≤ tapped. Every change up to `_read` is committed or recorded in `_until`, and `_unread`
-holds the rest of the stream. All offsets that callers pass are command boundaries; only the tap's data may
-end mid-command.
+holds the rest of the stream from `_kept` on. Older bytes are dropped, because no more than `PARSE_BYTES_MAX`
+are ever parsed. All offsets that callers pass are command boundaries; only the tap's data may end
+mid-command.
 """
 
 from collections import deque
@@ -38,7 +39,7 @@ class UncommittedKeys:
     def reset(self, offset: Offset) -> None:
         """Forget which keys have uncommitted changes, and restart tracking at replication offset `offset`.
         Everything before that offset must be committed."""
-        self.tapped = self._committed = self._read = self._all_until = offset
+        self.tapped = self._committed = self._read = self._kept = self._all_until = offset
         self._reader = hiredis.Reader()
         self._keys_max = KEYS_MAX
         self._unread.clear()
@@ -47,8 +48,11 @@ class UncommittedKeys:
     def on_effects(self, data: bytes) -> None:
         """Buffer data from the engine's replication stream. It is parsed lazily, when a read needs to know
         which keys have uncommitted changes. `data` may end in the middle of a command."""
-        self._unread.append(data)
+        unread = self._unread
+        unread.append(data)
         self.tapped = Offset(self.tapped + len(data))
+        while self.tapped - self._kept - len(unread[0]) > PARSE_BYTES_MAX:
+            self._kept = Offset(self._kept + len(unread.popleft()))
 
     def on_committed(self, offset: Offset) -> None:
         if offset >= self.tapped:
@@ -61,11 +65,12 @@ class UncommittedKeys:
     def _skip(self, offset: Offset) -> None:
         """Discard the unparsed replication data before `offset`, because it is committed. Also discard any
         partial command in the parser."""
-        size = offset - self._read
-        unread = self._unread
-        while size >= len(unread[0]):
-            size -= len(unread.popleft())
-        unread[0] = unread[0][size:]
+        if (size := offset - self._kept) > 0:
+            unread = self._unread
+            while size >= len(unread[0]):
+                size -= len(unread.popleft())
+            unread[0] = unread[0][size:]
+            self._kept = offset
         self._read = offset
         self._reader = hiredis.Reader()
         self._until.clear()
@@ -87,7 +92,7 @@ class UncommittedKeys:
 
         As a simplification, all these keys count as uncommitted until the whole buffer has committed.
         """
-        end = self._read = self.tapped
+        end = self._read = self._kept = self.tapped
         reader = self._reader
         for data in self._unread:
             reader.feed(data)

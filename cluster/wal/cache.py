@@ -11,7 +11,7 @@ from azimuth.cluster.raft.messages import Entry
 
 class RecentEntries:
     """A cache of the newest consecutive log entries, limited to about `bytes_max` payload bytes. The cache
-    may exceed the limit by one entry, so that a very large entry can still be cached."""
+    may exceed the limit by one entry, so that a very large entry is cached until it is applied."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -28,6 +28,12 @@ class RecentEntries:
         entries.append(entry)
         self._bytes += len(entry.payload)
         while entries and (self._bytes - len(entries[0].payload) >= self._bytes_max or len(entries) > 4096):
+            self._bytes -= len(entries.popleft().payload)
+
+    def on_applied(self, index: int) -> None:
+        """Evict the oldest entry if it is applied and alone exceeds the limit. Only the oldest entry can."""
+        entries = self._entries
+        if entries and entries[0].index <= index and len(entries[0].payload) > self._bytes_max:
             self._bytes -= len(entries.popleft().payload)
 
     def clear(self) -> None:

@@ -12,9 +12,12 @@ moved, changed or taken from another file.
 """
 
 from collections.abc import Callable
+from io import BytesIO
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives import ciphers
+from cryptography.hazmat.primitives.ciphers import algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
@@ -23,6 +26,7 @@ WRAPPED_BYTES: Final = KEY_BYTES + 8
 _SALT_BYTES: Final = 8
 _PLACE_BYTES: Final = 4
 _TAG_BYTES: Final = 16
+_PIECE_BYTES: Final = 2 << 20  # a larger block is encrypted in pieces, which saves a copy
 ENCRYPTION_OVERHEAD_BYTES: Final = _SALT_BYTES + _TAG_BYTES  # added to each block by encryption
 
 
@@ -53,7 +57,16 @@ class Cipher:
         """Encrypt one block of a file. `place` is the block's position and becomes part of the nonce.
         `context` is the AES-GCM associated data. Decryption needs the same two values."""
         salt = self._chance(_SALT_BYTES)
-        return salt + self._cipher.encrypt(place.to_bytes(_PLACE_BYTES, "little") + salt, data, context)
+        nonce = place.to_bytes(_PLACE_BYTES, "little") + salt
+        if len(data) <= _PIECE_BYTES:
+            return salt + self._cipher.encrypt(nonce, data, context)
+        encryptor, block = ciphers.Cipher(algorithms.AES(self.key), modes.GCM(nonce)).encryptor(), BytesIO()
+        encryptor.authenticate_additional_data(context)
+        block.write(salt)
+        for start in range(0, len(data), _PIECE_BYTES):
+            block.write(encryptor.update(data[start : start + _PIECE_BYTES]))
+        block.write(encryptor.finalize() + encryptor.tag)
+        return block.getvalue()
 
     def open(self, place: int, block: bytes, context: bytes = b"") -> bytes:
         """Decrypt a block made by `encrypt`. Raises Altered if authentication fails."""

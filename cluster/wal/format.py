@@ -187,6 +187,22 @@ def decode_record(seed: int, data: bytes, at: int, position: int) -> Record | No
     )
 
 
+def read_record(seed: int, file: File, position: int) -> Record | None:
+    """Read the record at `position` of a segment without copying its payload. Returns None unless it is
+    intact and was written there."""
+    header = file.read(position, RECORD_HEADER_BYTES)
+    if len(header) < RECORD_HEADER_BYTES:
+        return None
+    size, kind, _, batch, index, term = _BODY.unpack_from(header, _PREFIX.size)
+    if size > PAYLOAD_BYTES_MAX:
+        return None
+    start = position + RECORD_HEADER_BYTES
+    payload, padding = file.read(start, size), file.read(start + size, -size & 7)
+    if encode_record(seed, position, batch, kind, index, term, payload) != (header, payload, padding):
+        return None
+    return Record(position, start + size + len(padding), kind, batch, index, term, payload)
+
+
 def decode_records(seed: int, data: bytes, position: int, *, has_room: bool = False) -> Iterator[Record]:
     """Decode all WAL records in `data`, which must be valid and start at file offset `position`.
 

@@ -1,5 +1,7 @@
 """Read entries from the WAL that are no longer cached in memory."""
 
+from collections.abc import Iterable
+
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.types import Index, Subscribers, Term
 from azimuth.cluster.wal.encryption import FileKeys
@@ -7,12 +9,27 @@ from azimuth.cluster.wal.format import (
     ENTRY_KINDS,
     Directory,
     File,
+    Record,
     RecordCodec,
     corrupt,
     decode_record,
     open_segment,
+    read_record,
 )
 from azimuth.cluster.wal.index import LogPositions
+
+_LARGE_BYTES = 2 << 20  # a larger record is read on its own, which saves a copy
+
+
+def _read_records(
+    file: File, seed: int, positions: list[int], end: int, *, is_large: bool
+) -> Iterable[Record | None]:
+    """Read the records at `positions`, which end before `end`. A damaged record is returned as None."""
+    start = positions[0]
+    if is_large:
+        return [read_record(seed, file, start)]
+    data = file.read(start, end - start)
+    return (decode_record(seed, data, position - start, position) for position in positions)
 
 
 class WalReader:
@@ -39,15 +56,20 @@ class WalReader:
         while index <= high and (not found or size <= bytes_max):
             segment, positions, end = self._positions.span(index, high, bytes_max - size)
             file, codec = self._file(segment)
+            if end - positions[-1] > _LARGE_BYTES and len(positions) > 1:
+                end = positions.pop()
             start = positions[0]
+            is_large = end - start > _LARGE_BYTES and len(positions) == 1
+            if is_large and found and size + end - start > bytes_max:
+                return found
             self.before_read.notify(end - start)
             try:
-                data = file.read(start, end - start)
+                records = _read_records(file, codec.seed, positions, end, is_large=is_large)
             except OSError as error:
                 # Converted also because uvloop swallows an OSError raised in `data_received`.
                 raise corrupt(segment, start, f"entry {index} cannot be read back: {error}") from error
-            for position in positions:
-                entry = self._entry(codec, data, position, position - start, index)
+            for position, record in zip(positions, records, strict=True):
+                entry = self._entry(codec, record, position, index)
                 size += len(entry.payload)
                 if found and size > bytes_max:
                     return found
@@ -67,8 +89,7 @@ class WalReader:
             self._files[number][0].close()
         self._files.clear()
 
-    def _entry(self, codec: RecordCodec, data: bytes, position: int, at: int, index: int) -> Entry:
-        record = decode_record(codec.seed, data, at, position)
+    def _entry(self, codec: RecordCodec, record: Record | None, position: int, index: int) -> Entry:
         kind = None if record is None else ENTRY_KINDS.get(record.kind)
         if record is None or kind is None or record.entry_index != index:
             raise corrupt(codec.number, position, f"entry {index} can no longer be read back")

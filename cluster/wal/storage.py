@@ -71,6 +71,10 @@ class DurableLog:
         found = self._recent.entries(low, high, bytes_max)
         return self.reader.entries(low, high, bytes_max) if found is None else found
 
+    def on_applied(self, index: Index) -> None:
+        """Stop caching a very large entry up to `index`, because the node has applied it."""
+        self._recent.on_applied(index)
+
     def on_written(self, written: Written) -> None:
         """Make a batch visible to readers, now that it and all earlier batches are durable."""
         if written.hard_state is not None:

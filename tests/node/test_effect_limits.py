@@ -19,7 +19,7 @@ def world_with_small_entries(seed: int) -> World:
     world = World(seed)
     for member in world.members.values():
         batcher = member.node.replica.batcher
-        batcher._entry_bytes_max = batcher._entry_bytes_target = ENTRY_BYTES_MAX
+        batcher.entry_bytes_max, batcher._entry_bytes_target = lambda: ENTRY_BYTES_MAX, ENTRY_BYTES_MAX
     world.primary()
     world.converge()
     return world

@@ -90,14 +90,14 @@ def test_oversized_effects_restart_the_engine_and_the_shard_stays_available() ->
     client = world.client(primary)
     client.call("SET", "{t}k", "old")
     for member in world.members.values():
-        member.node.replica.batcher._entry_bytes_max = 1000
+        member.node.replica.batcher.entry_bytes_max = lambda: 1000
     client.send("MULTI")
     for number in range(10):
         client.send("SET", f"{{t}}{number}", "x" * 200)
     client.send("EXEC")
     world.run_until(lambda: len(client.replies) == 13)
     assert text_code(client.replies[-1]) == "ERR"
-    assert "changed more than 72 MB at once" in str(client.replies[-1])
+    assert "A script or transaction changed more than" in str(client.replies[-1])
     reader = world.client(world.primary())
     assert reader.call("GET", "{t}k") == b"old"
     assert reader.call("GET", "{t}0") is None

@@ -3,6 +3,7 @@
 import itertools
 import random
 
+import hiredis
 import pytest
 
 from azimuth.cluster.front.protocol.resp import encode_command
@@ -27,7 +28,12 @@ def random_unit(rng: random.Random) -> bytes:
 def cut(stream: bytes, rng: random.Random) -> tuple[list[bytes], bool]:
     """Batch a stream whose only known boundary is its end. Return the entries and `oversized`."""
     log, requests = Proposals(), []
-    batcher = EffectBatcher(log, entry_bytes_max=ENTRY_BYTES_MAX, request_scan=lambda: requests.append(1))
+    batcher = EffectBatcher(
+        log,
+        entry_bytes_max=lambda: ENTRY_BYTES_MAX,
+        entry_bytes_target=ENTRY_BYTES_MAX,
+        request_scan=lambda: requests.append(1),
+    )
     batcher.on_boundary(Offset(len(stream)), T)
     for read in random_reads(stream + MULTI, rng):
         batcher.on_effects(read, T)
@@ -65,7 +71,7 @@ def pull(stream: bytes, rng: random.Random) -> tuple[list[bytes], EffectBatcher,
     log, requests, pauses, backlog_max = Proposals(), [], [False], 0
     batcher = EffectBatcher(
         log,
-        entry_bytes_max=ENTRY_BYTES_MAX,
+        entry_bytes_max=lambda: ENTRY_BYTES_MAX,
         entry_bytes_target=200,
         backlog_bytes_max=500,
         pause_tap=pauses.append,
@@ -97,12 +103,48 @@ def test_full_backlog_pauses_the_tap_and_the_whole_stream_is_still_logged(seed: 
     assert backlog_max <= 200 + max(500, *map(len, units)) + 100
 
 
-@pytest.mark.parametrize("name", [b"INCR", b"DEL"])
-def test_oversized_unit_is_read_to_its_end_only_if_it_may_be_an_expiry(name: bytes) -> None:
-    stream = MULTI + encode_command([name, b"key"]) * 1000 + EXEC
-    entries, batcher, backlog_max = pull(stream, random.Random(0))
-    assert (entries, batcher.oversized, batcher.may_be_expiry) == ([], True, name == b"DEL")
-    assert backlog_max == len(stream) if name == b"DEL" else backlog_max < ENTRY_BYTES_MAX + 200
+def commands_of(batcher: EffectBatcher) -> list[list[bytes]]:
+    """Return the complete commands that an oversized batcher has kept."""
+    reader = hiredis.Reader()
+    reader.feed(b"".join(batcher.take_oversized()))
+    return list(iter(reader.gets, False))
+
+
+@pytest.mark.parametrize("seed", seeds(5, 50))
+@pytest.mark.parametrize(
+    ("stream", "first_deletion"),
+    [
+        (MULTI + encode_command([b"INCR", b"key"]) * 1000 + EXEC, None),
+        (encode_command([b"SET", b"key", b"x" * 20_000]), None),
+        (MULTI + encode_command([b"DEL", b"key"]) * 1000 + EXEC, [b"DEL", b"key"]),
+        (encode_command([b"HDEL", b"key", *[b"f" * 150] * 100]), [b"HDEL", b"key", b"f" * 150]),
+        (encode_command([b"DEL", b"x" * 20_000, b"key"]), [b"DEL", b"", b""]),
+    ],
+    ids=["commands", "value", "keys", "fields", "long argument"],
+)
+def test_oversized_unit_is_not_buffered_beyond_the_limit(stream, first_deletion, seed: int) -> None:
+    entries, batcher, backlog_max = pull(stream, random.Random(seed))
+    assert (entries, batcher.oversized, batcher.may_be_expiry) == ([], True, first_deletion is not None)
+    assert backlog_max < ENTRY_BYTES_MAX + 200
+    deletions = (command[:3] for command in commands_of(batcher) if b"DEL" in command[0])
+    assert next(deletions, None) == first_deletion
+
+
+@pytest.mark.parametrize("seed", seeds(5, 50))
+@pytest.mark.parametrize(
+    "words", [[b"UNLINK", b"k" * 5000], [b"HDEL", b"k" * 5000, b"f"], [b"HDEL", b"k", b"f" * 5000]]
+)
+def test_first_name_of_an_expiry_is_kept_even_beyond_the_limit(words: list[bytes], seed: int) -> None:
+    _, batcher, backlog_max = pull(MULTI + encode_command(words) * 10 + EXEC, random.Random(seed))
+    assert batcher.may_be_expiry and commands_of(batcher)[1] == words
+    assert backlog_max < 5_300
+
+
+def test_entries_are_cut_correctly_from_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("azimuth.cluster.shard.batcher.BLOCK_BYTES", 150)
+    rng = random.Random(0)
+    stream = b"".join(random_unit(rng) for _ in range(100))
+    assert b"".join(pull(stream, rng)[0]) == stream
 
 
 def test_a_long_run_is_scanned_in_steps() -> None:

@@ -102,3 +102,14 @@ def test_key_with_an_uncommitted_change_is_never_clean_and_an_unchanged_key_alwa
                     assert not is_clean
                 elif not changes(stream[all_committed:tapped], key):
                     assert is_clean
+
+
+@pytest.mark.parametrize("committed_effects", [5_000, 15_000, 19_999])
+def test_only_the_end_of_a_large_backlog_is_kept_and_it_is_parsed_after_a_commit(committed_effects) -> None:
+    keys, size = UncommittedKeys(keys_of), len(set_("a"))
+    for key in "a" * 19_999 + "b":
+        keys.on_effects(set_(key))
+    assert sum(map(len, keys._unread)) <= uncommitted.PARSE_BYTES_MAX + size
+    keys.on_committed(Offset(committed_effects * size))
+    clean = [key for key in "abc" if keys.is_clean(key.encode(), keys.tapped)]
+    assert clean == {5_000: [], 15_000: ["c"], 19_999: ["a", "c"]}[committed_effects]

@@ -529,3 +529,28 @@ def test_empty_log_needs_no_segment_for_an_index_before_its_start() -> None:
     positions = LogPositions()
     positions.reset(10, 2)
     assert positions.first_segment_above(4) is None
+
+
+def test_large_entries_that_are_written_in_pieces_are_durable_and_read_back() -> None:
+    disk, large = MemoryDisk(), random.Random(0).randbytes((2 << 20) + 5)
+    entries = [entry(1, 1), entry(2, 1, large), entry(3, 1, large[::-1]), entry(4, 1)]
+    WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS).write([(hard_state(1), entries)])
+    assert all(file.durable == file.current for file in disk.names.values())
+    assert state_of(disk) == (hard_state(1), tuple(entries))
+    positions = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS).recovered.positions
+    reader = WalReader(disk, IDENTITY, positions, KEYS)
+    assert (reader.entries(1, 4, 1 << 20), reader.entries(2, 4, 1 << 20)) == (entries[:1], entries[1:2])
+    disk.names[segment_name(1)].current[1 << 20] ^= 1
+    with pytest.raises(WalCorrupt, match="entry 2 can no longer be read back"):
+        reader.entries(2, 2, 1)
+
+
+def test_entry_beyond_the_limit_of_the_cache_is_kept_only_until_it_is_applied() -> None:
+    recent, entries = RecentEntries(100), [entry(1, 1, bytes(101)), entry(2, 1)]
+    for one in entries:
+        recent.put(one)
+    recent.on_applied(0)
+    assert recent.entries(1, 2, 1000) == entries
+    for _ in range(2):
+        recent.on_applied(2)
+        assert (recent.entries(1, 2, 1000), recent.entries(2, 2, 1000)) == (None, entries[1:])

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from azimuth.cluster.raft.leader.lease import LeaderLease
-from azimuth.cluster.raft.leader.progress import Progress, ProgressState
+from azimuth.cluster.raft.leader.progress import LARGE_MESSAGE_BYTES, Progress, ProgressState
 from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
 from azimuth.cluster.raft.membership import encode_membership, joint, left
 from azimuth.cluster.raft.messages import (
@@ -327,7 +327,7 @@ class Leadership:
             return
         entries = self._log.slice_to_send(progress.next_index, self._node.config.message_bytes_max)
         self._send_append(peer, progress, Index(progress.next_index - 1), entries)
-        progress.sent_entries(entries[-1].index)
+        progress.sent_entries(entries[-1].index, is_large=len(entries[0].payload) > LARGE_MESSAGE_BYTES)
 
     def _send_heartbeat(self, peer: NodeId, progress: Progress) -> None:
         if progress.next_index < self._log.first_index:

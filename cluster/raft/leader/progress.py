@@ -19,6 +19,9 @@ from enum import Enum
 
 from azimuth.cluster.types import Index
 
+# No message follows a larger one until it is answered, so that a slow peer holds only one in memory.
+LARGE_MESSAGE_BYTES = 12 << 20
+
 
 class ProgressState(Enum):
     PROBE = "probe"
@@ -36,6 +39,7 @@ class Progress:
         "incarnation_round",
         "inflight",
         "inflight_messages_max",
+        "is_last_large",
         "match_index",
         "next_index",
         "probe_sent",
@@ -52,6 +56,7 @@ class Progress:
         self.next_index = next_index  # the next entry to send
         self.inflight: deque[Index] = deque()  # last index of each unanswered message, REPLICATE only
         self.inflight_messages_max = inflight_messages_max
+        self.is_last_large = False  # the last message with entries exceeded LARGE_MESSAGE_BYTES
         self.probe_sent = False  # in PROBE: waiting for a response to the probe or to a heartbeat
         self.reset_round = round_  # rejections of this round or older ones are stale
         self.responded_ticked_us = ticked_us  # when the peer last responded in this term, on the tick clock
@@ -66,11 +71,12 @@ class Progress:
         """Return whether flow control allows sending entries to the peer now. Heartbeats are always
         allowed."""
         if self.state is ProgressState.REPLICATE:
-            return len(self.inflight) < self.inflight_messages_max
+            return len(self.inflight) < (1 if self.is_last_large else self.inflight_messages_max)
         return self.state is ProgressState.PROBE and not self.probe_sent
 
-    def sent_entries(self, last_index: Index) -> None:
+    def sent_entries(self, last_index: Index, *, is_large: bool = False) -> None:
         """Record that a message with entries up to `last_index` was sent."""
+        self.is_last_large = is_large
         if self.state is ProgressState.REPLICATE:
             self.inflight.append(last_index)
             self.next_index = Index(last_index + 1)

@@ -10,8 +10,11 @@ Each message is encoded when it is sent, so a queue knows how many bytes it hold
 concatenation of those bytes, which is how protobuf encodes a repeated field.
 """
 
+import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from io import BytesIO
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -69,6 +72,14 @@ _KINDS = dict(enumerate(EntryKind))
 assert all(number == kind for number, kind in _KINDS.items())
 _PHASES = {phase.value: phase for phase in BootstrapPhase}
 _LARGE_BYTES = 1 << 20
+_HEAD_BYTES_MAX = 256  # of a frame, before the payload of its large entry
+_PAYLOAD_PATH = (
+    pb.Frame.MESSAGES_FIELD_NUMBER,
+    pb.Message.APPEND_ENTRIES_FIELD_NUMBER,
+    pb.AppendEntries.ENTRIES_FIELD_NUMBER,
+    pb.Entry.PAYLOAD_FIELD_NUMBER,
+)
+_TAG_AND_VARINT = re.compile(rb"[\x00-\x7f][\x80-\xff]*[\x00-\x7f]")
 # Messages that have the same fields as their protobuf form, by their field name in `pb.Message`.
 _FLAT: dict[str, type[PeerMessage]] = {
     "request_vote": RequestVote,
@@ -249,8 +260,10 @@ def encode_hello(hello: Hello) -> bytes:
     return pb.Frame(session=hello.session, hello=pb.Hello(**asdict(hello))).SerializeToString()
 
 
-def decode_frame(data: bytes) -> Frame:
-    """Decode and validate a frame. Raises ProtocolError if it is invalid."""
+def decode_frame(data: bytes | BytesIO) -> Frame:
+    """Decode and validate a frame. Raises ProtocolError if it is invalid. A `BytesIO` is consumed."""
+    if isinstance(data, BytesIO):
+        return _decode_large_entry(data) or decode_frame(data.getvalue())
     try:
         frame = pb.Frame.FromString(data)
     except DecodeError:
@@ -259,6 +272,44 @@ def decode_frame(data: bytes) -> Frame:
     if frame.HasField("hello"):
         hello = _hello(frame.hello)
     return Frame(hello, frame.session, frame.sequence, [_message(message) for message in frame.messages])
+
+
+def _decode_large_entry(buffer: BytesIO) -> Frame | None:
+    """Decode a frame that ends with the payload of its only entry, as `message_pieces` encodes large effects.
+    The frame's memory becomes the payload, which saves two copies. Returns None for any other frame."""
+    data, size = bytes(buffer.getbuffer()[:_HEAD_BYTES_MAX]), buffer.getbuffer().nbytes
+    heads, start = [], 0  # for each level of nesting, the fields before the next level
+    for number in _PAYLOAD_PATH:
+        if (found := _last_field(data, start, size, number)) is None:
+            return None
+        heads.append(data[start : found[0]])
+        start = found[1]
+    pieces: list[bytes] = []
+    for number, head in zip(reversed(_PAYLOAD_PATH), reversed(heads), strict=True):
+        pieces = [head, *_field(number, pieces)]
+    with suppress(ProtocolError):  # other kinds of entry are invalid without their payload
+        frame = decode_frame(b"".join(pieces))
+        match frame.messages:
+            case [AppendEntries(entries=[Entry(kind=EntryKind.EFFECTS) as entry]) as message]:
+                with buffer.getbuffer() as view:
+                    view[: size - start] = view[start:]
+                buffer.truncate(size - start)
+                whole = Entry(entry.index, entry.term, entry.kind, buffer.getvalue())
+                frame.messages[0] = message._replace(entries=(whole,))
+                return frame
+    return None
+
+
+def _last_field(data: bytes, start: int, end: int, number: int) -> tuple[int, int] | None:
+    """Skip the integer fields of the protobuf message from `start` to `end` of a frame that begins with
+    `data`. If the length-delimited field `number` fills the rest, return the positions of its tag and its
+    content. Otherwise return None."""
+    while (match := _TAG_AND_VARINT.match(data, start)) is not None:
+        if data[start] & 7:  # not an integer
+            is_last = match[0] == _varint(number << 3 | 2) + _varint(end - match.end())
+            return match.span() if is_last else None
+        start = match.end()
+    return None
 
 
 def decode_message(data: bytes) -> PeerMessage:

@@ -17,7 +17,14 @@ from typing import cast
 
 from azimuth.cluster import native
 from azimuth.cluster.front.engine.client_errors import ClientErrors, contained
-from azimuth.cluster.runtime.net.grpc_stream import OK, UNAVAILABLE, MessageStream, Status, StreamState
+from azimuth.cluster.runtime.net.grpc_stream import (
+    OK,
+    UNAVAILABLE,
+    MessageStream,
+    Received,
+    Status,
+    StreamState,
+)
 from azimuth.cluster.runtime.security.tls_layer import TlsLayer
 from azimuth.cluster.types import Subscribers
 
@@ -53,8 +60,8 @@ class Wire(asyncio.Protocol):
         self._errors = errors
         self._on_arrival = on_arrival
         self._changed = asyncio.Event()
-        self._first: list[bytes] = []  # messages received before `listen`
-        self._on_message: Callable[[bytes], None] = self._first.append
+        self._first: list[Received] = []  # messages received before `listen`
+        self._on_message: Callable[[Received], None] = self._first.append
         self._on_room = Subscribers[[]]()
         # All bytes received, kept until the request shows which service the caller wants.
         self._received: list[bytes] | None = None if on_arrival is None else []
@@ -97,7 +104,7 @@ class Wire(asyncio.Protocol):
     def received(self) -> bytes:
         return b"".join(self._received or ())
 
-    async def first_message(self) -> bytes:
+    async def first_message(self) -> Received:
         """Wait for the first message and return it. Raises CallEnded if the call ends first."""
         while not self._first:
             await self._wait_for_input()
@@ -109,7 +116,7 @@ class Wire(asyncio.Protocol):
         self._changed.clear()
         await self._changed.wait()
 
-    def listen(self, on_message: Callable[[bytes], None], on_room: Callable[[], None]) -> None:
+    def listen(self, on_message: Callable[[Received], None], on_room: Callable[[], None]) -> None:
         """Start delivering messages to `on_message`, beginning with those already received. `on_room` is
         called whenever backpressure ends and sending may continue."""
         self._on_message = on_message

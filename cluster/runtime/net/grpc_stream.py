@@ -23,6 +23,7 @@ import sys
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
+from io import BytesIO
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -47,6 +48,7 @@ HOLDS_SHARED_STATE = False
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 WINDOW_BYTES: Final = 16 << 20
 FRAME_BYTES_MAX: Final = 1 << 20  # the largest frame that this side accepts; HTTP/2's default is 16 KB
+LARGE_MESSAGE_BYTES: Final = 4 << 20
 NUMBER_MAX: Final = (1 << 31) - 1
 _DATA, _WINDOW_UPDATE = 0, 8
 _END_STREAM, _PADDED = 0x1, 0x8  # the flags of a DATA frame
@@ -70,6 +72,17 @@ class Status:
 
     code: int
     details: str = ""
+
+
+class LargeMessage(BytesIO):
+    """A received message beyond `LARGE_MESSAGE_BYTES`. Its receiver can change it in place, and turn it into
+    `bytes` without a copy."""
+
+    def __len__(self) -> int:
+        return self.getbuffer().nbytes
+
+
+Received = bytes | LargeMessage
 
 
 class StreamState(NamedTuple):
@@ -105,6 +118,7 @@ class MessageStream:
         self._data_left = 0  # bytes of a DATA frame that are still to come
         self._refused_up_to = 0  # the id of the last stream that was refused
         self._body = bytearray()  # received messages, the last of them incomplete
+        self._large: LargeMessage | None = None  # an incomplete one; `_body` then holds only its prefix
         self._taken = 0  # bytes received for which no credit has been returned
         self._connection_window = self._call_window = _DEFAULT_WINDOW
         self._frame_max = _DEFAULT_FRAME
@@ -257,13 +271,13 @@ class MessageStream:
 
     # ── input ───────────────────────────────────────────────────────────────────────────────────────────────
 
-    def receive(self, data: bytes) -> list[bytes]:
+    def receive(self, data: bytes) -> list[Received]:
         """Process bytes from the socket and return the completed gRPC messages.
 
         Afterwards the caller must check two attributes, in this order. `is_foreign` is set if the client
         requested another gRPC service. `ended` is set if the call is over.
         """
-        messages: list[bytes] = []
+        messages: list[Received] = []
         try:
             self._parse_frames(self._kept + data if self._kept else data, messages)
         except ProtocolError as error:  # h2 has queued a GOAWAY with the error code
@@ -271,7 +285,7 @@ class MessageStream:
             self._record_end(Status(INTERNAL, str(error) or type(error).__name__))
         return messages
 
-    def _parse_frames(self, data: bytes, messages: list[bytes]) -> None:
+    def _parse_frames(self, data: bytes, messages: list[Received]) -> None:
         """Split `data` into frames, handle them, and append complete messages to `messages`. Raises
         ProtocolError."""
         at, end = 0, len(data)
@@ -334,7 +348,7 @@ class MessageStream:
             return False
         return bool(_PREFIX.unpack_from(data, at) == (0, size - _PREFIX.size))
 
-    def _take_flagged_data(self, flags: int, payload: bytes, messages: list[bytes]) -> None:
+    def _take_flagged_data(self, flags: int, payload: bytes, messages: list[Received]) -> None:
         """Handle a complete DATA frame of the call that has flags. Raises ProtocolError if the frame is
         shorter than its padding."""
         self._taken += len(payload)
@@ -349,7 +363,7 @@ class MessageStream:
             self._handle_events(self._h2.receive_data(empty))
             self._flush_h2()
 
-    def _take_body(self, piece: bytes, messages: list[bytes]) -> None:
+    def _take_body(self, piece: bytes, messages: list[Received]) -> None:
         body = self._body
         body += piece
         while len(body) >= _PREFIX.size:
@@ -362,6 +376,17 @@ class MessageStream:
                     RESOURCE_EXHAUSTED, f"a message of {size} bytes; the limit is {self._message_bytes_max}"
                 )
                 return
+            if size > LARGE_MESSAGE_BYTES:
+                large = self._large = LargeMessage() if self._large is None else self._large
+                end = _PREFIX.size + size - large.tell()
+                large.write(body[_PREFIX.size : end])
+                del body[_PREFIX.size : end]
+                if large.tell() < size:
+                    return
+                messages.append(large)
+                self._large = None
+                del body[: _PREFIX.size]
+                continue
             if len(body) < _PREFIX.size + size:
                 return
             messages.append(bytes(memoryview(body)[_PREFIX.size : _PREFIX.size + size]))

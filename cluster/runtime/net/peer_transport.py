@@ -54,7 +54,7 @@ from azimuth.cluster.runtime.net.codec import (
     message_pieces,
 )
 from azimuth.cluster.runtime.net.grpc_connection import CallEnded, Wire
-from azimuth.cluster.runtime.net.grpc_stream import FAILED_PRECONDITION, MessageStream, StreamState
+from azimuth.cluster.runtime.net.grpc_stream import FAILED_PRECONDITION, MessageStream, Received, StreamState
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen
 from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.security.tls import ADMIN, Identity, Reloaded, identity, names_of
@@ -638,7 +638,7 @@ class PeerTransport:
             if not self._closing:
                 self._log.info("peer_disconnected", peer=peer, reason=wire.reason)
 
-    def _on_data(self, link: Link, data: bytes) -> None:
+    def _on_data(self, link: Link, data: Received) -> None:
         counters = self.counters
         counters["frames_received"] += 1
         counters["bytes_received"] += len(data)

@@ -33,6 +33,7 @@ LOG_NAME = "node.log"  # the file to which `azimuth up` redirects a node's stder
 LOG_BYTES_MAX = 32 << 20
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from malloc.h
 MEMORY_KEPT_BYTES = 256 << 20
+LARGEST_BLOCK_BYTES = 4 << 20  # not more than BLOCK_BYTES in shard/batcher.py
 MAPPED_BYTES_MIN = 320 << 10  # more than the 256 kB that the event loop allocates for each read
 DESCRIPTORS_A_SESSION = 2  # the client's socket, and a lane for WATCH, blocking commands or subscriptions
 BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -77,12 +78,13 @@ def keep_memory(kept_bytes: int) -> None:
     """Make glibc's allocator keep up to `kept_bytes` of freed memory for reuse.
 
     By default, glibc returns large freed blocks to the kernel, so each new large allocation causes page
-    faults. When a large value is copied, those faults take six times as long as the copy itself. Does nothing
-    without glibc.
+    faults. When a large value is copied, those faults take six times as long as the copy itself. But kept
+    blocks fragment the heap, so with less than `MEMORY_KEPT_BYTES` the largest are still returned. Does
+    nothing without glibc.
     """
     with suppress(OSError, AttributeError):
         libc = ctypes.CDLL(None)
-        libc.mallopt(M_MMAP_THRESHOLD, 1 << 30)
+        libc.mallopt(M_MMAP_THRESHOLD, 1 << 30 if kept_bytes >= MEMORY_KEPT_BYTES else LARGEST_BLOCK_BYTES)
         libc.mallopt(M_TRIM_THRESHOLD, min(kept_bytes, MEMORY_KEPT_BYTES))
 
 

@@ -219,7 +219,7 @@ class Feed(asyncio.Protocol):
         self._paused = False  # more than FEED_HIGH_BYTES are unsent
         self.taken_slowly = False  # sending a snapshot is currently blocked by the engine
         self.snapshot_bytes = 0  # how much of a snapshot the engine has taken
-        self._behind: list[bytes] | None = None  # writes buffered behind a snapshot; None: no snapshot
+        self._behind: list[bytes | memoryview] | None = None  # writes buffered during a snapshot
         self.reported = False  # the node has been notified of this connection
         self.offered: Offset | None = None  # the offset that the engine reported in PSYNC
         self.answered = False  # PSYNC has been answered, so effects may follow
@@ -292,7 +292,7 @@ class Feed(asyncio.Protocol):
     def is_open(self) -> bool:
         return self._transport is not None
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes | memoryview) -> None:
         if self._behind is not None:
             self._behind.append(data)
         elif self._transport is not None:

@@ -105,7 +105,7 @@ class ValkeyEngine(EngineState):
         if self._pause is not None:
             self._pause.discard()
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | memoryview) -> None:
         self._fed = Offset(self._fed + len(data))
         if self._pause is not None and self._pause.is_active:
             self._pause.feed(data)

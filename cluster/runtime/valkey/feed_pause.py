@@ -20,7 +20,7 @@ class FeedPause:
         self._write = write
         self._held = bytearray()
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | memoryview) -> None:
         self._held += data
         self._write_up_to_limit()
         if len(self._held) > HELD_BYTES_MAX:

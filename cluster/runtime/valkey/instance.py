@@ -555,7 +555,7 @@ class EngineInstance:
         self._answer_pending = self._feed.answered = True
         self._feed.write(f"+CONTINUE {self.engine.replication_id}\r\n".encode())
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | memoryview) -> None:
         # Effects meant for an earlier connection must not precede the PSYNC answer on this one.
         if self._feed is not None and self._feed.answered:
             self._feed.write(data)

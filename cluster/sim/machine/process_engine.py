@@ -146,11 +146,11 @@ class SimEngine(ModelEngine):
 
         self._when_offset_known(copy)
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | memoryview) -> None:
         self._process.point("feed")
         lag_us = self._process.sim.config.engine_lag_us
         if lag_us:
-            self._late.append((self._feed, data))
+            self._late.append((self._feed, bytes(data)))
             self._process.after(lag_us, self._take_late)
         else:
             super().feed(data)

@@ -255,14 +255,14 @@ class ModelEngine:
         self._offset, self._fed = offset, True
         self._answer_waiting()
 
-    def feed(self, data: bytes) -> None:
+    def feed(self, data: bytes | memoryview) -> None:
         feed = self._feed
         if feed is None or not feed.answered:
             return  # data for an earlier connection
         self._feed_waiting += len(data)
         if self._feed_waiting > FEED_BYTES_MAX:
             self._feed_was_full = True
-        self.later(partial(self._apply, feed, data))
+        self.later(partial(self._apply, feed, bytes(data)))
 
     def feed_full_up(self) -> bool:
         loading = self._feed is not None and self._feed.loading

@@ -1,6 +1,8 @@
 """Test protobuf round trips of peer messages, and the rejection of invalid input."""
 
+import itertools
 from dataclasses import fields
+from io import BytesIO
 
 import pytest
 from hypothesis import given
@@ -20,6 +22,7 @@ from azimuth.cluster.raft.messages import (
     TimeoutNow,
     VoteResponse,
 )
+from azimuth.cluster.runtime.net import codec
 from azimuth.cluster.runtime.net.codec import (
     _FLAT,
     NUMBER_MAX,
@@ -30,6 +33,8 @@ from azimuth.cluster.runtime.net.codec import (
     encode_frame,
     encode_hello,
     encode_message,
+    frame_pieces,
+    message_pieces,
 )
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
 from azimuth.cluster.shard.envelope import Envelope
@@ -219,3 +224,31 @@ def test_invalid_message_raises_protocol_error(message: pb.Message, reason: str)
         decode_message(message.SerializeToString())
     with pytest.raises(ProtocolError, match=reason):
         decode_frame(encode_frame(1, 1, [message.SerializeToString()]))
+
+
+def large_frame(kind: EntryKind = EntryKind.EFFECTS, copies: int = 1) -> tuple[AppendEntries, bytes]:
+    """Return a message with one large entry, and a frame that holds `copies` of it."""
+    entry = Entry(Index(300), Term(3), kind, bytes(range(256)) * 5_000)
+    message = AppendEntries(Term(3), Index(299), Term(2), (entry,), Index(298), NUMBER_MAX)
+    return message, b"".join(frame_pieces(NUMBER_MAX, 7, [message_pieces(message)] * copies))
+
+
+@pytest.mark.parametrize(
+    ("kind", "copies"), [(EntryKind.EFFECTS, 1), (EntryKind.EFFECTS, 2), (EntryKind.PIECE, 1)]
+)
+def test_large_effects_that_are_alone_in_their_frame_bypass_the_protobuf_library(kind, copies) -> None:
+    message, data = large_frame(kind, copies)
+    assert decode_frame(BytesIO(data)) == codec.Frame(None, NUMBER_MAX, 7, [message] * copies)
+    assert (codec._decode_large_entry(BytesIO(data)) is not None) == (
+        (kind, copies) == (EntryKind.EFFECTS, 1)
+    )
+
+
+def test_damaged_large_frame_is_decoded_as_the_protobuf_library_decodes_it() -> None:
+    _, data = large_frame()
+    decoded = []
+    for position, flip in itertools.product(range(60), (0x01, 0x08, 0x80)):
+        damaged = data[:position] + bytes([data[position] ^ flip]) + data[position + 1 :]
+        if (frame := codec._decode_large_entry(BytesIO(damaged))) is not None:
+            decoded.append(frame == decode_frame(damaged))
+    assert decoded and all(decoded)

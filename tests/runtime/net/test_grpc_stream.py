@@ -26,6 +26,10 @@ from azimuth.cluster.types import NullLog
 PATH, MOST = "/azimuth.raft.Peer/Exchange", 40 << 20
 
 
+def content(message: module.Received) -> bytes:
+    return message if isinstance(message, bytes) else message.getvalue()
+
+
 def frame(kind: int, flags: int, stream: int, body: bytes = b"") -> bytes:
     return struct.pack(">HBBBL", len(body) >> 8, len(body) & 255, kind, flags, stream) + body
 
@@ -77,7 +81,7 @@ def test_no_more_is_sent_than_the_other_side_gives_credit_for() -> None:
     assert not caller.is_blocked
     caller.send(b"one more")
     assert caller.is_blocked and caller.take() == b""
-    assert called.receive(first) == [bytes(module.WINDOW_BYTES - 5)]
+    assert list(map(content, called.receive(first))) == [bytes(module.WINDOW_BYTES - 5)]
     caller.receive(called.take())
     assert not caller.is_blocked
     assert called.receive(caller.take()) == [b"one more"]
@@ -91,7 +95,7 @@ def test_large_message_can_be_taken_in_pieces() -> None:
         piece = caller.take(module.FRAME_BYTES_MAX)
         assert len(piece) < 2.1 * module.FRAME_BYTES_MAX
         received += called.receive(piece)
-    assert received == [message]
+    assert list(map(content, received)) == [message]
 
 
 def test_settings_are_acknowledged_before_data_use_their_larger_window() -> None:
@@ -290,7 +294,7 @@ async def test_stream_works_with_a_grpcio_server() -> None:
     await asyncio.get_running_loop().create_connection(lambda: wire, "127.0.0.1", port)
     for message in (b"", b"small", bytes(20 << 20)):
         wire.send(message)
-        assert await wire.first_message() == message
+        assert content(await wire.first_message()) == message
     wire.send(b"enough")
     with pytest.raises(CallEnded) as ended:
         await wire.first_message()
