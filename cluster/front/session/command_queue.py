@@ -17,6 +17,7 @@ from azimuth.cluster.front.protocol.resp import (
 from azimuth.cluster.front.session.host import Transport
 
 # Above this, the socket of a stalled client is not read. As FORWARDED_BYTES_MAX in thread.c.
+TRANSACTION_MARGIN_BYTES = 7 << 19  # of the budget, for the input that waits behind a transaction
 BUFFERED_BYTES_MAX: Final = 1 << 20
 # The same for a client in a blocking command. Its disconnect arrives behind its input, and until the node
 # sees it, a pop can take an element. As BLOCKED_BYTES_MAX in thread.c. It also applies just after a pause of
@@ -74,6 +75,7 @@ class CommandQueue:
         self._record = record
         self._transport = transport
         self._flow = flow
+        self.transaction_bytes = 0  # the memory of the open transaction, which leaves less for a command
         self._limits = ParserLimits(command_bytes_max=command_bytes_max)
         self._parser = CommandParser(self._limits if record.state.user else BEFORE_AUTH, in_steps=True)
         self._retries: deque[Command] = deque()
@@ -161,10 +163,18 @@ class CommandQueue:
             return self._retries.popleft()
         return command
 
+    @property
+    def transaction_memory_bytes_max(self) -> int:
+        """The memory that the client's transaction may take without the client being disconnected."""
+        bytes_max = self._flow.command_memory_bytes_max
+        return bytes_max - min(TRANSACTION_MARGIN_BYTES, bytes_max // 4)
+
     def parse_next(self) -> Command | None:
         """Parse the next command. Returns None if it is incomplete. Raises CommandTooLarge if it was skipped,
         and ProtocolError if the input is not RESP."""
-        self._parser.memory_bytes_max = self._flow.command_memory_bytes_max
+        bytes_max = self._flow.command_memory_bytes_max
+        # A transaction counts twice, so that the command still fits when it is copied for the queue.
+        self._parser.memory_bytes_max = max(bytes_max - 2 * self.transaction_bytes, bytes_max // 8)
         try:
             command = self._parser.next()
         except CommandTooLarge:

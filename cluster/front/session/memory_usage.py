@@ -1,13 +1,10 @@
 """Estimates the memory that a node holds for one client, on both paths. Any buffer or state whose size a
 client controls must be counted here."""
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, WRITE_COPIES
-from azimuth.cluster.front.protocol.resp import ARGUMENT_OVERHEAD_BYTES
 from azimuth.cluster.front.session.session import Session
-
-QUEUED_OVERHEAD_BYTES: Final = 250  # the Python objects of one command in a transaction
 
 
 class MemoryUsage(NamedTuple):
@@ -58,7 +55,7 @@ def _state_bytes(session: Session) -> int:
     if (blocking := session.replies.blocking) is not None:
         size += blocking.command.parsed_bytes
     if (transaction := session.transactions.current) is not None:
-        size += 2 * transaction.size  # each command is kept encoded, and as arguments
-        size += QUEUED_OVERHEAD_BYTES * len(transaction.queued)
-        size += ARGUMENT_OVERHEAD_BYTES * transaction.argument_count
+        # While their replies are pending, queued commands are already counted as commands in flight.
+        in_flight_bytes = min(session.replies.command_bytes, transaction.size) if session.replies else 0
+        size += transaction.memory_bytes - in_flight_bytes
     return size

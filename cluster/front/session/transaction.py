@@ -11,15 +11,21 @@ from azimuth.cluster.front.protocol.command_sets import (
     SCRIPTS,
 )
 from azimuth.cluster.front.protocol.command_table import CHANGING, PUBSUB, CommandSpec, Disposition
-from azimuth.cluster.front.protocol.resp import OK, Command
+from azimuth.cluster.front.protocol.resp import ARGUMENT_OVERHEAD_BYTES, OK, Command
 from azimuth.cluster.front.session.cluster_changes import CHANGES_SETTINGS
 from azimuth.cluster.types import Slot
 
 QUEUED = b"+QUEUED\r\n"
+QUEUED_OVERHEAD_BYTES = 250  # the Python objects of one command in a transaction
 TRANSACTION_COMMANDS_MAX = 1 << 16  # twice as many made a busy node lose its leadership
 # The engine cannot execute these alone, and the node cannot answer them at once (after_exec.py).
 ASYNCHRONOUS = IN_SLOTS | CHANGING | PUBSUB | {"acl|getuser"}
 _USES_FUNCTIONS = frozenset({"fcall", "fcall_ro", "function|dump", "function|list", "function|stats"})
+
+
+def queued_bytes(command: Command) -> int:
+    """Return the memory that `command` takes in a transaction, which keeps it encoded and as arguments."""
+    return 2 * len(command.raw) + QUEUED_OVERHEAD_BYTES + ARGUMENT_OVERHEAD_BYTES * len(command.args)
 
 
 class Transaction:
@@ -30,7 +36,7 @@ class Transaction:
         self.queued: list[tuple[Command, CommandSpec]] = []
         self.specs: dict[str, CommandSpec] = {}  # of the queued commands, by full name
         self.size = 0
-        self.argument_count = 0
+        self.memory_bytes = 0  # that the queued commands take
         self.slot: Slot | None = None
         self.writes = False
         self.changes_any = False
@@ -113,7 +119,7 @@ class Transaction:
         if spec.full_name == "script|flush":
             self.last_script_flush = len(self.queued)
         self.queued.append((command, spec))
-        self.argument_count += len(command.args)
+        self.memory_bytes += queued_bytes(command)
         self.specs[spec.full_name] = spec
         self.writes = self.writes or writes
         self.has_effects |= writes or spec.full_name in HAS_SIDE_EFFECTS

@@ -50,9 +50,10 @@ from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import STATE_COMMANDS, StateChange
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.session.tracking import Tracking
-from azimuth.cluster.front.session.transaction import ASYNCHRONOUS, QUEUED, Transaction
+from azimuth.cluster.front.session.transaction import ASYNCHRONOUS, QUEUED, Transaction, queued_bytes
 from azimuth.cluster.front.session.translation import add_probes, at_this_port
 from azimuth.cluster.front.session.watch import Watch
+from azimuth.cluster.types import Slot
 
 PROBED_COMMANDS: Final = 100  # memory is checked for this many queued commands, and then once in as many
 EXEC_WITHOUT_MULTI: Final = "EXEC without MULTI"
@@ -168,6 +169,7 @@ class TransactionCommands:
     def forget(self) -> None:
         """Forget the transaction and the watched keys. The caller must make the engine unwatch them."""
         self.current = None
+        self._pipeline.commands.transaction_bytes = 0
         self._watch.clear()
 
     def release_queued(self) -> None:
@@ -248,13 +250,35 @@ class TransactionCommands:
                 return
             probe, on_probe_reply = authority.check_subscription, transaction.on_permission_reply
         if probe is None:
-            transaction.add(command, spec, slot, writes=writes)
+            self._add(transaction, command, spec, slot, writes=writes)
             self._replies.add_reply(QUEUED)
         elif not self._pipeline.maybe_hold_until_drained(command):
             on_reply = partial(on_probe_reply, transaction.failed)
-            transaction.add(command, spec, slot, writes=writes)
+            self._add(transaction, command, spec, slot, writes=writes)
             transaction.failed = True  # until the probe is answered
             self._pipeline.ask_host(command, probe, on_reply=on_reply)
+
+    def _add(
+        self,
+        transaction: Transaction,
+        command: Command,
+        spec: CommandSpec,
+        slot: Slot | None,
+        *,
+        writes: bool,
+    ) -> None:
+        """Queue `command`. Raises Err if the transaction exceeds a limit, or does not fit into the memory
+        budget."""
+        commands = self._pipeline.commands
+        bytes_max = commands.transaction_memory_bytes_max
+        is_within_size_limit = transaction.size + len(command.raw) <= self.bytes_max
+        if is_within_size_limit and transaction.memory_bytes + queued_bytes(command) > bytes_max:
+            raise Err(
+                f"transaction exceeds {bytes_max} bytes of memory: send fewer or shorter commands, or raise "
+                "the clients' memory budget"
+            )
+        transaction.add(command, spec, slot, writes=writes)
+        commands.transaction_bytes = transaction.memory_bytes
 
     # -- EXEC --------------------------------------------------------------------------------------------
 
