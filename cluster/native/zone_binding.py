@@ -28,6 +28,7 @@ class ZoneBinding(Guarded):
     def release(self) -> None:
         """Free all memory. The thread must have stopped."""
         free(self._zone.waiting, self._zone.running, self._zone.wanted, self._reads.waiting)
+        free(self._reads.unapplied.unread)
 
     # -- at a node -----------------------------------------------------------------------------------------
 

@@ -67,9 +67,8 @@ MUTANTS = (
     Mutant(
         why="only the first key of an effect counts as uncommitted",
         file="cluster/native/c/effects.c",
-        old="            uncommitted_add(uncommitted, key_hash(args[place].data, args[place].size),",
-        new="            if (place == ranges[i].first) uncommitted_add(uncommitted, "
-        "key_hash(args[place].data, args[place].size),",
+        old="uncommitted_add(changes, key_hash(",
+        new="if (place == ranges[i].first) uncommitted_add(changes, key_hash(",
         test=DATA_LOOP_TESTS + "test_read_shows_no_key_of_an_uncommitted_command",
     ),
 )

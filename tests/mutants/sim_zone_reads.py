@@ -30,6 +30,28 @@ MUTANTS = (
         test=ZONE_READ_TESTS + "test_session_sees_older_writes_of_others_although_its_replica_is_cut_off",
     ),
     Mutant(
+        why="a read passes an unapplied write of its own key",
+        file=REPLICA,
+        old="if (!uncommitted_is_clean(&reads->unapplied,",
+        new="if (false && !uncommitted_is_clean(&reads->unapplied,",
+        test=ZONE_READ_TESTS + "test_reads_in_the_zone_are_linearizable_beside_the_writes_of_other_clients",
+    ),
+    Mutant(
+        why="a read waits for unapplied writes of other keys",
+        file=REPLICA,
+        old="return ranges_count > 0;",
+        new="return false;",
+        test=ZONE_READ_TESTS + "test_read_does_not_wait_for_a_slow_engine_to_apply_the_writes_of_other_keys",
+        not_swept="the primary answers instead, so no reply is wrong",
+    ),
+    Mutant(
+        why="a read passes entries that the replica has not received",
+        file=REPLICA,
+        old="index > reads->tracked_until ||",
+        new="reads->tracked_until == 0 ||",
+        test=ZONE_READ_TESTS + "test_session_sees_older_writes_of_others_although_its_replica_is_cut_off",
+    ),
+    Mutant(
         why="a confirmation is used after the bound of zone-session",
         file=ROUTER,
         old="now_us() - shard->leased < zone->lease_us",

@@ -26,6 +26,7 @@ pytestmark = [
 
 ZONE = "az-c"  # it has no primary at first
 IN_ZONE = in_zone(SimConfig(seed=1), ZONE)
+RETRIES_SOON = (LoweredLimit("router.zone_reads.RETRY_US", LIMITS["router.zone_reads.RETRY_US"][0]),)
 
 
 def marks_of(read_from: str, *faults: PlannedFault, shards: int = 1, **settings) -> Counter[str]:
@@ -50,6 +51,13 @@ def test_seeds_have_both_modes_with_and_without_shards() -> None:
 
 def test_reads_in_the_zone_are_linearizable_beside_the_writes_of_other_clients() -> None:
     marks_of("zone", workloads=shared("counter", 200), engine_lag_us=10 * MS)
+
+
+def test_read_does_not_wait_for_a_slow_engine_to_apply_the_writes_of_other_keys() -> None:
+    writers = (WorkloadConfig("counter", 2, 200, keys=1, direct_clients=2),)
+    readers = {"users": True, "forwarder_checks": ("permission",) * 4}  # nobody writes their keys
+    marks = marks_of("zone", workloads=writers, engine_lag_us=100 * MS, limits=RETRIES_SOON, **readers)
+    assert marks["read_at_replica"] > marks["read_refused_by_replica"]
 
 
 def test_session_sees_the_writes_that_the_router_has_acknowledged() -> None:
@@ -85,7 +93,6 @@ def test_session_has_no_read_lease_when_a_slot_moves() -> None:
 
 def test_replica_applies_the_current_permissions() -> None:
     changes = PlannedFault(0, "change_passwords", 0, SECOND)
-    retry = "router.zone_reads.RETRY_US"  # a replica serves no reads while its engine gets the new users
-    settings = {"users": True, "limits": (LoweredLimit(retry, LIMITS[retry][0]),)}
+    settings = {"users": True, "limits": RETRIES_SOON}  # a replica serves no reads while it gets new users
     marks = marks_of("zone", changes, forwarder_checks=("permission",) * 4, **settings)
     assert marks["permission_checked"] > 5 and marks["read_refused_by_replica"] > 5

@@ -1,8 +1,8 @@
 """AZIMUTH.READ, with which a router sends a client's read to a replica in its own zone.
 
-`AZIMUTH.READ position horizon protocol command…` runs the command once the replica has applied the log up to
-the index `position`, and returns its reply in the RESP version `protocol`. It fails if one of the keys
-expires before the Unix time `horizon`, in milliseconds. After any error the router asks the primary.
+`AZIMUTH.READ position horizon protocol command…` runs the command once the replica has applied all changes of
+its keys up to the log index `position`, and returns its reply in the RESP version `protocol`. It fails if a
+key expires before the Unix time `horizon`, in milliseconds. After any error the router asks the primary.
 
 Only the native path runs it (cluster/native/c/replica_reads.c). The Python path always refuses it.
 """

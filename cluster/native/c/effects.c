@@ -1,7 +1,7 @@
 /* Scans the engine's effect stream. It records the keys that have uncommitted changes, and the keys of other shards
-   that a script may have written. */
+   that a script may have written. On a replica, it records the keys that the engine may not have changed yet. */
 
-#include "front.h"
+#include "thread.h"
 
 enum { STRAY_BYTES_MAX = 256 << 10 }; /* of keys that wait to be deleted */
 
@@ -43,16 +43,23 @@ static bool may_expire_long_name(const Slice *args, int count) {
            (slice_is(args[0], "rename") || slice_is(args[0], "renamenx") || slice_is(args[0], "copy"));
 }
 
-/* Record the keys that an effect changes: those that it names, or all keys if that is unknown. */
-static void on_effect(Front *front, const Slice *args, int count, uint64_t end) {
-    Uncommitted *uncommitted = &front->uncommitted;
-    KeyRange ranges[KEY_RANGES_MAX];
+/* Record the keys that an effect changes: those that it names, or all keys if that is unknown. Returns the number of
+   `ranges`, which locate the named keys. */
+static int add_changed_keys(const Front *front, Uncommitted *changes, const Slice *args, int count, KeyRange *ranges) {
     const CommandSpec *spec = table_find(&front->table, args, count);
     int found = spec == NULL ? -1 : find_keys(spec, args, count < ARGS_MAX ? count : ARGS_MAX, ranges);
-    if (found < 0 || count > ARGS_MAX || (found == 0 && spec->flags & COMMAND_CHANGES_KEYS)) {
-        uncommitted->all_until = uncommitted->tapped;
+    if (found < 0 || count > ARGS_MAX || (found == 0 && spec->flags & COMMAND_CHANGES_KEYS))
+        changes->all_until = changes->tapped;
+    for (int i = 0; i < found; i++)
+        for (int place = ranges[i].first; place <= ranges[i].last; place += ranges[i].step)
+            uncommitted_add(changes, key_hash(args[place].data, args[place].size), changes->tapped);
+    return found;
+}
+
+/* Check an effect of a primary's own engine, which ends at offset `end`. `ranges` locate its keys. */
+static void on_own_effect(Front *front, const Slice *args, int count, const KeyRange *ranges, int found, uint64_t end) {
+    if (found <= 0)
         check_flush(front, args[0], end);
-    }
     if (may_expire_long_name(args, count))
         front->has_long_name = true;
     if (front->policy.has_other_shards && slice_is(args[0], "publish"))
@@ -60,25 +67,32 @@ static void on_effect(Front *front, const Slice *args, int count, uint64_t end) 
     /* Scripts are held during a slot migration, which restores keys before this shard owns them. */
     bool checks_owner = front->policy.has_other_shards && front->scripts_pending > 0 &&
                         !(front->policy.holds_scripts && slice_is(args[0], "restore")) && !is_mark(args, count);
-    for (int i = 0; i < found; i++)
-        for (int place = ranges[i].first; place <= ranges[i].last; place += ranges[i].step) {
-            uncommitted_add(uncommitted, key_hash(args[place].data, args[place].size), uncommitted->tapped);
-            if (checks_owner)
-                check_owner(front, args[place], end);
+    for (int i = 0; checks_owner && i < found; i++)
+        for (int place = ranges[i].first; place <= ranges[i].last; place += ranges[i].step)
+            check_owner(front, args[place], end);
+}
+
+static void scan_effects(Front *front, Uncommitted *changes, bool are_own) {
+    Buffer *unread = &changes->unread;
+    KeyRange ranges[KEY_RANGES_MAX];
+    long length;
+    int count;
+    while ((length = reply_length(&changes->scan, buffer_start(unread), buffer_size(unread))) != INCOMPLETE) {
+        /* Anything that is not a command is a blank line, and is skipped. */
+        if (command_length(buffer_start(unread), (size_t)length, front->args, ARGS_MAX, &count) > 0) {
+            int found = add_changed_keys(front, changes, front->args, count, ranges);
+            if (are_own)
+                on_own_effect(front, front->args, count, ranges, found, changes->tapped - buffer_size(unread) + (size_t)length);
         }
+        buffer_take(unread, (size_t)length);
+    }
 }
 
 void front_effects(Front *front, const char *data, size_t size) {
     Uncommitted *uncommitted = &front->uncommitted;
-    Buffer *unread = &uncommitted->unread;
-    long length;
-    int count;
-    buffer_append(unread, data, size);
+    buffer_append(&uncommitted->unread, data, size);
     uncommitted->tapped += size; /* as in Python, a key waits for the whole chunk that changed it */
-    while ((length = reply_length(&uncommitted->scan, buffer_start(unread), buffer_size(unread))) != INCOMPLETE) {
-        /* Anything that is not a command is a blank line, and is skipped. */
-        if (command_length(buffer_start(unread), (size_t)length, front->args, ARGS_MAX, &count) > 0)
-            on_effect(front, front->args, count, uncommitted->tapped - buffer_size(unread) + (size_t)length);
-        buffer_take(unread, (size_t)length);
-    }
+    scan_effects(front, uncommitted, true);
 }
+
+void effects_track_keys(Front *front, Uncommitted *changes) { scan_effects(front, changes, false); }

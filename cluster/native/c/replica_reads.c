@@ -6,11 +6,12 @@
    transaction runs as the node's own user, and ACL DRYRUN checks the read. */
 
 #include "forward.h"
-#include "system.h"
+#include "thread.h"
 #include "zone_waiting.h"
 
 enum {
     BEHIND_US = 50000,     /* how long a read waits for an engine that keeps answering */
+    TRACK_US = 1000000,    /* after a read, for which a replica tracks the keys of new entries */
     ANNOUNCE_US = 1000000, /* after a confirmation, for which the followers learn of each commit at once */
 };
 
@@ -52,7 +53,7 @@ void replica_reads_on_role(Front *front, Slice reply) {
         digits--;
     int64_t offset = slice_number((Slice){digits, (size_t)(end - digits)});
     if (starts_with(reply, "*5\r\n") && offset >= 0) {
-        reads->engine_offset = (uint64_t)offset;
+        reads->engine_offset = reads->unapplied.committed = (uint64_t)offset;
         if (reads->engine_offset >= reads->polled_offset && reads->polled_index > reads->applied_index)
             reads->applied_index = reads->polled_index;
     }
@@ -69,22 +70,64 @@ void replica_reads_on_slots(Front *front) {
 void replica_reads_reset(Front *front) {
     ReplicaReads *reads = &front->replica_reads;
     reads->committed_index = reads->committed_offset = reads->engine_offset = reads->applied_index = 0;
+    reads->polled_index = reads->tracked_until = 0;
     reads->is_polling = false;
     replica_reads_wake(front);
 }
 
-/* Return whether the engine has applied the entry `index`. If that is not known, ask the engine. */
-static bool has_applied(Front *front, uint64_t index) {
+void replica_reads_follow_log(Front *front, Log *log) {
+    ReplicaReads *reads = &front->replica_reads;
+    Uncommitted *unapplied = &reads->unapplied;
+    bool is_tracking = log->followed_effects != NULL && reads->tracked_until != 0;
+    log->followed_effects = NULL;
+    if (turn_us() >= reads->tracks_until_us) {
+        buffer_free(&unapplied->unread);
+        return;
+    }
+    if (!is_tracking) {
+        buffer_free(&unapplied->unread);
+        memset(unapplied, 0, sizeof *unapplied);
+        unapplied->committed = reads->engine_offset;
+        reads->tracked_after = log->last;
+    }
+    log->followed_effects = &unapplied->unread;
+    unapplied->tapped = log->proposed;
+    effects_track_keys(front, unapplied); /* an entry has only whole effects */
+    if (log->committed > reads->tracked_until)
+        replica_reads_wake(front);
+    reads->tracked_until = log->committed;
+}
+
+/* Update `applied_index`, and ask the engine for its offset if it may have applied more since. */
+static void poll_engine(Front *front) {
     ReplicaReads *reads = &front->replica_reads;
     if (reads->engine_offset >= reads->committed_offset)
         reads->applied_index = reads->committed_index;
-    if (index > reads->applied_index && index <= reads->committed_index && !reads->is_polling) {
-        reads->is_polling = true;
+    /* Keep the polled offset until it is reached, because an engine that lags never has the newest. */
+    if (reads->polled_index <= reads->applied_index) {
         reads->polled_index = reads->committed_index;
         reads->polled_offset = reads->committed_offset;
+    }
+    if (reads->applied_index < reads->committed_index && !reads->is_polling) {
+        reads->is_polling = true;
         lane_gather_role(front, shared_lane(front, (Slice){"", 0}));
     }
-    return index <= reads->applied_index;
+}
+
+/* Return whether the engine has the keys of `read` as they are at the entry `index`, or later. It need not
+   have applied the entries that change only other keys. The log in C has no entries about users or slots. */
+static bool has_current_keys(const ReplicaReads *reads, const Request *read, uint64_t index) {
+    if (index <= reads->applied_index)
+        return true;
+    if (index > reads->tracked_until || reads->applied_index < reads->tracked_after)
+        return false;
+    KeyRange ranges[KEY_RANGES_MAX];
+    int ranges_count = find_keys(read->spec, read->args, read->count, ranges);
+    for (int i = 0; i < ranges_count; i++)
+        for (int at = ranges[i].first; at <= ranges[i].last; at += ranges[i].step)
+            if (!uncommitted_is_clean(&reads->unapplied, key_hash(read->args[at].data, read->args[at].size)))
+                return false;
+    return ranges_count > 0;
 }
 
 /* Let the client's next command wait for the entry `index`. Returns false if it has waited long enough. */
@@ -203,7 +246,11 @@ bool replica_read_take(Front *front, Client *client, Request *request) {
                               : find_refusal(front, client, &read);
     if (index < (int64_t)front->replica_reads.slots_index)
         index = (int64_t)front->replica_reads.slots_index;
-    if (refusal == NULL && !has_applied(front, (uint64_t)index)) {
+    if (refusal == NULL) {
+        front->replica_reads.tracks_until_us = turn_us() + TRACK_US;
+        poll_engine(front);
+    }
+    if (refusal == NULL && !has_current_keys(&front->replica_reads, &read, (uint64_t)index)) {
         bool has_timed_out = client->zone.missed_index > front->replica_reads.applied_index;
         if (!has_timed_out && maybe_wait(front, client, (uint64_t)index))
             return false;

@@ -294,10 +294,15 @@ static void read_peer(Log *log, Peer *peer) {
         log->stops = CLOSED;
 }
 
+/* Return whether a router's read waits for committed entries that Python has not fetched. */
+static bool has_awaited_commits(const DataThread *thread) {
+    const Log *log = &thread->log;
+    return log->runs && log_has_commits(log) && thread->front.replica_reads.wanted_index > log->fetched;
+}
+
 bool thread_log_needs_fetch(const DataThread *thread, int64_t now_us) {
     const Log *log = &thread->log;
-    bool is_awaited = thread->front.replica_reads.wanted_index > log->fetched;
-    bool has_commits = log_has_commits(log) && (is_awaited || now_us >= log_feed_due_us(log));
+    bool has_commits = has_awaited_commits(thread) || (log_has_commits(log) && now_us >= log_feed_due_us(log));
     size_t records = log->durable > 0 ? buffer_size(&log->records) : 0;
     return log->runs && (log->stops != NULL || log->is_stuck || log->committed_offset >= thread->wanted || has_commits ||
                          buffer_size(&log->passed) > 0 ||
@@ -394,6 +399,8 @@ static void take_events(DataThread *thread, const struct pollfd *watched) {
     for (int i = 0; log->runs && i < log->peers_count; i++)
         if (log->peers[i].wire.socket == watched[PEERS + i].fd && watched[PEERS + i].revents & ~POLLOUT)
             read_peer(log, &log->peers[i]);
+    if (log->runs && !log->leads)
+        replica_reads_follow_log(&thread->front, log);
     int count = sys()->epoll_wait(thread->epoll, events, EVENTS_MAX, 0);
     for (int i = 0; i < count; i++) {
         Client *client = client_find(&thread->front, events[i].data.u64);
@@ -437,7 +444,7 @@ static void end_turn(DataThread *thread) {
     write_lanes(thread);
     if (order_advance(front))
         thread_wake(thread);
-    if (needs_python(thread) || proxy_needs_python(&thread->proxy, front))
+    if (needs_python(thread) || has_awaited_commits(thread) || proxy_needs_python(&thread->proxy, front))
         wake_python(thread);
     if (proxy_has_work(&thread->proxy, front))
         thread_wake(thread);

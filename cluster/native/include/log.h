@@ -65,6 +65,7 @@ typedef struct {
     int64_t fetched_us;
     int64_t appended_us; /* when a follower last received an entry */
     bool has_clients;
+    Buffer *followed_effects; /* a follower appends the effects of each new entry to it, unless it is NULL */
     uint64_t bytes_sent, bytes_received; /* since the last fetch */
     Buffer passed; /* messages for Python, each as peer number, size, bytes */
     /* WAL records that Python has not fetched. The first `durable` bytes are durable, and the bytes from there to

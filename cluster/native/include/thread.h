@@ -91,6 +91,11 @@ int thread_release_disk(DataThread *thread); /* see `disk_release` */
 void thread_turn_log(DataThread *thread, int64_t now_us);
 bool thread_log_needs_fetch(const DataThread *thread, int64_t now_us); /* whether Python should fetch the log's progress */
 
+/* -- replica_reads.c and effects.c, on a follower -- */
+/* Track the keys that the log's new entries change, while routers read here. Call this after `log_receive`. */
+void replica_reads_follow_log(Front *front, Log *log);
+void effects_track_keys(Front *front, Uncommitted *changes); /* takes the whole effects in `changes->unread` */
+
 /* -- acceptor.c; call these with the lock held -- */
 Client *acceptor_admit(DataThread *thread, Wire wire, Slice address); /* returns NULL if Python must decide */
 bool acceptor_maybe_close(DataThread *thread, Client *client); /* closes and frees it if it has left and has no session */

@@ -3,9 +3,9 @@
 
    A *position* is a committed index of a shard's log. Each node tells a router its position ahead of all
    data that it sends (multiplex.h), and a primary *confirms* its position on request. The router sends a read
-   with the highest position that it knows, and the replica runs the read once it has applied that entry.
-   A confirmation covers the reads that arrived before its request. One that is a *read lease* also covers
-   later ones, for a limited time (cluster/node/read_leases.py).
+   with the highest position that it knows, and the replica runs the read once its keys are current as of that
+   entry. A confirmation covers the reads that arrived before its request. One that is a *read lease* also
+   covers later ones, for a limited time (cluster/node/read_leases.py).
 
    A *run* is a client's reads that are in flight together, of which some are at replicas. Nothing else of the
    client is in flight meanwhile. If any of them fails, all that are undelivered return to the client's input,
@@ -15,6 +15,7 @@
 
 #include "multiplex.h"
 #include "sharding.h"
+#include "uncommitted.h"
 
 enum {
     ZONE_NODES_MAX = 1024,          /* C has no table for the nodes with higher numbers */
@@ -96,9 +97,14 @@ typedef struct {
     bool has_granted_lease;     /* since Python has last reset this */
     /* On a replica. An index counts as applied once the engine has reported the offset at which it ends. */
     uint64_t committed_index, committed_offset; /* what Python has applied; 0 unless the node serves reads */
-    uint64_t polled_index, polled_offset;       /* their values when ROLE was sent */
+    uint64_t polled_index, polled_offset;       /* earlier values of them, which ROLE is sent to check */
     bool is_polling;
     uint64_t engine_offset, applied_index;
+    /* `unapplied` has the keys that the entries after `tracked_after` change, at least up to the committed
+       entry `tracked_until`. Its `committed` is `engine_offset`. */
+    Uncommitted unapplied;
+    uint64_t tracked_after, tracked_until; /* `tracked_until` is 0 if no entry is tracked */
+    int64_t tracks_until_us;
     uint64_t wanted_index;  /* the highest for which a read waits */
     uint32_t slots_version; /* changes with the served slots */
     uint64_t slots_index;   /* once it is applied, the engine has the keys of all those slots */
