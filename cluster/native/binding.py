@@ -361,22 +361,24 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     @locked
     def take_state(self, number: int) -> ClientState | None:
         """Remove and return the open transaction, the watched keys and the lane with the settings of a client
-        that was handed off, or its returned commands. Returns None if it has none of these.
+        that was handed off, and its returned commands. Returns None if it has none of these.
 
         If the lane cannot be passed on, the client is reported by `take_settings_lost`.
         """
         client = self._clients[number]
         transaction, lane = client.transaction, client.dedicated
         queued = list(parse_all(contents(transaction.commands))) if transaction.is_open else None
-        if size_of(client.sharded.returned):  # an open transaction belongs to a returned EXEC
-            words = list(parse_all(take(client.sharded.returned)))
-            lib.transaction_clear(client)
-            return ClientState(
-                queued, frozenset(), False, returned=[*map(ReturnedCommand, words[::2], words[1::2])]
-            )
-        if not (transaction.is_open or lib.is_watching(client) or client.has_settings):
+        has_state = transaction.is_open or lib.is_watching(client) or client.has_settings
+        if not (has_state or size_of(client.sharded.returned)):
             return None
-        state = ClientState(queued, _watched_keys(client), client.watch.is_lost)
+        words = list(parse_all(take(client.sharded.returned)))
+        state = ClientState(
+            queued,
+            _watched_keys(client),
+            client.watch.is_lost,
+            returned=[*map(ReturnedCommand, words[::2], words[1::2])],
+            watch_upstream=client.sharded.watch_upstream,
+        )
         if lane and (state.watched or lane.has_settings):
             is_usable = lane.state == lib.LANE_READY and not (lane.has_failed or size_of(lane.out))
             if is_usable and (lane.has_settings or lib.lane_is_idle(lane)):

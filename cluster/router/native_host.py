@@ -8,10 +8,9 @@ from azimuth.cluster.front.clients.memory_budget import MemoryBudget
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.native_core import ClientState
 from azimuth.cluster.front.protocol.command_table import CommandTable
-from azimuth.cluster.front.session.native_state import restore_session
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router.host import RouterHost
-from azimuth.cluster.router.returned_commands import resume
+from azimuth.cluster.router.returned_commands import restore_state, resume
 
 HOLDS_SHARED_STATE = True
 
@@ -34,4 +33,4 @@ class RouterNativeHost:
         if state.returned:
             call_for(session, resume, session, state, self._table())
         else:
-            restore_session(session, state, None)
+            restore_state(session, state)

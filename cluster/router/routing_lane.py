@@ -459,6 +459,14 @@ class RoutingLane(ClientLane):
     def _null(self) -> bytes:
         return b"_\r\n" if self._session.protocol == 3 else b"*-1\r\n"
 
+    def take_over_watch(self, upstream_id: int) -> None:
+        """Record that C has sent the client's WATCH on the upstream with this id."""
+        upstreams = {link: link.lane.connection.upstream for link in self._links.values()}
+        self._watching = next(
+            (link for link, one in upstreams.items() if one is not None and one.number == upstream_id), None
+        )
+        self._is_watch_lost = self._watching is None
+
     def _unwatch(self) -> None:
         if self._watching is not None:
             self._send_and_discard(self._watching, _UNWATCH)

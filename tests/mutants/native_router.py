@@ -103,6 +103,27 @@ MUTANTS = (
         test="tests/router/test_abandoned_commands.py",
     ),
     Mutant(
+        why="a transaction runs on a new connection, which does not watch its keys",
+        file=SHARDING,
+        old="upstream->client->watch.is_lost = is_watching(upstream->client);",
+        new="(void)0;",
+        test=ROUTING_TESTS + "test_watch_is_lost_with_its_connection_although_another_one_replaces_it",
+    ),
+    Mutant(
+        why="a watched transaction runs at the shard to which its key has moved",
+        file=SHARDING,
+        old=" || !continues_watch(front, client, slot) || ",
+        new=" || ",
+        test=ROUTING_TESTS + "test_transaction_returns_null_after_its_watched_key_has_moved",
+    ),
+    Mutant(
+        why="a redirected blocking command gets its whole timeout again",
+        file=SHARDING,
+        old="client->blocking.is_requeued = client->blocking.size > 0;",
+        new="",
+        test=ROUTING_TESTS + "test_redirected_blocking_command_gets_only_the_time_that_it_has_left",
+    ),
+    Mutant(
         why="a multiplexed connection stays open without any login",
         file=MULTIPLEXING,
         old="connection.seconds_without_login += 1",

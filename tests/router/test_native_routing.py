@@ -1,6 +1,7 @@
 """Routing by slot in C: it gives the replies of the Python path, and keeps its rules across redirects and
 lost connections."""
 
+import hashlib
 import random
 
 import hiredis
@@ -13,8 +14,10 @@ from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder
 from azimuth.cluster.router.redirects import OVERTAKEN
 from azimuth.cluster.router.returned_commands import Answered, to_dispatch
+from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT
+from tests.native.arrival_cases import read_input
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
 from tests.router.multiplexed_world import MultiplexingRouter
 from tests.router.router_world import (
@@ -77,6 +80,44 @@ def test_native_and_python_routers_send_the_same_bytes(order, mode):
         outputs.append(client.raw)
         assert not is_native or commands_in_c(router) > 60
     assert outputs[0] == outputs[1]
+
+
+def random_watch_commands(rng: random.Random) -> list[tuple]:
+    """Return a few commands that watch, change or pop keys, most of which are in one slot."""
+
+    def key() -> str:
+        return rng.choice(("{a}0", "{a}0", "{a}0", "{a}1", "{a}1", "{b}0"))
+
+    return rng.choice(
+        [
+            *[[("WATCH", key())], transaction(("INCR", key())), [("INCR", key())]] * 3,
+            [("WATCH", key(), key())],
+            [("GET", key())],
+            [("MGET", key(), key())],
+            [("UNWATCH",)],
+            [("BLPOP", key() + "q", 0.01)],
+            [("RPUSH", key() + "q", "x")],
+            transaction(("GET", key()), ("BLPOP", key() + "q", 0)),
+            rng.choice([[("PING",)], [("EXEC",)], [("MULTI",), ("DISCARD",)], transaction(("WATCH", key()))]),
+        ]
+    )
+
+
+@BOTH_ORDERS
+def test_native_and_python_routers_watch_and_block_alike(order):
+    outputs = []
+    for is_native in (True, False):
+        world, rng = unreplicated_world(), random.Random(f"{order}")
+        world.native = is_native  # only the router is created after this
+        router = (MultiplexingRouter if is_native else WorldRouter)(world, pipeline_order=order)
+        clients = [router.client(), router.client()]
+        for _ in range(200):
+            pieces = [random_watch_commands(rng) for _ in range(rng.choice((1, 1, 4)))]
+            rng.choice(clients).pipeline(*(command for piece in pieces for command in piece))
+        outputs.append([client.raw for client in clients])
+        assert not is_native or commands_in_c(router) > 250
+    assert outputs[0] == outputs[1]
+    assert b"+QUEUED\r\n*-1\r\n" in outputs[0][0] and b"+QUEUED\r\n*1\r\n:" in outputs[0][0]
 
 
 @pytest.mark.parametrize(("order", "sent"), [(TOTAL, 1), (SLOT, 3)])
@@ -227,6 +268,199 @@ def test_transaction_that_cannot_be_settled_is_never_sent_again(world, keys, acc
     world.run_until(lambda: client.closed or len(client.replies) == 5)
     expected = (["INDOUBT", 1], False) if accepts_indoubt else ([], True)
     assert ([text_code(reply) or reply for reply in client.replies[3:]], client.closed) == expected
+
+
+@pytest.mark.parametrize("command", [("WATCH",), ("BLPOP", 0)], ids=["WATCH", "BLPOP"])
+def test_write_does_not_wait_for_a_client_that_watches_or_blocks_on_its_key(world, keys, command):
+    a, _ = keys
+    router = MultiplexingRouter(world)
+    observer, writer = connected_client(router, keys), connected_client(router, keys)
+    native_path, before = router.router.native_path, commands_in_c(router)
+    for client, args in ((observer, (command[0], a, *command[1:])), (writer, ("RPUSH", a, "x"))):
+        client.send(*args)
+        read_input(native_path)
+    assert commands_in_c(router) == before + 2  # although Python has not run
+    world.run_until(lambda: observer.replies and writer.replies)
+    if command[0] == "WATCH":
+        assert observer.pipeline(*transaction(("LLEN", a)))[-1] is None
+    else:
+        assert observer.replies == [[a.encode(), b"x"]]
+
+
+def test_pipelined_watches_and_their_transactions_stay_in_c(world, keys):
+    a, b = keys
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client = connected_client(router, keys)
+    commands = [("WATCH", a), ("GET", b), *transaction(("INCR", a)), ("WATCH", b), ("UNWATCH",), ("UNWATCH",)]
+    commands += [("INCR", b), ("WATCH", a), *transaction(("INCR", a))]
+    replies = client.pipeline(*commands)
+    assert (replies[4], replies[-1], commands_in_c(router)) == ([1], [2], len(commands))
+
+
+@pytest.mark.parametrize("command", [("WATCH",), ("BLPOP", 0.01)], ids=["WATCH", "BLPOP"])
+def test_watch_and_blocking_command_are_in_flight_alone(world, keys, command):
+    a, b = keys
+    router = WorldRouter(world, pipeline_order=SLOT)
+    behind, ahead = connected_client(router, keys), connected_client(router, keys)
+    with paused(world, FIRST):
+        behind.send_all(("GET", a), (command[0], b, *command[1:]))
+        ahead.send_all((command[0], a, *command[1:]), ("GET", b))
+        world.run(MOMENT)
+        assert commands_in_c(router) == 2
+    world.run_until(lambda: len(behind.replies) == len(ahead.replies) == 2)
+    assert commands_in_c(router) == 4
+
+
+def test_redirected_watch_guards_its_transaction_at_the_new_shard(world, keys, monkeypatch):
+    a, _ = keys
+    router = WorldRouter(world)
+    client, other = connected_client(router, keys), connected_client(router, keys)
+    monkeypatch.setattr(router.router.native_path.upstreams, "set_slots", lambda *_, **__: None)
+    move(world, a, FIRST, SECOND_SHARD)
+    assert client.pipeline(("WATCH", a), *transaction(("INCR", a))) == [b"OK", b"OK", b"QUEUED", [1]]
+    assert [client.call("WATCH", a), other.call("INCR", a)] == [b"OK", 2]
+    assert client.pipeline(*transaction(("INCR", a)))[-1] is None
+
+
+def test_refused_watch_does_not_fail_a_later_transaction_at_the_same_node(world, keys, monkeypatch):
+    a, _ = keys
+    stays = key_of(world, FIRST, "other")
+    router = WorldRouter(world)
+    client = connected_client(router, keys)
+    monkeypatch.setattr(router.router.native_path.upstreams, "set_slots", lambda *_, **__: None)
+    move(world, a, FIRST, SECOND_SHARD)
+    session = client.session
+    link = router.router.forwarder.open_links(session)[0]
+    assert (link.shard, client.call("WATCH", a), link.lane.closed) == (FIRST, b"OK", True)
+    assert client.pipeline(("UNWATCH",), *transaction(("INCR", stays)))[-1] == [1]
+
+
+@pytest.mark.parametrize("knows_slots", [True, False])
+def test_transaction_returns_null_after_its_watched_key_has_moved(world, keys, knows_slots, monkeypatch):
+    a, _ = keys
+    router = WorldRouter(world)
+    client = connected_client(router, keys)
+    assert (client.call("WATCH", a), commands_in_c(router)) == (b"OK", 1)
+    if not knows_slots:
+        monkeypatch.setattr(router.router.native_path.upstreams, "set_slots", lambda *_, **__: None)
+    move(world, a, FIRST, SECOND_SHARD)
+    world.run(SECOND)
+    assert client.pipeline(*transaction(("INCR", a)), ("GET", a))[-2:] == [None, None]
+
+
+def test_watch_outlasts_a_redirect_for_another_key(world, keys, monkeypatch):
+    a, b = keys
+    router = WorldRouter(world)
+    client, other = connected_client(router, keys), connected_client(router, keys)
+    monkeypatch.setattr(router.router.native_path.upstreams, "set_slots", lambda *_, **__: None)
+    move(world, a, FIRST, SECOND_SHARD)
+    assert client.pipeline(("WATCH", b), ("GET", a), *transaction(("INCR", b)))[-1] == [1]
+    client.pipeline(("WATCH", b), ("GET", a))
+    other.call("INCR", b)
+    assert client.pipeline(*transaction(("INCR", b)))[-1] is None
+
+
+def test_watch_is_lost_with_its_connection_although_another_one_replaces_it(world, keys):
+    a, _ = keys
+    router = WorldRouter(world)
+    client = connected_client(router, keys)
+    assert (client.call("WATCH", a), commands_in_c(router)) == (b"OK", 1)
+    router.router.forwarder.open_links(client.session)[0].lane.leave()
+    assert router.client().call("SET", a, 5) == b"OK"
+    client.session.lanes.dedicated.connect_to_all_shards()
+    world.run(MOMENT)
+    assert client.pipeline(*transaction(("INCR", a)), ("GET", a))[-2:] == [None, b"5"]
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_watched_transaction_at_a_lost_primary_is_never_sent_again(is_committed):
+    world = with_shards(2)
+    a, _ = keys = key_of(world, FIRST), key_of(world, SECOND_SHARD)
+    router = MultiplexingRouter(world)
+    client, primary = connected_client(router, keys), world.primary(FIRST)
+    client.call("WATCH", a)
+    if is_committed:
+        lane = next(lane for lane in router.dialed if lane._to is primary)
+        lane.deliver_reply = lane._session._transport.write = lambda data: None
+    else:
+        world.pause(primary.id)
+    client.send_all(*transaction(("INCR", a)), ("GET", a))
+    world.run(MOMENT)
+    assert commands_in_c(router) == 4
+    world.crash(primary.id)
+    world.run_until(lambda: len(client.replies) == 5)
+    assert client.replies[3:] == ([[1], b"1"] if is_committed else [None, None])
+
+
+def test_watched_transaction_that_the_node_aborts_gets_the_reason_and_does_not_run(world, keys):
+    a, _ = keys
+    aborted = b"-EXECABORT Transaction discarded because of: NOPERM"
+    user = User("app", "~* &* +@all -incr", (hashlib.sha256(b"secret").hexdigest(),))
+    world.primary().node.propose_access(Access(1, {"app": user}))
+    world.run(SECOND)
+    router = WorldRouter(world)
+    client = router.client()
+    client.pipeline(("AUTH", "app", "secret"), ("GET", a))
+    before = commands_in_c(router)
+    client.pipeline(("WATCH", a), *transaction(("SET", a, 1), ("INCR", a)))
+    assert (aborted in client.raw, commands_in_c(router) - before, client.call("GET", a)) == (True, 5, None)
+
+
+def test_redirected_blocking_command_gets_only_the_time_that_it_has_left(world, keys):
+    a, _ = keys
+    router = WorldRouter(world)
+    client, began_us = connected_client(router, keys), world.now
+    client.send("BLPOP", a, 5)
+    world.run(SECOND)
+    assert commands_in_c(router) == 1
+    move(world, a, FIRST, SECOND_SHARD)
+    assert not client.replies
+    world.run_until(lambda: client.replies == [None])
+    assert (world.now - began_us + MOMENT) // (SECOND // 5) == 25
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+def test_blocking_pop_at_a_lost_primary_takes_one_element(is_committed):
+    world = with_shards(2)
+    a, _ = keys = key_of(world, FIRST), key_of(world, SECOND_SHARD)
+    router = MultiplexingRouter(world)
+    client, primary = connected_client(router, keys), world.primary(FIRST)
+    client.call("RPUSH", a, "x", "y")
+    before = commands_in_c(router)
+    if is_committed:
+        lane = next(lane for lane in router.dialed if lane._to is primary)
+        lane.deliver_reply = lane._session._transport.write = lambda data: None
+    else:
+        world.pause(primary.id)
+    client.send_all(("BLPOP", a, 0), ("LLEN", a))
+    world.run(MOMENT)
+    assert commands_in_c(router) == before + 1
+    world.crash(primary.id)
+    world.run_until(lambda: len(client.replies) == 3)
+    assert client.replies[1:] == [[a.encode(), b"x"], 1]
+
+
+def test_blocked_client_that_disconnects_takes_no_element(world, keys):
+    a, b = keys
+    router = MultiplexingRouter(world)
+    client, other = connected_client(router, keys), connected_client(router, keys)
+    client.send_all(("BLPOP", a, 0), ("INCR", b))
+    world.run(MOMENT)
+    assert b"flags=b" in other.call("CLIENT", "LIST")
+    client.hang_up()
+    assert other.pipeline(("RPUSH", a, "x"), ("LLEN", a), ("GET", b)) == [1, 1, None]
+
+
+def test_blocked_client_is_killed_without_a_reply(world, keys):
+    a, _ = keys
+    router = MultiplexingRouter(world)
+    client, other = connected_client(router, keys), connected_client(router, keys)
+    client_id = client.call("CLIENT", "ID")
+    client.send("BLPOP", a, 0)
+    world.run(MOMENT)
+    assert client.session.native.status.blocked and other.call("CLIENT", "KILL", "ID", client_id) == 1
+    world.run_until(lambda: client.closed)
+    assert (client.replies, other.pipeline(("RPUSH", a, "x"), ("LLEN", a))) == ([client_id], [1, 1])
 
 
 def test_redirected_write_is_dropped_if_its_client_has_gone(world, keys, monkeypatch):

@@ -168,7 +168,9 @@ class ClientState(NamedTuple):
     engine_client: int = 0
     unanswered: int = 0  # ROLE commands on that lane
     unread: bytes = b""  # its push messages that were not sent to the client, and an incomplete reply
-    returned: Sequence[ReturnedCommand] = ()  # they precede the client's unread input
+    # They precede the client's unread input. If there is a transaction, this is only its EXEC.
+    returned: Sequence[ReturnedCommand] = ()
+    watch_upstream: int = 0  # at a router with shards: the id of the upstream that has carried the WATCH
 
 
 class LostReplies(NamedTuple):

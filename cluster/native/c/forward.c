@@ -192,16 +192,23 @@ static HandoffReason forward_unwatch(Front *front, Client *client, const Request
     return REASON_NONE;
 }
 
-static HandoffReason forward_blocking(Front *front, Client *client, const Request *request) {
+HandoffReason forward_begin_blocking(Client *client, const Request *request, Reply *reply) {
     if (client->ended || client->lost)
         return REASON_CLOSED; /* nobody would receive the element */
     if (!request->writes && find_word(request->args, request->count, 1, "$") > 0)
         return REASON_ARGUMENTS; /* Python replaces it with an ID, so that the command can be sent again */
-    Reply reply = {.kind = REPLY_BLOCKING, .client = client, .writes = true};
-    reply.request = request->writes ? REQUEST_WRITE : REQUEST_READ;
-    submit(front, &reply, request->bytes);
+    *reply = (Reply){.kind = REPLY_BLOCKING, .client = client, .writes = true};
+    reply->request = request->writes ? REQUEST_WRITE : REQUEST_READ;
     client->blocking = (Blocking){.size = request->bytes.size, .slot = NO_SLOT, .waits = true, .since_us = now_us()};
     return REASON_NONE;
+}
+
+static HandoffReason forward_blocking(Front *front, Client *client, const Request *request) {
+    Reply reply;
+    HandoffReason reason = forward_begin_blocking(client, request, &reply);
+    if (reason == REASON_NONE)
+        submit(front, &reply, request->bytes);
+    return reason;
 }
 
 /* Return whether the request has the text of a script that Python has not seen, and record it as seen. Python caches
@@ -253,10 +260,13 @@ static void pop_reply(Lane *lane) {
 }
 
 /* Finish the record without a reply, because its command is in the client's input again. */
-static void take_back(Front *front, Reply *reply) {
+static void take_back(Front *front, const Upstream *upstream, Reply *reply) {
     reply->client->record.commands--;
     front->commands--;
-    reply_drop(front, reply);
+    if (upstream->kind == UPSTREAM_SHARD) /* it is a blocking command, so no other is in flight */
+        sharding_forget_commands(front, reply->client);
+    else
+        reply_drop(front, reply);
 }
 
 /* Handle a reply that only the leader's front can send. A former leader has returned the commands in flight without
@@ -267,7 +277,7 @@ static void on_special_reply(Front *front, Upstream *upstream, Reply *reply, Sli
     if (is_returned && reply->kind == REPLY_BLOCKING && !reply->is_done) {
         upstream->client->blocking.size = 0; /* keeps the command in the input */
         upstream->client->blocking.is_requeued = true;
-        take_back(front, reply);
+        take_back(front, upstream, reply);
         pop_reply(lane);
         client_hand_off(front, upstream->client, REASON_UNBLOCKED);
     } else if (is_returned) {
@@ -309,6 +319,17 @@ static void take_push(Front *front, Upstream *upstream, const Reply *reply, Slic
     upstream_note(front, upstream);
 }
 
+/* Pass the reply `text` to sharding.c. An EXECABORT gets its reason first, which is in one of the skipped replies. */
+static void add_shards_reply(Front *front, Upstream *upstream, const Reply *reply, Slice text) {
+    Buffer aborted = {0};
+    if (reply->kind == REPLY_EXEC && starts_with(text, "-EXECABORT ")) {
+        append_slice(&aborted, reply_translate(front, &upstream->lane, reply, &aborted));
+        text = buffer_slice(&aborted);
+    }
+    sharding_add_reply(front, upstream, text);
+    buffer_free(&aborted);
+}
+
 static void take_replies(Front *front, Upstream *upstream) {
     Lane *lane = &upstream->lane;
     while (lane->replies.left < lane->replies.queued) {
@@ -336,7 +357,7 @@ static void take_replies(Front *front, Upstream *upstream) {
         zone_count(front, upstream->leader, reply->request == REQUEST_READ && text.data[0] != '-', 0);
         bool is_removed = false;
         if (!reply->is_done && upstream->kind == UPSTREAM_SHARD)
-            sharding_add_reply(front, upstream, text);
+            add_shards_reply(front, upstream, reply, text);
         else if (!reply->is_done)
             is_removed = reply_deliver(front, lane, reply);
         buffer_take(&lane->received, is_removed ? 0 : reply->size);
@@ -398,7 +419,7 @@ static void repeat_commands(Front *front, Upstream *upstream) {
     client->input = *commands;
     *commands = input;
     for (uint64_t number = lane->replies.left; number < lane->replies.queued; number++)
-        take_back(front, reply_at(lane, number));
+        take_back(front, upstream, reply_at(lane, number));
 }
 
 void forward_suspend(Upstream *upstream) {

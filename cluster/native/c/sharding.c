@@ -1,6 +1,8 @@
 #include "forward.h"
 #include "system.h"
 
+static const char OK[] = "+OK\r\n";
+
 /* -- splitting ----------------------------------------------------------------------------------------- */
 
 static SplitPart *parts_in(const Shards *shards) { return (SplitPart *)shards->parts.data; }
@@ -81,34 +83,56 @@ static bool connect_to_owner(Front *front, Client *client, int slot) {
            (opening_maybe_send(front, client, slot) && may_send_to(front, client, shard));
 }
 
+/* Return whether a WATCH or a transaction for `slot` would go to the upstream that watches the client's keys.
+   Also returns true if no keys are watched. */
+static bool continues_watch(const Front *front, const Client *client, int slot) {
+    if (!is_watching(client))
+        return true;
+    const Upstream *upstream = upstream_at(client, UPSTREAM_SHARD + front->shards.owners[slot]);
+    return slot == client->sharded.watch_slot && upstream != NULL &&
+           upstream->id == client->sharded.watch_upstream;
+}
+
+static bool is_about_watch(CommandKind kind) { return kind == KIND_WATCH || kind == KIND_UNWATCH; }
+
 /* Return why the request cannot begin, continue or end a transaction in C, or REASON_NONE. */
 static HandoffReason check_in_transaction(const Client *client, const Request *request) {
     CommandKind kind = request->spec->kind;
-    if (!client->transaction.is_open) /* Python can have many transactions in flight */
-        return client->inflight == 0 ? REASON_NONE : REASON_COMMAND;
+    bool is_watched = is_watching(client) || client->sharded.last_kind == KIND_WATCH;
+    if (!client->transaction
+             .is_open) /* Python can have many transactions in flight, unless they are watched */
+        return client->inflight == 0 || is_watched ? REASON_NONE : REASON_COMMAND;
+    if (client->inflight > 0 && is_about_watch(kind))
+        return REASON_NONE; /* it follows the EXEC, and is checked again after that has a reply */
     if (kind == KIND_DATA && request->spec->rule == RULE_SCRIPT)
         return REASON_SCRIPT;
     return kind == KIND_EXEC || (kind == KIND_DATA && request->slot >= 0) ? REASON_NONE : REASON_COMMAND;
 }
 
 HandoffReason sharding_check(const Front *front, const Client *client, const Request *request) {
-    if (client->transaction.is_open || request->spec->kind == KIND_MULTI)
+    CommandKind kind = request->spec->kind;
+    if (client->transaction.is_open || kind == KIND_MULTI)
         return check_in_transaction(client, request);
-    if (request->spec->kind != KIND_DATA || request->blocks || request->slot == NO_SLOT)
+    if (kind == KIND_UNWATCH && !is_watching(client))
+        return REASON_NONE;
+    int slot = kind == KIND_UNWATCH ? client->sharded.watch_slot : request->slot;
+    if (slot == NO_SLOT)
         return REASON_COMMAND;
+    if (is_about_watch(kind) && !continues_watch(front, client, slot))
+        return REASON_SLOT;
     if (request->spec->rule == RULE_SCRIPT)
         return REASON_SCRIPT; /* Python loads a script into the shards that lack it */
     if (!client->forwards || forward_is_paused(front))
         return REASON_CONNECTING;
-    if (request->slot == SEVERAL_SLOTS) /* its shards are checked when it is split */
+    if (slot == SEVERAL_SLOTS) /* its shards are checked when it is split */
         return REASON_NONE;
-    return may_send_to(front, client, front->shards.owners[request->slot]) ? REASON_NONE : REASON_CONNECTING;
+    return may_send_to(front, client, front->shards.owners[slot]) ? REASON_NONE : REASON_CONNECTING;
 }
 
 bool sharding_must_wait(const Front *front, const Client *client, const Request *request) {
     const ShardedClient *sharded = &client->sharded;
-    if (client->transaction.is_open) /* its EXEC is in flight */
-        return true;
+    if (request->spec->kind != KIND_DATA || request->blocks || sharded->last_kind != KIND_DATA)
+        return true;                             /* one of the two commands runs alone */
     if (sharded->layout != front->shards.layout) /* its slot may have commands in flight at another shard */
         return true;
     if (buffer_size(&sharded->parts) >= PARTS_IN_FLIGHT_MAX * sizeof(uint16_t))
@@ -122,6 +146,10 @@ bool sharding_must_wait(const Front *front, const Client *client, const Request 
         return !client_may_send_read(front, client);
     /* Python repeats a split read as a whole, which must then not see a later write. */
     return sharded->split > 0 || forward_has_unnumbered(sharded->links[shard].upstream);
+}
+
+static Upstream *upstream_to_owner(const Front *front, const Client *client, int slot) {
+    return client->sharded.links[front->shards.owners[slot]].upstream;
 }
 
 static void send_to_owner(Front *front, int slot, Reply *reply, Slice commands) {
@@ -148,6 +176,35 @@ static void send_part(Front *front, Client *client, int slot, bool writes, Slice
     send_to_owner(front, slot, &reply, command);
 }
 
+/* Send WATCH or UNWATCH. Python sends it again if its reply is lost, because no later command has been sent.
+ */
+static HandoffReason send_about_watch(Front *front, Client *client, const Request *request) {
+    ShardedClient *sharded = &client->sharded;
+    Reply reply = {
+        .kind = REPLY_UNWATCH, .client = client, .is_repeatable = true, .request = REQUEST_REPEATABLE};
+    if (request->spec->kind == KIND_UNWATCH) {
+        transaction_clear(client);
+    } else if (buffer_size(&client->watch.commands) + request->bytes.size > WATCH_BYTES_MAX) {
+        return REASON_SIZE;
+    } else {
+        reply.kind = REPLY_WATCH;
+        sharded->watch_slot = request->slot;
+        sharded->watch_upstream = upstream_to_owner(front, client, request->slot)->id;
+    }
+    send_to_owner(front, sharded->watch_slot, &reply, request->bytes);
+    return REASON_NONE;
+}
+
+static HandoffReason send_blocking(Front *front, Client *client, const Request *request) {
+    Reply reply;
+    HandoffReason reason = forward_begin_blocking(client, request, &reply);
+    if (reason == REASON_NONE) {
+        send_to_owner(front, request->slot, &reply, request->bytes);
+        client->lane = &upstream_to_owner(front, client, request->slot)->lane;
+    }
+    return reason;
+}
+
 /* Return the slot of all commands in the client's transaction, or NO_SLOT if there is no such slot. */
 static int transaction_slot(Front *front, const Client *client) {
     int slot = NO_SLOT;
@@ -166,7 +223,7 @@ static int transaction_slot(Front *front, const Client *client) {
 /* Send the client's transaction, and return true, if C can reach its shard. */
 static bool maybe_send_transaction(Front *front, Client *client) {
     int slot = client->forwards && !forward_is_paused(front) ? transaction_slot(front, client) : NO_SLOT;
-    if (slot == NO_SLOT || !connect_to_owner(front, client, slot))
+    if (slot == NO_SLOT || !continues_watch(front, client, slot) || !connect_to_owner(front, client, slot))
         return false;
     send_acknowledgements(front, client, &client->transaction.owed);
     Reply reply = forward_encode_transaction(front, client);
@@ -200,21 +257,38 @@ static uint32_t send_parts(Front *front, Client *client, const Request *request)
     return parts;
 }
 
+/* Send the request, or the transaction that it executes, and set the parts and keys in its `record`. Returns
+   why C cannot send it instead, and otherwise REASON_NONE. */
+static HandoffReason send_request(Front *front, Client *client, const Request *request,
+                                  RoutedCommand *record) {
+    if (client->transaction.is_open)
+        return maybe_send_transaction(front, client) ? REASON_NONE : REASON_CONNECTING;
+    if (is_about_watch(request->spec->kind))
+        return send_about_watch(front, client, request);
+    if (request->blocks)
+        return send_blocking(front, client, request);
+    if (request->slot != SEVERAL_SLOTS) {
+        send_part(front, client, request->slot, request->writes, request->bytes);
+        return REASON_NONE;
+    }
+    record->parts = send_parts(front, client, request);
+    record->keys = (uint32_t)request->count - 1;
+    return record->parts > 0 ? REASON_NONE : REASON_CONNECTING;
+}
+
 HandoffReason sharding_dispatch(Front *front, Client *client, const Request *request) {
     ShardedClient *sharded = &client->sharded;
     RoutedCommand record = {.size = (uint32_t)request->bytes.size, .parts = 1};
     if (is_queued_only(client, request))
         return transaction_dispatch(front, client, request);
-    if (client->transaction.is_open) {
-        if (!maybe_send_transaction(front, client))
-            return REASON_CONNECTING;
-    } else if (request->slot != SEVERAL_SLOTS) {
-        send_part(front, client, request->slot, request->writes, request->bytes);
-    } else if ((record.parts = send_parts(front, client, request)) == 0) {
-        return REASON_CONNECTING;
-    } else {
-        record.keys = (uint32_t)request->count - 1;
+    if (request->spec->kind == KIND_UNWATCH && !is_watching(client)) {
+        client_send(front, client, OK, strlen(OK));
+        return REASON_NONE;
     }
+    HandoffReason reason = send_request(front, client, request, &record);
+    if (reason != REASON_NONE)
+        return reason;
+    sharded->last_kind = request->spec->kind;
     append_slice(&sharded->commands, request->bytes);
     buffer_append(&sharded->records, &record, sizeof record);
     sharded->split += record.keys > 0;
@@ -281,6 +355,10 @@ static bool find_replies(Front *front, const ShardedClient *sharded) {
 static bool has_final_reply(const Front *front, const ShardedClient *sharded) {
     const Slice *replies = part_replies(&front->shards);
     uint32_t parts = oldest_command(sharded).parts;
+    if (is_about_watch(sharded->last_kind)) /* only NOPERM leaves the next transaction as it is */
+        return starts_with(replies[0], OK) || starts_with(replies[0], "-NOPERM ");
+    if (sharded->last_kind == KIND_EXEC && starts_with(replies[0], "-EXECABORT "))
+        return false;
     if (oldest_command(sharded).keys == 0)
         return !may_be_refusal(replies[0]);
     for (uint32_t part = 0; part < parts; part++)
@@ -313,6 +391,10 @@ static void take_oldest(Front *front, ShardedClient *sharded, Buffer *out) {
 static void return_commands(Front *front, Client *client) {
     ShardedClient *sharded = &client->sharded;
     Buffer *returned = &sharded->returned;
+    Upstream *watching = is_about_watch(sharded->last_kind) ? link_of_part(sharded, 0)->upstream : NULL;
+    if (watching != NULL && !watching->has_ended) /* a node remembers a refused WATCH */
+        upstream_end(front, watching);
+    client->blocking.is_requeued = client->blocking.size > 0;
     while (client->inflight > 0) {
         RoutedCommand command = oldest_command(sharded);
         Buffer reply = {0};
@@ -326,8 +408,7 @@ static void return_commands(Front *front, Client *client) {
     }
 }
 
-/* End the commands in flight without a reply. */
-static void forget_commands(Front *front, Client *client) {
+void sharding_forget_commands(Front *front, Client *client) {
     ShardedClient *sharded = &client->sharded;
     for (ShardLink *link = sharded->links; link < sharded->links + sharded->links_count; link++)
         buffer_clear(&link->replies);
@@ -352,31 +433,32 @@ static void return_run(Front *front, Client *client) {
     zone_on_run_returned(client);
     if (client->ended && forward_has_waited(client))
         buffer_clear(&client->input);
-    forget_commands(front, client);
+    sharding_forget_commands(front, client);
 }
 
 void sharding_deliver(Front *front, Client *client) {
     ShardedClient *sharded = &client->sharded;
     uint64_t answered = client->answered;
     while (buffer_size(&sharded->records) > 0 && find_replies(front, sharded)) {
-        bool is_aborted =
-            client->transaction.is_open && starts_with(part_replies(&front->shards)[0], "-EXECABORT ");
         if (client->zone.is_in_run && !has_final_reply(front, sharded)) {
             client->zone.has_run_failed = true;
             if (sharded->unanswered == 0)
                 return_run(front, client);
             return;
         }
-        if (is_aborted || !has_final_reply(front, sharded)) {
+        if (!has_final_reply(front, sharded)) {
             stop_sending(front, client);
             if (sharded->unanswered == 0)
                 return_commands(front, client);
             break;
         }
+        if (sharded->last_kind == KIND_WATCH && starts_with(part_replies(&front->shards)[0], OK))
+            append_slice(&client->watch.commands, buffer_slice(&sharded->commands));
+        else if (sharded->last_kind == KIND_EXEC)
+            transaction_clear(client);
         size_t before = buffer_size(&client->out);
         take_oldest(front, sharded, client->must_close ? NULL : &client->out);
         client_adapt_window(front, client, buffer_size(&client->out) - before);
-        transaction_clear(client);
         client_answer(front, client, "", 0);
     }
     if (client->answered > answered && client->progress_us != 0)
@@ -399,6 +481,8 @@ Upstream **sharding_add_link(Client *client, uint32_t shard) {
 void sharding_on_lost(Front *front, Upstream *upstream) {
     const Lane *lane = &upstream->lane;
     zone_on_lost(upstream);
+    if (upstream->id == upstream->client->sharded.watch_upstream)
+        upstream->client->watch.is_lost = is_watching(upstream->client);
     for (uint64_t number = lane->replies.left; number < lane->replies.queued; number++)
         if (!reply_at(lane, number)->is_done)
             sharding_add_reply(front, upstream, (Slice){"", 0});
@@ -418,7 +502,7 @@ void sharding_drop_commands(Front *front, Client *client) {
     }
     transaction_clear(client);
     client->must_close = true;
-    forget_commands(front, client);
+    sharding_forget_commands(front, client);
 }
 
 void sharding_free_scratch(Shards *shards) {

@@ -44,6 +44,9 @@ bool forward_has_unnumbered(const Upstream *upstream); /* whether the newest com
 void forward_send(Front *front, Upstream *upstream, Reply *reply, Slice commands);
 /* Put the client's transaction into `front->translated`, with MULTI and EXEC, and return its record. */
 Reply forward_encode_transaction(Front *front, Client *client);
+/* Describe a blocking command in `reply`, and record that the client is blocked. The caller must then send the command.
+   Returns why C cannot send it instead, and otherwise REASON_NONE. */
+HandoffReason forward_begin_blocking(Client *client, const Request *request, Reply *reply);
 HandoffReason forward_dispatch(Front *front, Client *client, const Request *request);
 void forward_on_replies(Front *front, Upstream *upstream);
 bool forward_may_repeat(const Upstream *upstream); /* whether `forward_on_lost` would put them back */
@@ -75,6 +78,7 @@ void sharding_add_reply(Front *front, Upstream *upstream, Slice reply);
 void sharding_deliver(Front *front, Client *client);           /* delivers the replies that are next in order */
 void sharding_on_lost(Front *front, Upstream *upstream);       /* gives up the parts in flight on the upstream */
 Upstream **sharding_add_link(Client *client, uint32_t shard);  /* returns where the upstream to `shard` is stored */
+void sharding_forget_commands(Front *front, Client *client);   /* ends the commands in flight without a reply */
 void sharding_drop_commands(Front *front, Client *client);     /* ends the commands in flight of a closing client */
 void sharding_free_client(Client *client);
 bool may_be_refusal(Slice reply); /* whether a part's reply is lost, or may show that the part was not executed */

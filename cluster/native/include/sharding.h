@@ -6,7 +6,9 @@
    part for each shard, and puts the replies into the client's order. Only a node's native path accepts such a
    part. After its Python path has answered CROSSSLOT, or if a node is too old, there is a part for each slot.
 
-   A transaction for one slot is sent while nothing else is in flight, and stays open until it has a reply.
+   WATCH, UNWATCH, a blocking command and a transaction for one slot are in flight alone. The transaction
+   stays open until it has a reply. Keys count as watched once the primary has confirmed their WATCH, and
+   their transaction is sent only on the same upstream.
 
    It never sends a command again. After a redirect or a lost reply it waits until no part is unanswered, and
    then returns all undelivered commands to Python, with their replies (cluster/router/returned_commands.py).
@@ -14,7 +16,7 @@
 
 #pragma once
 
-#include "bytes.h"
+#include "commands.h"
 
 enum {
     ROUTED_SHARDS_MAX = 510, /* C knows the shards by indexes below this; Python serves any others */
@@ -48,6 +50,10 @@ typedef struct {
     uint16_t last_shard; /* of the newest part */
     uint64_t layout;     /* the value of `Shards.layout` when the commands were sent */
     Buffer returned;     /* for Python: each command and its reply, as RESP bulk strings */
+
+    CommandKind last_kind;   /* of the newest command */
+    int watch_slot;          /* of the newest WATCH */
+    uint64_t watch_upstream; /* the id of the upstream that has carried that WATCH */
 } ShardedClient;
 
 typedef struct {
