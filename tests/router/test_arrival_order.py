@@ -7,6 +7,7 @@ from azimuth.cluster.front.engine.arrival_order import OTHER_SHARD_US
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.subscriber import Subscriber
 from tests.native.arrival_cases import CASES, Step, read_input
 from tests.router.forwarders import PATHS, Forwarding
 from tests.router.multiplexed_world import MultiplexingRouter
@@ -73,6 +74,35 @@ def test_later_command_does_not_overtake_a_delayed_one(cluster, is_new):
             assert [client.replies for client in clients] == [step.replies for step in steps], name
             for client in clients:
                 client.hang_up()
+
+
+def test_only_a_message_for_its_channel_waits_for_a_subscription(cluster, monkeypatch):
+    steps = [
+        Step("SUBSCRIBE c", []),
+        Step("PUBLISH c m", []),
+        Step("PUBLISH other m", [0]),
+        Step("SET c v; GET c", [b"OK", b"v"]),  # a key with the channel's name
+        Step("WATCH k; MULTI; INCR k; EXEC", [b"OK", b"OK", b"QUEUED", [1]]),
+        Step("RPUSH q a; BLPOP q 0", [1, [b"q", b"a"]]),
+    ]
+    clients = connect(cluster, len(steps), is_new=True)
+    for client in clients[1:]:
+        client.call("PUBLISH", "other", "m")
+        client.replies.clear()
+    execute, postponed = Subscriber.execute, []
+
+    def postpone_at_primary(subscriber, *args):
+        if subscriber._client.farewell:
+            postponed.append((subscriber, *args))
+        else:
+            execute(subscriber, *args)
+
+    monkeypatch.setattr(Subscriber, "execute", postpone_at_primary)
+    send_at_once(cluster, clients, steps)
+    assert [client.replies for client in clients] == [step.replies for step in steps]
+    [subscription] = postponed
+    execute(*subscription)
+    cluster.world.run_until(lambda: clients[0].replies == CASES["SUBSCRIBE"][0].replies)
 
 
 def test_first_watch_sees_a_write_that_arrives_after_it(cluster):
