@@ -26,6 +26,15 @@ def test_primary_gives_the_replies_of_one_valkey(make_cluster, monkeypatch, nati
         check_over_sockets(partial(Connection, cluster.address(cluster.primary())), steps)
 
 
+def test_follower_gives_the_replies_of_one_valkey_to_reads_of_new_entries(make_cluster, monkeypatch):
+    monkeypatch.setenv("AZIMUTH_NATIVE", "1")
+    cluster = make_cluster(plain=True)
+    follower = next(node.id for node in cluster.launcher.topology.nodes if node.id != cluster.primary())
+    for name, steps in CASES.items():
+        if "XREAD" in name:
+            check_over_sockets(partial(Connection, cluster.address(follower)), steps)
+
+
 def test_router_with_tls_a_user_and_shards_gives_the_replies_of_one_valkey(make_cluster, monkeypatch):
     monkeypatch.setenv("AZIMUTH_NATIVE", "1")
     cluster = make_cluster(shards=2, tls=True)
@@ -41,6 +50,7 @@ def test_router_with_tls_a_user_and_shards_gives_the_replies_of_one_valkey(make_
             assert connection.call(b"AUTH", b"app", b"secret") == b"OK"
             return connection
 
-        for steps in (CASES["XREAD $"], CASES["SUBSCRIBE"], WATCH_CASE, CASES["blocking pops"]):
+        reads = [steps for name, steps in CASES.items() if "XREAD" in name]
+        for steps in (*reads, CASES["SUBSCRIBE"], WATCH_CASE, CASES["blocking pops"]):
             for is_first_command in (False, True) * 3:
                 check_over_sockets(connect, steps, is_first_command=is_first_command)

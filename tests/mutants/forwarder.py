@@ -90,7 +90,7 @@ MUTANTS = (
         file=SENDER,
         old="if command is positioned or not",
         new="if True or not",
-        test=STATE + "test_read_of_new_stream_entries_continues_at_its_position",
+        test="tests/router/test_stream_positions.py::test_read_of_new_stream_entries_continues_at_its_position",
     ),
     Mutant(
         why="a command is sent again without its script",

@@ -24,6 +24,18 @@ CASES = {
         Step("SET k v; XREAD BLOCK 0 STREAMS s $", [b"OK", ENTRY]),
         Step("XADD s 1-1 f v", [b"1-1"]),
     ],
+    "XREAD $ of a deleted stream": [
+        Step("XREAD BLOCK 0 STREAMS s $", [ENTRY]),
+        Step("XADD s 1-1 f v; DEL s", [b"1-1", 1]),
+    ],
+    "XREAD $ of several streams": [
+        Step(
+            "DEL {s}a {s}b; XADD {s}a 5-5 f v; XADD {s}b 6-6 f v; "
+            "XREAD COUNT 5 BLOCK 0 STREAMS {s}a {s}b s $ 6-6 $; DEL {s}a {s}b",
+            [0, b"5-5", b"6-6", ENTRY, 2],
+        ),
+        Step("XADD s 1-1 f v", [b"1-1"]),
+    ],
     "blocking pop": [Step("BLPOP q 0", [[b"q", b"a"]]), Step("RPUSH q a; LLEN q", [1, 0])],
     "blocking pops": [
         Step("BLPOP q 0", [[b"q", b"a"]]),

@@ -58,6 +58,13 @@ class Forwarding:
             self.world.run(pause_us)
             self.world.resume(self.follower.id)
 
+    def crash_primary(self) -> None:
+        """Crash the primary, and restart it once it has a successor."""
+        old = self.world.primary().id
+        self.world.crash(old)
+        self.world.primary(but=old)
+        self.world.start(old)
+
     def fail_over(self) -> None:
         """Transfer the leadership to the node that is not the forwarder."""
         old = self.world.primary()

@@ -42,42 +42,6 @@ def engine_saw(monkeypatch):
     subcommands.pop()
 
 
-@pytest.fixture
-def stream_reads(monkeypatch):
-    """Teach the model engine an XREAD that blocks forever, and an XINFO STREAM that only the key `…allowed`
-    may use. Return the list of the last arguments of XREAD."""
-    seen = []
-
-    def handle(engine, lane, argv):
-        seen.append(argv[-1])
-        engine.block(lane, [b"never"], 0)
-
-    def describe(engine, lane, argv):
-        if not argv[2].endswith(b"allowed"):
-            raise Refused("NOPERM User app has no permissions to run the 'xinfo|stream' command")
-        return [b"length", 1, b"last-generated-id", b"1-7", b"last-entry", [b"1-1", [b"n", b"1"]]]
-
-    row = [b"xread", -4, [b"readonly", b"blocking"], 4, 4, 1, [b"@read", b"@blocking"], [], [], []]
-    stream_row = [b"xinfo|stream", 3, [b"readonly"], 2, 2, 1, [b"@read"], [], [], []]
-    info_row = [b"xinfo", -2, [], 0, 0, 0, [b"@slow"], [], [], [stream_row]]
-    monkeypatch.setitem(connection_commands.HANDLERS, b"xread", handle)
-    monkeypatch.setitem(connection_commands.HANDLERS, b"xinfo", describe)
-    for name, arity, flags, *_ in (row, info_row, stream_row):
-        monkeypatch.setitem(model_data.ARITIES, name, arity)
-        monkeypatch.setitem(model_data.FLAGS, name, frozenset(flags))
-    monkeypatch.setattr(CommandTable, "_last", None)
-    COMMAND_TABLE.extend([row, info_row])
-    yield seen
-    del COMMAND_TABLE[-2:]
-
-
-def crash_primary(setup: Forwarding) -> None:
-    old = setup.world.primary().id
-    setup.world.crash(old)
-    setup.world.primary(but=old)
-    setup.world.start(old)
-
-
 def restart_first_shard(setup: Forwarding) -> None:
     nodes = [node for node in setup.world.members if node.startswith(FIRST)]
     for step in (setup.world.crash, setup.world.start):
@@ -94,7 +58,7 @@ def test_blocking_command_keeps_its_timeout_through_failovers(kind, monkeypatch)
     world.run(SECOND // 2)
     setup.fail_over()
     world.run(SECOND // 2)
-    crash_primary(setup)
+    setup.crash_primary()
     world.run_until(lambda: bool(client.replies))
     assert client.replies == [None] and (world.now - began_us) // (SECOND // 10) in (29, 30)
 
@@ -110,23 +74,6 @@ def test_blocking_command_of_the_leaders_own_client_keeps_its_timeout(path, monk
     setup.fail_over()
     world.run_until(lambda: bool(client.replies))
     assert client.replies == [None] and (world.now - began_us) // (SECOND // 10) in (19, 20)
-
-
-@every_forwarder
-@pytest.mark.parametrize(("xinfo", "last_id"), [("allowed", b"1-7"), ("denied", b"1-1")])
-def test_read_of_new_stream_entries_continues_at_its_position(
-    kind, xinfo, last_id, stream_reads, monkeypatch
-):
-    setup = Forwarding(kind, monkeypatch)
-    setup.key += xinfo
-    world, reader, writer = setup.world, setup.client(), setup.client()
-    writer.call("XADD", setup.key, "1-1", "n", 1)
-    reader.send("XREAD", "BLOCK", 0, "STREAMS", setup.key, "$")
-    world.run(SECOND // 10)
-    writer.call("XADD", setup.key, "2-2", "n", 2)
-    crash_primary(setup)
-    world.run(SECOND)
-    assert stream_reads == [last_id, last_id] and not (reader.closed or reader.replies)
 
 
 @every_router
@@ -243,7 +190,7 @@ def test_script_that_returns_busy_runs_once_although_the_engine_then_is_busy(
         client.send(*call)
         world.run(20_000)
     assert world.client(world.primary()).call("GET", setup.key) == b"3" and not client.replies
-    crash_primary(setup)
+    setup.crash_primary()
     world.run_until(lambda: bool(client.replies) or client.closed)
     assert (list(map(str, client.replies)), client.call("GET", setup.key)) == ([busy], b"3")
 
@@ -278,7 +225,7 @@ def test_write_is_settled_while_tracking_is_being_restored(kind, engine_saw, mon
         client.send("INCR", setup.key)
         world.run(20_000)
     assert not client.replies
-    crash_primary(setup)
+    setup.crash_primary()
     world.run_until(lambda: 1 in client.replies or client.closed)
     assert not client.closed and setup.client().call("GET", setup.key) == b"1"
 

@@ -95,7 +95,7 @@ typedef struct {
     bool waits;                 /* it is on the dedicated lane, and the engine has not answered */
     bool is_repeatable;         /* false for XREAD with `$`, which would mean a later position */
     bool is_interrupted;        /* the node has sent CLIENT UNBLOCK, for a failover or a slot migration */
-    bool is_requeued;           /* it must run again elsewhere, and Python has not yet taken `since_us` */
+    bool is_requeued;           /* it has waited and is still to be sent, and Python has not yet taken `since_us` */
     int64_t since_us;           /* when it was sent */
     uint64_t immediate_replies; /* how many blocking commands in a row found data without a wait */
 } Blocking;
