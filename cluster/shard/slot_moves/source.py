@@ -148,7 +148,10 @@ class Export:
         self._send_request()
 
     def _send_request(self) -> None:
-        self._resend_us = self._host.now_us() + RESEND_US + self._request_us
+        body = None if self._request is None else self._request.body
+        size = sum(len(item.value) for item in body.items) if isinstance(body, MovePiece) else 0
+        # A large piece takes longer to commit, and each resend copies it on the event loop.
+        self._resend_us = self._host.now_us() + RESEND_US * (1 + size // PIECE_BYTES) + self._request_us
         primary = self._host.primary_of(self.to)
         if primary is not None and self._request is not None:
             self._host.send_slots(primary, self._request)
@@ -263,9 +266,9 @@ class Export:
         """
         if self.phase is Phase.OFFER:
             return
-        effects, reader = payload[HEADER_BYTES:], hiredis.Reader()
-        for begin in range(0, len(effects), _FEED_BYTES):
-            reader.feed(effects[begin : begin + _FEED_BYTES])
+        reader = hiredis.Reader()
+        for begin in range(HEADER_BYTES, len(payload), _FEED_BYTES):
+            reader.feed(payload[begin : begin + _FEED_BYTES])
             while (effect := reader.gets()) is not False:
                 keys = self._host.keys_of(effect)
                 self._missed = self._missed or keys is None
