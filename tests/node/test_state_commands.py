@@ -257,6 +257,17 @@ def test_follower_needs_no_extra_permission_for_commands_that_it_answers_in_a_tr
     assert pipeline(client, "MULTI", "PING", "SET k 3", "EXEC")[-1] is None
 
 
+@pytest.mark.parametrize("login", ["AUTH nobody secret", "HELLO 2 AUTH nobody secret"])
+def test_login_that_gets_loading_inside_exec_refuses_the_commands_behind_it(login: str) -> None:
+    world, primary, follower = started(PlainWorld, "~* +@all")
+    client = world.client(follower)
+    assert pipeline(client, "GET n", "MULTI", login) == [None, b"OK", b"QUEUED"]
+    follower.node.replica.restart_engine()
+    (reply,), after = pipeline(client, "EXEC", "INCR n")
+    assert (text_code(reply), after, client.closed) == ("LOADING", "LOADING", True)
+    assert world.client(primary).call("GET", "n") is None
+
+
 def test_login_at_a_node_that_has_not_caught_up_gets_a_retryable_error() -> None:
     world, _, follower = started(access="~* +@all")
     assert pipeline(world.client(follower), "AUTH nobody secret") == ["WRONGPASS"]

@@ -111,18 +111,19 @@ class NodeCommands:
         reply = self.reply_to(command, spec)
         if spec.full_name in CACHED_COMMANDS and reply[:1] != b"-" and not self._subscriber.is_restricted:
             self._cache_reply(spec.full_name, command, reply, record_before)
-        elif spec.full_name in STATE_COMMANDS and is_transient(reply):
-            self._state_change.fail(command, reply)
         pipeline.replies.add_reply(reply)
         if spec.name == "quit" or self._closes_after_reply:
             pipeline.close_when_drained()
 
     def reply_to(self, command: Command, spec: CommandSpec) -> bytes:
-        """Execute a command on the node now, and return its reply or error."""
+        """Execute a command on the node now, and return its reply or error. After a transient error of a
+        command that changes the connection's state, the commands behind it are refused."""
         try:
             return self._answer(spec, command.args)
         except ReplyError as error:
             self._host.errors[error.code] += 1
+            if spec.full_name in STATE_COMMANDS and is_transient(error.resp()):
+                self._state_change.fail(command, error.resp())
             return error.resp()
 
     def open(self, opening: Opening, table: CommandTable) -> None:
