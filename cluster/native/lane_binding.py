@@ -107,6 +107,11 @@ class LaneCalls(Guarded):
         lib.thread_wake(self._thread)
 
     @locked
+    def refuse_sent_reads(self, error: bytes, sent_until_us: int) -> None:
+        lib.front_refuse_sent_reads(self._front, as_slice(error), sent_until_us)
+        lib.thread_wake(self._thread)
+
+    @locked
     def refuse_gathered(self, error: bytes) -> None:
         lib.front_refuse_gathered(self._front, as_slice(error))
         lib.thread_wake(self._thread)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import signal
 import threading
 from contextlib import ExitStack, closing
 
@@ -149,8 +150,20 @@ def test_clients_get_busy_behind_a_known_script_and_can_kill_it(make_cluster):
     loop = "while ARGV[1] == 'forever' do end"
     admin.call("CONFIG", "SET", "busy-reply-threshold", 100)
     runner.call("EVAL", loop, 0, "once")
-    runner.send("EVAL", loop, 0, "forever")
-    wait_until(lambda: code(other.call("GET", "k")) == "BUSY", "the script blocks the engine")
+    other.call("GET", "k")
+    engine = cluster.engine_pid(cluster.primary())
+    os.kill(engine, signal.SIGSTOP)  # so that the script and the first GET are gathered into one batch
+    try:
+        admin.send("GET", "k")
+        runner.call("ECHO", "sent")  # by now, the node has sent the batch with that GET
+        runner.send("EVAL", loop, 0, "forever")
+        other.send("GET", "k")
+        with closing(Connection(cluster.address(cluster.primary()))) as witness:
+            witness.call("ECHO", "the node has read both commands")
+    finally:
+        os.kill(engine, signal.SIGCONT)
+    assert (admin.read(), code(other.read())) == (None, "BUSY")
+    assert code(other.call("GET", "k")) == "BUSY"
     assert admin.call("SCRIPT", "KILL") == b"OK"
     assert "killed" in str(runner.read())
     wait_until(lambda: other.call("SET", "k", 1) == b"OK", "the engine serves again")

@@ -430,6 +430,7 @@ static void on_rare_event(Peer *peer, int choice) {
         disconnect_peer(peer);
         return connect_peer(peer);
     case 4:
+        front_refuse_sent_reads(&front, TEXT(BUSY), engine.now_us);
         return front_refuse_gathered(&front, TEXT(BUSY));
     case 5:
         return front_retry_role(&front);

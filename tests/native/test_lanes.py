@@ -109,6 +109,21 @@ def test_commands_behind_a_long_script_get_busy_unless_they_would_overtake_a_rep
     assert front.replies(runner) == b":1\r\n$-1\r\n" and front.core.standing().pending == 0
 
 
+def test_read_in_the_batch_of_a_long_script_gets_busy_but_a_write_waits(front):
+    runner, reader, writer = front.client(), front.client(), front.client()
+    for client, commands in ((runner, "FCALL forever 0"), (reader, "GET a"), (writer, "SET a 1; GET a")):
+        front.core.receive(client, encode(commands))
+    front.turn()
+    assert front.sent(front.shared) == encode("FCALL forever 0; GET a; SET a 1; GET a; ROLE")
+    for sent_until_us, expected in ((front.now_us - 1, b""), (front.now_us, BUSY)):
+        front.core.refuse_sent_reads(BUSY, sent_until_us)
+        front.turn()
+        assert [front.replies(one) for one in (runner, reader, writer)] == [b"", expected, b""]
+    front.answer(front.shared, b":1\r\n$-1\r\n" + OK + b"$1\r\n1\r\n" + role())
+    assert [front.replies(one) for one in (runner, reader, writer)] == [b":1\r\n", b"", OK + b"$1\r\n1\r\n"]
+    assert front.core.standing().pending == 0
+
+
 def test_write_is_reported_as_undone_only_if_it_began_after_the_last_entry(front):
     before, after = front.client(), front.client()
     front.core.receive(before, encode("SET a 1"))

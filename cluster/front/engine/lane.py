@@ -192,6 +192,7 @@ class _Local:
 
 
 SLOW_US = 5_000  # threshold for a slow batch: half of SLOWLOG's default
+SILENT_US = 100_000  # an engine that is silent this long may be running a long script
 STEP_BYTES = 32 << 10  # how much of the engine's output is parsed at a time
 STEP_WORK = 1_000
 UNREAD_PIECES_MAX = 32  # of up to 256 kB; then the connection is not read until they are parsed
@@ -508,7 +509,10 @@ class ClientLane:
 
     def refuse_gathered(self, refusal: bytes) -> None:
         """Reject all queued commands that have not been sent to the engine, with the error `refusal`. This
-        keeps them from waiting while a long-running script blocks the engine."""
+        keeps them from waiting while a long-running script blocks the engine. If the last batch has been
+        unanswered for `SILENT_US`, also reject its single-key reads."""
+        if self.waits_since(self._now_us() - SILENT_US):
+            self._refuse_sent_reads(refusal)
         is_held = self.completions is not None and self.completions.is_held
         if self._gate is None or not (self._roles_pending or self._unselected or is_held) or self.closed:
             return
@@ -537,6 +541,17 @@ class ClientLane:
         self._undelivered.append(self._last_offset)
         self._hand_over(self._gate, refused, self._gate.committed)
         self._report_sent()
+
+    def _refuse_sent_reads(self, refusal: bytes) -> None:
+        """Answer each `LoneRead` that has been sent with `refusal`, and discard its reply later. The engine
+        reads nothing from the connection of a running script, so it cannot refuse these reads itself."""
+        refused: list[_Reply] = []
+        first = 1 if self._splitter.buffered else 0  # a part of that reply has arrived
+        for at, item in list(enumerate(self._pending))[first : len(self._pending) - self._gathered]:
+            if isinstance(item, LoneRead):
+                self._pending[at] = _SKIP
+                refused.append((item, refusal, 1))
+        _deliver(refused)
 
     def close(self) -> None:
         self.closed = True

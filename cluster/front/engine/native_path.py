@@ -18,6 +18,7 @@ from typing import Any, Protocol
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import Err, InDoubt, NotLeader, TryAgain
+from azimuth.cluster.front.engine.lane import SILENT_US
 from azimuth.cluster.front.engine.multiplexing import MultiplexedUpstreams
 from azimuth.cluster.front.engine.native_commands import native_commands
 from azimuth.cluster.front.engine.native_core import (
@@ -394,7 +395,10 @@ class NativePath:
             self.wake()
 
     def refuse_gathered(self, busy_reply: bytes) -> None:
-        """Fail the commands that are queued behind a long-running script with the error `busy_reply`."""
+        """Fail the commands that are queued behind a long-running script with the error `busy_reply`, and the
+        single-key reads of batches that have been unanswered for `SILENT_US`."""
+        sent_until_us = self._host.now_us() - SILENT_US
+        self.core.refuse_sent_reads(busy_reply, sent_until_us)  # type: ignore[attr-defined]  # not in `Core`
         self.core.refuse_gathered(busy_reply)
         self.wake()
 

@@ -124,6 +124,11 @@ void front_retry_role(Front *front) {
             add_role(front, lanes[i]);
 }
 
+/* Return whether a client waits for this reply, and for no earlier one. */
+static bool is_next_for_client(const Reply *reply) {
+    return reply->client != NULL && !reply->is_done && reply->sequence == reply->client->answered;
+}
+
 void lane_refuse_gathered(Front *front, Lane *lane, Slice error) {
     Replies *replies = &lane->replies;
     Buffer *commands = &lane->gathered.commands;
@@ -131,7 +136,7 @@ void lane_refuse_gathered(Front *front, Lane *lane, Slice error) {
     size_t kept_size = 0;
     for (uint64_t number = replies->sent; number < replies->queued; number++) {
         Reply *reply = reply_at(lane, number);
-        if (reply->client != NULL && !reply->is_done && reply->sequence == reply->client->answered) {
+        if (is_next_for_client(reply)) {
             reply_refuse(front, reply, error);
             reply_forget(front, reply);
             continue;
@@ -145,6 +150,21 @@ void lane_refuse_gathered(Front *front, Lane *lane, Slice error) {
     replies->queue.end -= (size_t)(replies->queued - kept) * sizeof(Reply);
     replies->queued = kept;
     lane_count_bytes(front, lane);
+}
+
+static void refuse_sent_reads(Front *front, Lane *lane, Slice error) {
+    for (uint64_t number = lane->replies.answered; number < lane->replies.sent; number++) {
+        Reply *reply = reply_at(lane, number);
+        if (reply->key != 0 && reply->id.number == 0 && is_next_for_client(reply))
+            reply_refuse(front, reply, error);
+    }
+}
+
+void front_refuse_sent_reads(Front *front, Slice error, int64_t sent_until_us) {
+    Lane **shared = (Lane **)buffer_start(&front->shared);
+    for (size_t i = 0; i < buffer_size(&front->shared) / sizeof *shared; i++)
+        if (shared[i]->is_working && shared[i]->works_since_us <= sent_until_us)
+            refuse_sent_reads(front, shared[i], error);
 }
 
 void front_refuse_gathered(Front *front, Slice error) {

@@ -358,6 +358,9 @@ void front_retry_role(Front *front); /* repeats ROLE on the lanes on which it wa
 void lane_refuse_gathered(Front *front, Lane *lane, Slice error);
 /* Do so on each shared lane that waits for the engine, because a script keeps the engine busy. */
 void front_refuse_gathered(Front *front, Slice error);
+/* Fail the single-key reads in the unanswered batches that were sent until `sent_until_us`, except those of clients that
+   wait for earlier replies. The engine cannot refuse a command that shares the connection of a running script. */
+void front_refuse_sent_reads(Front *front, Slice error, int64_t sent_until_us);
 
 /* -- replies.c -- */
 void lane_on_replies(Front *front, Lane *lane, int64_t now_us); /* processes the bytes appended to `received` */

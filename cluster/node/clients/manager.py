@@ -27,7 +27,7 @@ from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLa
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.forwarding import parse_introduction
-from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.engine.lane import SILENT_US, ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
 from azimuth.cluster.front.engine.message_batches import BatchSource
 from azimuth.cluster.front.engine.native_admission import SessionlessClient
@@ -86,7 +86,6 @@ from azimuth.cluster.types import Slot
 
 HOLDS_SHARED_STATE = False
 
-SILENT_US = 100_000  # an engine that is silent this long may be running a long script
 # Limit on uncommitted replies and effects. Above it, new commands wait.
 PARKED_BYTES_MAX = 64 << 20
 NAME_CHARS_MAX = 200  # of the user name logged for a refused login

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from azimuth.cluster.front.engine.lane import (
+    SILENT_US,
     STEP_BYTES,
     STEP_WORK,
     ClientLane,
@@ -212,6 +213,24 @@ def test_commands_queued_behind_an_endless_script_get_busy() -> None:
         deliver()
     assert engine.sent == sent + b"F*1\r\n$4\r\nROLE\r\n"
     assert (caller.data, two.data, one.data) == (b":1\r\n", b":2\r\n" + BUSY, b"+OK\r\n" + BUSY + b":3\r\n")
+
+
+def test_read_in_the_batch_of_a_long_script_gets_busy_but_a_write_waits() -> None:
+    gate, times_us = FakeGate(), [1]
+    lane, _, _ = make(gate, now_us=lambda: sum(times_us))
+    caller, reader, writer = Receiver(), Receiver(), Receiver()
+    lane.submit(caller, b"SCRIPT")
+    lane.submit(LoneRead(reader, b"key"), b"GET")
+    lane.submit(writer, b"SET")
+    lane.flush()
+    for waited_us, expected in ((SILENT_US - 1, b""), (1, BUSY)):
+        times_us.append(waited_us)
+        lane.refuse_gathered(BUSY)
+        assert (caller.data, reader.data, writer.data) == (b"", expected, b"")
+    lane.on_data(b":1\r\n:2\r\n+OK\r\n" + ROLE_100)
+    for _, deliver in gate.parked:
+        deliver()
+    assert (caller.data, reader.data, writer.data) == (b":1\r\n", BUSY, b"+OK\r\n")
 
 
 def test_idle_lane_rejects_no_queued_commands() -> None:
