@@ -61,6 +61,11 @@ class AdmissionBinding(Guarded):
         return reserved
 
     @locked
+    def repeat_logins_until(self, until_us: int) -> None:
+        """Let a router answer logins from the reply cache only before the time `until_us`."""
+        self._admission.login_lease_end_us = until_us
+
+    @locked
     def admit(self, socket: int, tls: object, address: str, first: bytes) -> int:
         """Offer C a new connection, whose input begins with `first`. Returns the client's id in C, which then
         owns `socket`, or 0 if Python must decide."""

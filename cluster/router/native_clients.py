@@ -2,7 +2,8 @@
 (front/session/sessionless.py and cluster/native/include/opening.h).
 
 1. C repeats a login only while the first shard's primary reports the version of the users that has accepted
-   it. That report may be one poll old, so each primary still checks the password of each stream.
+   it, and only during that report's login lease (node/clients/route_reports.py). Each primary still checks
+   the password of each stream.
 2. C opens streams with a client's password. After a change of the users, all clients therefore get a session,
    which can present a ticket.
 3. C closes an idle stream to a former primary. A client with commands in flight gets a session, which settles
@@ -52,6 +53,7 @@ class NativeClients:
         if basis != self._basis:
             self._basis = basis
             self._sessionless.forget_decisions()
+        self._sessionless.repeat_logins_until(routes.login_lease_end_us)
         if version is not None and version != self._users_version:
             self._users_version = version
             self._sessionless.open_all_gradually()

@@ -371,7 +371,7 @@ class Poller:
             self._log.info("cluster_found", cluster_id=report.cluster_id)
         self.cluster_id, self.latest, self._other_cluster_since_us = report.cluster_id, report, None
         self.silent_since_us.pop(report.node, None)
-        self._routes.add_report(poll.target.address, report)
+        self._routes.add_report(poll.target.address, report, poll.asked_us)
         is_certain = report.node == self._routes.first_primary
         self.login_requirement.on_report(report, poll.reported, is_certain=is_certain)
         poll.reported.add(report.needs_login)

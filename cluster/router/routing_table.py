@@ -33,6 +33,7 @@ class RoutingTable:
         self.announced: dict[NodeId, list[Address]] = {}  # the last known members
         self.identities: dict[NodeId, NodeIdentity] = {}  # of all nodes that have ever reported
         self._reached_at: dict[NodeId, Address] = {}
+        self._asked_us: dict[NodeId, int] = {}  # when the request for each report was sent
         self._commit_indexes: dict[ShardId, int] = {}
         # For each shard whose primary is behind a member's term: these two, and the primary's reports since
         self._doubts: dict[ShardId, tuple[Primary, int, int]] = {}
@@ -56,6 +57,12 @@ class RoutingTable:
         return None if (node := self.first_primary) is None else self.reports[node].users_version
 
     @property
+    def login_lease_end_us(self) -> int:
+        """The time on the router's real clock until which it may repeat the logins of `users_version`."""
+        node = self.first_primary
+        return 0 if node is None else self._asked_us[node] + self.reports[node].login_lease_us
+
+    @property
     def primaries_read_several_slots(self) -> bool:
         """Whether each known primary accepts an MGET with keys in several of its slots."""
         return all(self.reports[primary.node].reads_several_slots for primary in self.primaries.values())
@@ -77,15 +84,16 @@ class RoutingTable:
         """Return the identity that `node` has last reported. Raises KeyError if it never has."""
         return self.identities[node]
 
-    def add_report(self, address: Address, report: NodeReport) -> None:
-        """Record the report of the node at `address`. Without a layout, its previous layout still holds."""
+    def add_report(self, address: Address, report: NodeReport, asked_us: int = 0) -> None:
+        """Record the report of the node at `address`, which was requested at `asked_us`. Without a layout,
+        its previous layout still holds."""
         if report.layout is None:
             self.reports[report.node] = report._replace(layout=self.reports[report.node].layout)
         else:
             self.reports[report.node] = report
             self._update_members()
             self._update_slots(report.layout)
-        self._reached_at[report.node] = address
+        self._reached_at[report.node], self._asked_us[report.node] = address, asked_us
         self.identities[report.node] = NodeIdentity.of(report)
         self._update_primary(report.shard, report.node)
 

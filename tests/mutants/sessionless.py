@@ -48,4 +48,18 @@ MUTANTS = (
         new="",
         test=AT_ROUTER + "test_remembered_login_ends_with_its_password_but_its_client_stays[plain]",
     ),
+    Mutant(
+        why="a router repeats a login after its lease has ended",
+        file="cluster/native/c/reply_cache.c",
+        old="now_us() >= front->admission.login_lease_end_us",
+        new="false",
+        test=AT_ROUTER + "test_old_password_is_refused_once_its_change_is_acknowledged",
+    ),
+    Mutant(
+        why="a new primary acknowledges a change of users during its predecessor's login lease",
+        file="cluster/node/clients/manager.py",
+        old="self.route_reports.on_promoted()",
+        new="pass",
+        test=AT_ROUTER + "test_old_password_is_refused_once_its_change_is_acknowledged",
+    ),
 )

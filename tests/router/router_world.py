@@ -28,6 +28,11 @@ def unreplicated_world() -> World:
 
 
 def set_passwords(world, **passwords):
+    propose_passwords(world, **passwords)
+    world.run(SECOND)
+
+
+def propose_passwords(world, **passwords):
     node, rules = world.primary().node, {"app": "~* &* +@all", "reader": "~* +get", "caller": "~* +evalsha"}
     rules["default"] = rules["app"]
     users = {
@@ -35,7 +40,6 @@ def set_passwords(world, **passwords):
         for name, password in passwords.items()
     }
     node.propose_access(Access(node.users.access.version + 1, users))
-    world.run(SECOND)
 
 
 def fail_primary(world, fault):

@@ -15,7 +15,7 @@ from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
 from tests.router.multiplexed_world import MultiplexingRouter
-from tests.router.router_world import SECOND, RouterClient, fail_primary, set_passwords
+from tests.router.router_world import SECOND, RouterClient, fail_primary, propose_passwords, set_passwords
 from tests.support.node_world import Member, text_code
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
@@ -290,13 +290,48 @@ def test_remembered_login_ends_with_its_password_but_its_client_stays(is_plain):
     assert client.pipeline(*(("INCR", key) for key in routed.keys)) == [1, 1]
 
 
+def commit_new_password(world) -> int:
+    """Change the password of `app`, and return the time at which the primary may acknowledge that."""
+    node = world.primary().node
+    version = node.users.access.version
+    propose_passwords(world, app="new", default="")
+    world.run_until(lambda: node.users.access.version > version)
+    return node.clients.route_reports.login_leases_end_us
+
+
 def test_primary_refuses_a_login_that_the_router_repeats_before_it_learns_of_a_change(monkeypatch):
     routed = Routed()
     monkeypatch.setattr(routed.router.poller, "poll", lambda is_urgent: None)
-    set_passwords(routed.world, app="new", default="")
+    commit_new_password(routed.world)
     client = routed.client()
     assert text_code(client.call("INCR", "n")) == "REFUSED"
     assert RouterClient(routed.world, routed.world.primary()).call("GET", "n") is None
+
+
+@both_modes
+@pytest.mark.parametrize("login", [LOGIN, ("HELLO", 3, *LOGIN)], ids=["auth", "hello"])
+@pytest.mark.parametrize("fails_over", [False, True], ids=["same_primary", "next_primary"])
+def test_old_password_is_refused_once_its_change_is_acknowledged(is_plain, login, fails_over, monkeypatch):
+    routed = Routed(is_plain=is_plain, handshake=(login,))
+    world, old = routed.world, routed.world.primary()
+    routed.client()
+    monkeypatch.setattr(routed.router.poller, "poll", lambda is_urgent: None)  # so only the lease can help
+    if fails_over:
+        old.node.transfer(next(node for node in old.node.raft.membership.members if node != old.id))
+        world.primary(but=old.id)
+    acknowledged_us = commit_new_password(world)
+    world.run(max(0, acknowledged_us - world.now))
+    assert text_code(routed.front.client().call(*login)) == "WRONGPASS"
+
+
+def test_primary_that_is_cut_off_grants_no_login_lease():
+    routed = Routed()
+    old = routed.world.primary()
+    assert old.node.clients.report_to_router(b"").login_lease_us
+    routed.world.isolate(old.id)
+    routed.world.run_until(lambda: not old.node.raft.lease_valid(routed.world.now))
+    report = old.node.clients.report_to_router(b"")
+    assert (report.is_primary, report.login_lease_us) == (True, 0)
 
 
 def test_ticket_is_dropped_with_its_client():

@@ -60,6 +60,8 @@ class NodeReport(NamedTuple):
     serves_reads: bool = False  # it is a replica that runs AZIMUTH.READ now (replica_read.py)
     opening_epoch: int | None = None  # for a pipelined opening; None if the node accepts none
     users_version: int | None = None  # changes with the users, their passwords and their permissions
+    # For this long after it has sent the request, a router may repeat the logins of `users_version`.
+    login_lease_us: int = 0
 
 
 def layout_of(shard_map: ShardMap) -> Layout:

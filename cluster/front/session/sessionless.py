@@ -111,6 +111,11 @@ class SessionlessClients:
 
     # -- logins at a router --------------------------------------------------------------------------------
 
+    def repeat_logins_until(self, until_us: int) -> None:
+        """Let a router's C code repeat logins only before the time `until_us`."""
+        if self._native_path is not None:
+            self._native_path.core.admission.repeat_logins_until(until_us)
+
     @property
     def has_new_logins(self) -> bool:
         """Whether a client is logged in that `take_new_logins` has not returned yet."""

@@ -1,6 +1,7 @@
 /* Answers commands from the reply cache, in order with the replies to the client's commands in flight. */
 
 #include "forward.h"
+#include "system.h"
 
 #include <inttypes.h>
 #include <stdio.h>
@@ -55,7 +56,11 @@ static bool sets_any_field(const RecordChange *change) {
 
 /* Return whether C can repeat a command with the effect `change` for this client now. */
 static bool may_apply_change(const Front *front, const Client *client, const RecordChange *change) {
-    if (client->needs_login && change->fields[FIELD_PASSWORD].data == NULL)
+    bool is_login = change->fields[FIELD_PASSWORD].data != NULL;
+    if (client->needs_login && !is_login)
+        return false;
+    /* The time of the turn would not do, because the login may have been sent after the turn began. */
+    if (is_login && is_router(front) && now_us() >= front->admission.login_lease_end_us)
         return false;
     bool has_upstream = client->upstreams[UPSTREAM_COMMANDS] != NULL || client->sharded.links_count > 0;
     bool may_be_stale = is_forwarder(front) && forward_is_paused(front); /* the users may have changed */

@@ -33,6 +33,7 @@ typedef struct {
     KnownHost hosts[KNOWN_HOSTS_MAX]; /* open addressing; Python fills at most half of the buckets */
     uint64_t last_id;                 /* of any client of the node, as CLIENT LIST shows it */
     SessionlessTotals totals;         /* with only the counters of the closed clients */
+    int64_t login_lease_end_us;       /* from then on, a router repeats no login */
     Buffer closed_logins; /* the ids, as in `last_id`, of the closed clients whose login Python has taken */
     Buffer closed_tls;    /* the ids in C of closed clients whose TLS connection Python must free */
 } Admission;

@@ -212,7 +212,7 @@ class Clients(Part):
         if users.engine is not None:
             loader = ScriptLoader(context.script_cache, scripts, users.engine, host.call_soon)
         self._availability = Availability(context, sessions)
-        self._route_reports = RouteReports(context)
+        self.route_reports = RouteReports(context, authority)
         self._sentinel = None
         if is_plain and context.settings.sentinel_master_name:
             self._sentinel = Sentinel(context, sessions, self._availability.serving_leader)
@@ -764,6 +764,8 @@ class Clients(Part):
                 self._context.host.call_soon(self.sessionless.open_all)
         elif self._context.replica.draining_to is not None:
             self.unblock_for_failover()
+        else:
+            self.route_reports.on_promoted()
         if serving not in (Serving.PROMOTING, Serving.PRIMARY):
             self._prepare_long_name_expiry(serving)
         self.update_native_path()
@@ -1039,7 +1041,7 @@ class Clients(Part):
 
     def report_to_router(self, known_layout_id: bytes) -> NodeReport:
         assert self.table is not None, "the command was looked up"
-        return self._route_reports.report(
+        return self.route_reports.report(
             self.table,
             known_layout_id,
             idle_timeout_s=self._idle_timeout_s,
