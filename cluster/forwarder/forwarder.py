@@ -28,6 +28,7 @@ from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane, ScriptObse
 from azimuth.cluster.forwarder.handshake import (
     Guest,
     LeaderFront,
+    LoginRequest,
     Refusal,
     greeting_for,
     greeting_for_settlement,
@@ -248,10 +249,21 @@ class Forwarder:
         client."""
         primary = self._view.primaries[shard]
         self._check_not_refused(session, primary.node)
-        kind = UpstreamKind.SHARD if self.has_shards else UpstreamKind.COMMANDS
-        return self._add_link(
-            session, shard, primary, self.front(session, primary.node, guest, kind, shard), on_lost
-        )
+        front = self.front(session, primary.node, guest, self._link_kind, shard)
+        return self._add_link(session, shard, primary, front, on_lost)
+
+    def open_link_with_login(
+        self, session: Session, login: LoginRequest, on_lost: Callable[[], None]
+    ) -> Link:
+        """Do what `open_link` does for the first shard, with a login that is not checked yet."""
+        shard = self._view.first_shard
+        primary = self._view.primaries[shard]
+        front = self.front(session, primary.node, session, self._link_kind, shard, new_login=login)
+        return self._add_link(session, shard, primary, front, on_lost)
+
+    @property
+    def _link_kind(self) -> UpstreamKind:
+        return UpstreamKind.SHARD if self.has_shards else UpstreamKind.COMMANDS
 
     def shard_of(self, opened: OpenedUpstream) -> ShardId:
         """Return the shard to which C has opened an upstream."""
@@ -325,13 +337,15 @@ class Forwarder:
         guest: Guest,
         kind: UpstreamKind | None = None,
         shard: ShardId | None = None,
+        *,
+        new_login: LoginRequest | None = None,
     ) -> LeaderFront:
         """Return the factory for the client's connections to `node`. With `kind`, the native path can use the
         connections too, unless the client is connected through another forwarder."""
         connect: Connect = self._view.connect
         if self.upstreams is not None and kind is not None and not session.farewell:
             connect = self.upstreams.to_leader(session, kind, connect, shard)
-        return self._front(session, node, guest, kind, connect)
+        return self._front(session, node, guest, kind, connect, new_login=new_login)
 
     def _front(
         self,
@@ -342,6 +356,7 @@ class Forwarder:
         connect: Connect,
         *,
         has_sent_handshake: bool = False,
+        new_login: LoginRequest | None = None,
     ) -> LeaderFront:
         view, token = self._view, self._view.token_for(node)
         return LeaderFront(
@@ -360,6 +375,7 @@ class Forwarder:
             on_refused=lambda refusal: call_for(session, self._on_refused, session, node, kind, refusal),
             on_farewell=partial(call_for, session, self._on_farewell, session, node),
             has_sent_handshake=has_sent_handshake,
+            new_login=new_login,
         )
 
     def _on_farewell(self, session: Session, node: NodeId) -> None:

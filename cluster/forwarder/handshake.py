@@ -23,8 +23,8 @@ from azimuth.cluster.front.engine.forwarding import (
     returned_reply,
 )
 from azimuth.cluster.front.engine.identity import CONFIRMED, Check, Identify, NodeIdentity
-from azimuth.cluster.front.engine.opening import Opening
-from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.engine.opening import Opening, split_ticket
+from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.command_queue import BEFORE_AUTH
 from azimuth.cluster.front.settlement.protocol import SESSION, UNBOUND
 from azimuth.cluster.types import NodeId
@@ -83,6 +83,14 @@ class BindRequest(NamedTuple):
     the node's answer, which is an error if the node is too old."""
 
     key: bytes
+    on_reply: Callable[[bytes], None]
+
+
+class LoginRequest(NamedTuple):
+    """The request to check a new login with the opening of a connection. If the node answers, `on_reply` gets
+    a ticket, OK or an error, as for AZIMUTH.LOGIN. After an error, the connection's owner must close it."""
+
+    command: list[bytes]  # for `Opening.login`
     on_reply: Callable[[bytes], None]
 
 
@@ -183,6 +191,7 @@ class LeaderFront:
         on_refused: Callable[[Refusal], None],
         on_farewell: Callable[[], None],
         has_sent_handshake: bool = False,
+        new_login: LoginRequest | None = None,
     ) -> None:
         """Set up the forwarding of a client's commands to the leader `node`.
 
@@ -197,6 +206,8 @@ class LeaderFront:
           closed.
         * `on_farewell` is called when the farewell arrives. The node then closes the connection.
         * `has_sent_handshake` means that `connect` returns an upstream that C has opened.
+        * `new_login` replaces the login in `greeting`, and gets the node's answer in place of `guest`,
+          `on_unreached` and `on_refused`.
         """
         self.node = node
         self.guest = guest
@@ -210,6 +221,7 @@ class LeaderFront:
         self._on_refused = on_refused
         self._on_farewell = on_farewell
         self._has_sent_handshake = has_sent_handshake
+        self._new_login = new_login
 
     def open_lane(
         self,
@@ -218,7 +230,9 @@ class LeaderFront:
         bind: BindRequest | None = None,
     ) -> Lane:
         """Open a connection to the leader, and send the handshake. `on_data` receives all later replies."""
-        greeting = self._greeting()
+        greeting, new_login = self._greeting(), self._new_login
+        if new_login is not None:
+            greeting = greeting._replace(login=new_login.command)
         steps = deque(
             () if self._has_sent_handshake else self._handshake(greeting, b"" if bind is None else bind.key)
         )
@@ -249,24 +263,36 @@ class LeaderFront:
                 if verdict is _Verdict.ACCEPTED:
                     binding = line if steps.popleft().binds else binding
                     continue
-                lane.close()
-                # A follower's client can get its ticket, and lose its password, during the handshake.
-                lacked_ticket = line.startswith(b"-WRONGPASS") and not _has_ticket(greeting)
-                can_resume = lacked_ticket and _has_ticket(self._greeting())
-                if verdict is _Verdict.CLIENT_REFUSED and not can_resume:
-                    steps.clear()
-                    self._on_refused(Refusal.from_reply(self.node, line))
-                end()
+                on_rejected(verdict, line)
                 return
             if not steps:
-                if bind is not None:
-                    bind.on_reply(binding)
-                if early:
-                    on_data(early)
+                on_accepted(*split_ticket(binding))
+
+        def on_accepted(line: bytes, ticket: bytes) -> None:
+            if bind is not None:
+                bind.on_reply(line)
+            if early:
+                on_data(early)
+            if new_login is None:
                 self.guest.retry()
+            else:
+                new_login.on_reply(b"+%b\r\n" % ticket if ticket else OK)
+
+        def on_rejected(verdict: _Verdict, line: bytes) -> None:
+            lane.close()
+            if new_login is not None:
+                new_login.on_reply(b"-%b\r\n" % line.removeprefix(b"-"))
+                return
+            # A follower's client can get its ticket, and lose its password, during the handshake.
+            lacked_ticket = line.startswith(b"-WRONGPASS") and not _has_ticket(greeting)
+            can_resume = lacked_ticket and _has_ticket(self._greeting())
+            if verdict is _Verdict.CLIENT_REFUSED and not can_resume:
+                steps.clear()
+                self._on_refused(Refusal.from_reply(self.node, line))
+            end()
 
         def end() -> None:
-            if steps:
+            if steps and new_login is None:  # a client without a login must not be able to delay the others
                 self._on_unreached()
             on_closed()
 

@@ -16,6 +16,7 @@ does. It has no engine and no users, and stores nothing.
 | `known_scripts.py` | the scripts that clients have sent, for shards that lack them |
 | `monitor.py` | the connections of a client that runs MONITOR |
 | `logins.py` | the check of a login at a node |
+| `login_links.py` | the links whose opening checks a client's first login |
 | `login_requirement.py` | whether clients must log in, and the effect of a change on open connections |
 | `tickets.py` | the tickets that replace the clients' passwords at the nodes |
 | `poller.py`, `routing_table.py` | the nodes' reports; the primaries and slots that follow from them |

@@ -16,6 +16,7 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.keyless import check_covers_all_shards
+from azimuth.cluster.router.login_links import LoginLinks
 from azimuth.cluster.router.logins import AcceptedLogins, is_refusal
 from azimuth.cluster.router.returned_commands import Answered
 from azimuth.cluster.router.routing_table import RoutingTable
@@ -38,6 +39,7 @@ class FilterHost(Protocol):
     table: CommandTable | None
     routes: RoutingTable
     logins: AcceptedLogins
+    login_links: LoginLinks
     tickets: ClientTickets
     cross_slot: CrossSlotPolicy
 
@@ -58,6 +60,7 @@ class CommandFilter:
         self._dispatcher = dispatcher = session.pipeline.handler
         self._login_reply: bytes | None = None  # a node's reply to the login in the held command
         self._has_awaited_table = False  # that login was checked before the router knew the cluster
+        self._was_refused = False  # an earlier login has failed, so the next one opens no link
         self.on_parsed = dispatcher.on_parsed
         self.on_wait_timeout = dispatcher.on_wait_timeout
         self.error_after_failure = dispatcher.error_after_failure
@@ -80,7 +83,11 @@ class CommandFilter:
             return
         elif command.args[0].lower().startswith(b"azimuth."):
             raise unknown_command(command.args[:1])
-        self._dispatcher.dispatch(command)
+        try:
+            self._dispatcher.dispatch(command)
+        finally:
+            if login:
+                self._router.login_links.on_login_dispatched(self._session)
 
     def reject(self, error: ReplyError, command: Command | None = None) -> None:
         if isinstance(error, CrossSlot) and command is not None and self._router.table is not None:
@@ -108,13 +115,18 @@ class CommandFilter:
                 raise
             self._login_reply, self._has_awaited_table = OK, True
         elif reply is not None:
+            self._was_refused = True
             self.reject(_as_error(reply), command)
             if is_transient(reply):  # the commands behind it must not run as the previous user
                 self._session.state_change.fail(command, reply)
         elif not self._pipeline.maybe_hold_until_drained(command):
             self._pipeline.hold(command, Stall.DRAIN)
             self._router.tickets.check(
-                self._session, login, arguments, lambda got: call_for(self._session, self._on_login, got)
+                self._session,
+                login,
+                arguments,
+                lambda got: call_for(self._session, self._on_login, got),
+                may_open_link=self._router.table is not None and not self._was_refused,
             )
         return False
 

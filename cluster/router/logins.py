@@ -1,7 +1,8 @@
 """Checks clients' logins at a node, because a router knows no users.
 
 The check only decides the reply to AUTH, and yields a ticket (tickets.py). Each connection that carries the
-client's commands logs in again, so the nodes alone decide what a client may do.
+client's commands logs in again, so the nodes alone decide what a client may do. A client's first login
+usually needs no such check (login_links.py).
 """
 
 from collections import deque
@@ -113,15 +114,20 @@ class LoginChecker:
         return _issues_tickets(self._candidate(0))
 
     def check(
-        self, arguments: Sequence[bytes], on_done: Callable[[bytes], None], for_ticket: Sequence[bytes] = ()
+        self,
+        arguments: Sequence[bytes],
+        on_done: Callable[[bytes], None],
+        for_ticket: Sequence[bytes] = (),
+        waited_us: int = 0,
     ) -> None:
         """Send AUTH with `arguments` to a node, and later pass its reply to `on_done`. With `for_ticket`, the
-        first arguments of AZIMUTH.LOGIN, the reply may be a ticket instead of OK."""
+        first arguments of AZIMUTH.LOGIN, the reply may be a ticket instead of OK. The login has already
+        waited for `waited_us`."""
         if max(map(len, arguments)) > BEFORE_AUTH.bulk_bytes_max:  # the node would close the connection
             self._host.call_soon(lambda: on_done(_WRONG))
             return
         with_ticket = encode_command([LOGIN, *for_ticket, *arguments]) if for_ticket else b""
-        deadline_us = self._host.now_us() + self._wait_us
+        deadline_us = self._host.now_us() + max(self._wait_us - waited_us, ANSWER_US)
         self._add(_Check(encode_command([b"AUTH", *arguments]), deadline_us, on_done, with_ticket))
 
     def send(self, raw: bytes, on_done: Callable[[bytes], None]) -> None:

@@ -7,7 +7,7 @@ from typing import Final, cast
 
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import ClusterDown, Err, Loading, ReplyError
-from azimuth.cluster.forwarder.forwarder import Forwarder
+from azimuth.cluster.forwarder.forwarder import Forwarder, Link
 from azimuth.cluster.forwarder.open_sessions import OpenSessions
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
@@ -15,6 +15,7 @@ from azimuth.cluster.front.clients.wait_queue import HeldClients
 from azimuth.cluster.front.commands.client_counts import OWN_FIELD, ClientCounts, forwarder_field
 from azimuth.cluster.front.engine.arrival_order import ArrivalOrder
 from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes, call_for
+from azimuth.cluster.front.engine.client_record import ClientRecord
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
@@ -46,6 +47,7 @@ from azimuth.cluster.router.host import (
     format_address,
 )
 from azimuth.cluster.router.known_scripts import KnownScripts
+from azimuth.cluster.router.login_links import AdoptingLane, LoginLinks
 from azimuth.cluster.router.logins import AcceptedLogins
 from azimuth.cluster.router.monitor import RelayedMonitors
 from azimuth.cluster.router.native_clients import NativeClients
@@ -135,8 +137,15 @@ class Router:
         self._token = view.token_for(None)
         self.poller = Poller(clock, settings, routes, self.logins, log, self._on_report, self._ticket_command)
         self.login_checker = self.poller.login_checker
+        self.login_links = LoginLinks(clock.now_us, routes, self.forwarder, self._adopt_link)
         self.tickets = ClientTickets(
-            host.now_us, self.sessions, self.sessionless, routes, self.login_checker, view.new_secret
+            host.now_us,
+            self.sessions,
+            self.sessionless,
+            routes,
+            self.login_checker,
+            self.login_links,
+            view.new_secret,
         )
         self._routing = RoutingServices(
             clock,
@@ -268,6 +277,15 @@ class Router:
             for opened in client.upstreams:
                 lane.take_over(opened)
 
+    def _adopt_link(self, session: Session, link: Link, opened_with: ClientRecord) -> Callable[[], None]:
+        """Give a session the link that has checked its login. Returns the callback for the link's loss."""
+        lanes = session.lanes
+        if self._is_plain:
+            lanes.take_over(link.lane, opened_with)
+            return lanes.on_dedicated_lost
+        lanes.take_over(lane := AdoptingLane(session, self._routing, lanes.on_dedicated_lost))
+        return lane.adopt(link, opened_with)
+
     def _may_repeat_login(self, session: Session) -> bool:
         return self.tickets.may_repeat_login(session)
 
@@ -280,6 +298,7 @@ class Router:
 
     def close_session(self, session: Session) -> None:
         self.zone_reads.close_links(session)
+        self.login_links.on_session_closed(session)
         self._commands_of_closed += session.connection_record.commands
         self.open_sessions.remove(session)
         self.monitors.remove(session)
@@ -319,6 +338,7 @@ class Router:
         now_us = self._clock.now_us()
         is_awaited = bool(self.connections_open) and not self.has_all_primaries
         self.poller.poll(is_urgent=is_awaited or self.now_us() < self._urgent_until_us)
+        self.login_links.on_tick()
         self.login_checker.on_tick(now_us)
         self.tickets.on_tick()
         self.zone_reads.on_tick()

@@ -23,12 +23,14 @@ from azimuth.cluster.front.commands.tickets import (
     RENEWED_MAX,
     VOID,
     renewal_digest,
+    ticket_in,
 )
 from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.native_admission import NewLogin
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.sessionless import SessionlessClients
+from azimuth.cluster.router.login_links import LoginLinks
 from azimuth.cluster.router.logins import Login, LoginChecker, is_refusal
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import NodeId
@@ -69,6 +71,7 @@ class ClientTickets:
         sessionless: SessionlessClients,
         routes: RoutingTable,
         checker: LoginChecker,
+        links: LoginLinks,
         new_secret: Callable[[], bytes],
     ) -> None:
         """Start without tickets. `now_us` must also advance while the router is paused. `new_secret` must
@@ -78,6 +81,7 @@ class ClientTickets:
         self._sessionless = sessionless
         self._routes = routes
         self._checker = checker
+        self._links = links
         self._new_secret = new_secret
         # A client's current login, and a newer one that is checked but may never take effect
         self._entries: dict[int, dict[Login, _Entry]] = {}
@@ -96,21 +100,30 @@ class ClientTickets:
         return renewal_digest(self._secret)
 
     def check(
-        self, session: Session, login: Login, arguments: Sequence[bytes], on_done: Callable[[bytes], None]
+        self,
+        session: Session,
+        login: Login,
+        arguments: Sequence[bytes],
+        on_done: Callable[[bytes], None],
+        *,
+        may_open_link: bool,
     ) -> None:
         """Check a client's AUTH with `arguments` at a node, and keep the ticket. `on_done` receives OK or an
-        error."""
+        error. With `may_open_link`, first try to do that by opening the client's link."""
+        users_version, began_us = self._routes.users_version, self._links.now_us()
 
-        users_version = self._routes.users_version
-
-        def on_reply(reply: bytes) -> None:
+        def on_reply(reply: bytes | None) -> None:
+            if reply is None:
+                request = [b"%d" % session.id, self._digest]
+                self._checker.check(arguments, on_reply, request, self._links.now_us() - began_us)
+                return
             if reply[:1] == b"+" and not session.closed:
-                self._add(
-                    session.id, login, _ticket_in(reply), _login_of(session)
-                ).users_version = users_version
+                entry = self._add(session.id, login, ticket_in(reply), _login_of(session))
+                entry.users_version = users_version
             on_done(OK if reply[:1] == b"+" else reply)
 
-        self._checker.check(arguments, on_reply, [b"%d" % session.id, self._digest])
+        if not (may_open_link and self._links.maybe_open(session, login, self._digest, on_reply)):
+            on_reply(None)
 
     def _add(self, client_id: int, login: Login, ticket: bytes, kept: Login | None = None) -> _Entry:
         """Add and return an entry, and drop the client's other entries except that for `kept`."""
@@ -256,7 +269,7 @@ class ClientTickets:
     def _on_checked_again(self, entry: _Entry, reply: bytes) -> None:
         if is_refusal(reply):
             self._remove(entry)
-        elif not (ticket := _ticket_in(reply)):
+        elif not (ticket := ticket_in(reply)):
             entry.due_us = 0
         else:
             entry.ticket, entry.received_us = ticket, self._now_us()
@@ -278,8 +291,3 @@ class ClientTickets:
 
 def _login_of(session: Session) -> Login | None:
     return session.credentials or (NO_PASSWORD if session.user else None)
-
-
-def _ticket_in(reply: bytes) -> bytes:
-    """Return the ticket in a reply to AZIMUTH.LOGIN or AUTH, or b"" if there is none."""
-    return reply[1:-2] if reply[:1] == b"+" and reply != OK else b""

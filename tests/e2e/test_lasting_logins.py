@@ -7,6 +7,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 from unittest.mock import patch
 
 import pytest
@@ -103,6 +104,23 @@ def test_client_whose_token_has_expired_works_through_zone_kills(make_cluster, k
                 client_id,
                 [*counts.values()],
             )
+        assert router.bugs() == []
+
+
+def test_router_refuses_an_old_password_as_soon_as_its_change_is_acknowledged(make_cluster):
+    cluster, keys = make_cluster(shards=3, replicas=0, tls=True), [*KEYS, "{c}count"]
+    passwords = [f"the-password-number-{number}" for number in range(6)]
+    set_password(cluster, "create", passwords[0])
+    with TemporaryRouter(cluster.launcher, *PATIENT) as router:
+        for count, (old, new) in enumerate(pairwise(passwords), 1):
+            with connect(cluster, router.address, old) as client:
+                for _ in range(5):  # until the router repeats the login
+                    assert not is_refused(cluster, router.address, old)
+                # Unlike `change_access`, this request does not wait for the other shards.
+                fields = {"name": "app", "passwords": [hashlib.sha256(new.encode()).hexdigest()]}
+                assert cluster.admin.access(cluster.primary(), "user update", fields).accepted
+                assert is_refused(cluster, router.address, old)
+                assert [client.incr(key) for key in keys] == [count] * 3
         assert router.bugs() == []
 
 

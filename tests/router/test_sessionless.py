@@ -245,6 +245,7 @@ def test_node_runs_no_command_behind_a_refused_pipelined_opening():
         routed.opening(login=("AUTH", "app", "secreT")),
         routed.opening(login=("AUTH", "reader", "other"), database=1),
         routed.opening(login=("AZIMUTH.RESUME", "ticket", "app", "secret")),
+        routed.opening(login=("AZIMUTH.LOGIN", "0" * 32, "app", "secret")),
         routed.opening(key=b""),
         routed.opening(key=b"short"),
         routed.opening(token=b"guessed"),

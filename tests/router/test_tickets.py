@@ -487,11 +487,9 @@ def test_killed_client_is_ended_on_all_shards_although_its_password_is_valid(wor
 @pytest.mark.parametrize("shard", [FIRST, SECOND_SHARD])
 def test_kill_of_a_user_ends_the_clients_that_have_no_connection_to_that_node(world, keys, shard):
     router = WorldRouter(world)
-    idle, active, admin = (
-        logged_in(world, router),
-        logged_in(world, router),
-        logged_in(world, router, "admin"),
-    )
+    admin, idle, active = logged_in(world, router, "admin"), router.client(), router.client()
+    for client in (idle, active):  # a login after a refusal opens no connection
+        assert client.pipeline(("AUTH", "app", "wrong"), ("AUTH", "app", "old"))[1] == b"OK"
     key = keys[shard == FIRST]
     assert active.call("INCR", key) == 1
     world.run(SECOND)

@@ -7,6 +7,8 @@ nodes can read a ticket (node/tickets/). To a router it is one word of printable
 import hashlib
 from typing import Final
 
+from azimuth.cluster.front.protocol.resp import OK
+
 HOLDS_SHARED_STATE = False
 
 LOGIN: Final = b"AZIMUTH.LOGIN"  # arguments: client id, digest of the renewal secret, those of AUTH
@@ -24,3 +26,8 @@ RENEWED_MAX: Final = 64  # tickets in one command, which must keep the size limi
 def renewal_digest(secret: bytes) -> bytes:
     """Return the word by which a ticket names the secret that may renew it."""
     return hashlib.sha256(secret).hexdigest()[:32].encode()
+
+
+def ticket_in(reply: bytes) -> bytes:
+    """Return the ticket in a reply to AZIMUTH.LOGIN or AUTH, or b"" if there is none."""
+    return reply[1:-2] if reply[:1] == b"+" and reply != OK else b""

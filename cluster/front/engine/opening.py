@@ -5,6 +5,9 @@ reply. The node closes the connection after any error. Nodes of releases up to 0
 
 An opening with `Conditions` is *pipelined*: the client's commands follow without a wait for its reply
 (cluster/native/include/opening.h). They run only if that reply is `bound`.
+
+An opening with AZIMUTH.LOGIN checks a new login for a router (router/login_links.py). Its reply ends with the
+ticket, if the node has issued one.
 """
 
 import re
@@ -12,13 +15,14 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.commands.tickets import RESUME
+from azimuth.cluster.front.commands.tickets import LOGIN, RESUME
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 
 HOLDS_SHARED_STATE = False
 
 OPEN: Final = b"AZIMUTH.OPEN"
-_LOGIN_WORDS: Final = {b"AUTH": 3, RESUME: 4}
+_LOGIN_WORDS: Final = {b"AUTH": 3, LOGIN: 4, RESUME: 4}  # the id for LOGIN is in the introduction
+_BEFORE_TICKET: Final = b" ticket "
 _INTRODUCTION_WORDS: Final = 7
 _CONDITIONS: Final = re.compile(rb"(\d{1,18}) (\d{1,18}) ([23]) (\d{1,9})")
 
@@ -38,8 +42,8 @@ class Opening(NamedTuple):
     node: Sequence[bytes]  # the arguments of AZIMUTH.EXPECT
     introduction: list[bytes]  # the whole AZIMUTH.CLIENT
     key: bytes  # the argument of AZIMUTH.SESSION; empty if the connection is not to be bound
-    login: list[bytes]  # the whole AUTH or AZIMUTH.RESUME; empty if the client has needed no login
-    conditions: Conditions | None = None  # only with a key, and not with AZIMUTH.RESUME
+    login: list[bytes]  # AUTH, AZIMUTH.LOGIN or AZIMUTH.RESUME; empty if the client has needed no login
+    conditions: Conditions | None = None  # only with a key, and with no login other than AUTH
 
     @property
     def args(self) -> list[bytes]:
@@ -65,6 +69,17 @@ def parse_opening(args: list[bytes]) -> Opening:
     introduction = [INTRODUCTION, *args[4].rsplit(b" ", _INTRODUCTION_WORDS - 2)] if len(args) >= 6 else []
     if len(introduction) != _INTRODUCTION_WORDS or (login and _LOGIN_WORDS.get(login[0]) != len(login)):
         raise Err("syntax error")
-    if conditions is not None and (not args[5] or login[:1] == [RESUME]):
+    if conditions is not None and (not args[5] or login[:1] in ([LOGIN], [RESUME])):
         raise Err("syntax error")
     return Opening(args[1:4], introduction, args[5], login, conditions)
+
+
+def with_ticket(reply: bytes, ticket: bytes) -> bytes:
+    """Return the reply to AZIMUTH.OPEN with `ticket` at its end, unless that is empty."""
+    return b"%b%b%b\r\n" % (reply[:-2], _BEFORE_TICKET, ticket) if ticket else reply
+
+
+def split_ticket(line: bytes) -> tuple[bytes, bytes]:
+    """Split the line of a reply to AZIMUTH.OPEN into the reply without its ticket, and the ticket or b""."""
+    reply, _, ticket = line.partition(_BEFORE_TICKET)
+    return reply, ticket

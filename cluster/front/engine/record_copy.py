@@ -9,6 +9,7 @@ from enum import Enum, auto
 from functools import partial
 
 from azimuth.cluster.errors import Busy, Err, ReplyError
+from azimuth.cluster.front.engine.client_record import ClientRecord
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarded import Forwarded, RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
@@ -37,9 +38,10 @@ class RecordCopy:
         lane: ClientLane,
         on_answered: Callable[[], None],
         on_tracking_set: Callable[[], None],
+        opened_with: ClientRecord | None = None,
     ) -> None:
         """Complete the state of a `lane` that has just been opened. Its handshake has the client's login,
-        names, protocol and database.
+        names, protocol and database, or else those of `opened_with`.
 
         `on_answered` is called when `Agreement.PENDING` has ended. `on_tracking_set` is called before that if
         the connection has lacked the client's CLIENT TRACKING, so that it may have missed invalidations.
@@ -48,12 +50,13 @@ class RecordCopy:
         self._lane = lane
         self._on_answered = on_answered
         self._on_tracking_set = on_tracking_set
-        self._record = client.record.without_engine_settings()  # once all sent commands have succeeded
+        # The connection's record once all sent commands have succeeded
+        self._record = opened_with or client.record.without_engine_settings()
         self._unanswered = 0
         self._has_lacked_tracking = False
         self._failure: Agreement | None = None
         self._refusal = b""
-        self._send_differences(Agreement.REFUSED)
+        self._send_differences(Agreement.REFUSED if opened_with is None else Agreement.CHANGE_REFUSED)
 
     def bring_into_agreement(self) -> Agreement:
         """Send the commands for each difference from the client's record, unless they have been sent, and

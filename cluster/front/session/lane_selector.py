@@ -213,16 +213,18 @@ class LaneSelector:
             return self._use(self._host.lanes.open_own(client, route, self.on_dedicated_lost, client), route)
         return self.dedicated
 
-    def take_over(self, lane: ClientLane) -> None:
-        """Give a new session its dedicated lane to the primaries, on whose connections C may have commands in
-        flight. The lane must report its loss to `on_dedicated_lost`."""
-        self._replies.lane = self._use(lane, Route.LEADER)
+    def take_over(self, lane: ClientLane, opened_with: ClientRecord | None = None) -> None:
+        """Give a session its first dedicated lane to the primaries, on whose connections C may have commands
+        in flight. The lane must report its loss to `on_dedicated_lost`. `opened_with` is as in RecordCopy."""
+        self._replies.lane = self._use(lane, Route.LEADER, opened_with)
 
-    def _use(self, lane: ClientLane, route: Route) -> ClientLane:
+    def _use(self, lane: ClientLane, route: Route, opened_with: ClientRecord | None = None) -> ClientLane:
         """Make the new `lane` to `route` the dedicated one, give it the client's settings, and return it."""
         self.dedicated, self._route, self._opened_us = lane, route, self._host.now_us()
         if self.leader is not None:
-            self._copy = RecordCopy(self._client, lane, self._pipeline.retry, self.on_tracking_set)
+            self._copy = RecordCopy(
+                self._client, lane, self._pipeline.retry, self.on_tracking_set, opened_with
+            )
         elif route is not Route.LEADER:
             self._restore_settings(lane)
         return lane

@@ -11,11 +11,13 @@ from functools import partial
 
 from azimuth.cluster.errors import Err, Loading, NoAuth, NoPermission, ReadOnly, ReplyError
 from azimuth.cluster.front.commands.changed_keys import parse_since
+from azimuth.cluster.front.commands.tickets import LOGIN, RESUME, ticket_in
 from azimuth.cluster.front.commands.wait import replica_error, wanted
 from azimuth.cluster.front.engine.client_record import ClientRecord
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.forwarding import ACCEPTS_RETURNS
 from azimuth.cluster.front.engine.identity import CONFIRMED
-from azimuth.cluster.front.engine.opening import Conditions, Opening
+from azimuth.cluster.front.engine.opening import Conditions, Opening, with_ticket
 from azimuth.cluster.front.engine.reply_rewriting import is_busy
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
@@ -135,8 +137,14 @@ class NodeCommands:
 
         self._pipeline.end_wait()
         record_before = self._client.record
-        if opening.login:
+        ticket = b""
+        if opening.login[:1] == [LOGIN]:
+            client_id = opening.introduction[2].removeprefix(ACCEPTS_RETURNS)
+            if ticket := ticket_in(run([LOGIN, client_id, *opening.login[1:]])):
+                run([RESUME, ticket, *opening.login[2:]])  # so that a revocation closes this connection too
+        elif opening.login:
             run(opening.login)
+        if opening.login:
             self._client.connection_record.commands += 1  # the introduction must directly follow the login
         run(opening.introduction)
         if opening.key and not self._client.user:
@@ -149,7 +157,7 @@ class NodeCommands:
                 raise Err("this node cannot bind the connection")
             shared = Command(opening.shared_args, encode_command(opening.shared_args))
             self._cache_reply("azimuth.open", shared, reply, record_before)
-        self._pipeline.replies.add_reply(reply)
+        self._pipeline.replies.add_reply(with_ticket(reply, ticket))
 
     def _meet(self, conditions: Conditions, table: CommandTable) -> None:
         """Give the client the protocol and the database of a pipelined opening. Raises ReplyError if that is
