@@ -78,7 +78,6 @@ from azimuth.cluster.runtime.memory.clients import (
     SESSION_WORK_BYTES,
     default_node_budget,
     kept_bytes,
-    log_small_node_budget,
     release_client_memory,
 )
 from azimuth.cluster.runtime.memory.connections import NODE, ConnectionMemory
@@ -419,7 +418,6 @@ class NodeProcess:
         )
         self.settings = LiveSettings(config, self.node, self.engine, self._resolver)
         memory.start(self.node.parameters.memory, self.loop)
-        log_small_node_budget(self._client_memory_bytes_max, self.log)
         keep_memory(kept_bytes(self.node.clients.memory_budget.bytes_max))
         release_client_memory(self.node.clients.memory_budget, self.loop, self._expect_collection)
         self.snapshots.follow(self.node)

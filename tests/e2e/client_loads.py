@@ -1,6 +1,7 @@
 """Loads with which many clients make a server hold memory, and the measurement of the server's growth."""
 
 import asyncio
+import re
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
@@ -44,6 +45,7 @@ class Server:
     context: ssl.SSLContext | None
     clients: list[Client] = field(default_factory=list)
     load_factor: float = 1  # below 1 for a short form of the loads
+    write_bytes_max: int = 0  # the limit on what one script writes to the log
 
     def scaled(self, count: int) -> int:
         return round(count * self.load_factor)
@@ -261,6 +263,81 @@ async def amplifying_scripts(server: Server) -> int:
         await client.expect(b"$-1\r\n" * 4)
 
     return await count_disconnected(await server.connect(3), write)
+
+
+def writing_script(commands: int, kilobytes: int) -> str:
+    """Return a script that writes a value of `kilobytes` with each of its `commands`."""
+    value = f"string.rep(string.rep('x', 1024), {kilobytes})"
+    return f"local value = {value} for _ = 1, {commands} do redis.call('set', KEYS[1], value) end"
+
+
+async def largest_scripts(server: Server) -> int:
+    """Pipeline scripts that each log as much as is allowed, in many commands and in a single one."""
+    [client], kilobytes = await server.connect(1), server.write_bytes_max // KB - 4
+    for commands in (32, 1):
+        count = max(2, server.scaled(4))
+        client.send("EVAL", writing_script(commands, kilobytes // commands), 1, "written", times=count)
+        await client.expect(b"$-1\r\n" * count)
+    return 0
+
+
+async def expect_undone(server: Server, script: str) -> None:
+    """Run a script that logs too much, and check its error."""
+    [client] = await server.connect(1)
+    client.send("EVAL", script, 1, "written")
+    error = await client.reader.readline()
+    assert b"more than %d MB at once" % (server.write_bytes_max // MB) in error, error
+    assert b"client_memory_bytes_max" in error and b"was undone" in error, error
+
+
+async def oversized_value(server: Server) -> int:
+    """Let a script log one value that 72 MB would hold, but not the budget. It costs a failover."""
+    await expect_undone(server, writing_script(1, 63 * KB))
+    return 0
+
+
+async def oversized_deletion(server: Server) -> int:
+    """Let a script log 200 MB of deletions, which the node cannot tell from an expiry."""
+    name = "string.rep(string.rep('x', 1024), 1024)"
+    deletion = "redis.call('set', KEYS[1], 1) redis.call('del', KEYS[1], name)"
+    await expect_undone(server, f"local name = {name} for _ = 1, 200 do {deletion} end")
+    return 0
+
+
+async def transactions_of_the_largest_size(server: Server) -> int:
+    """Send transactions of 7 MB with one, few and many commands. Each must be executed."""
+    [client] = await server.connect(1)
+    for count in (1, 7, 7_000):
+        client.send("MULTI")
+        client.send("SET", "written", bytes(7 * MB // count), times=count)
+        client.send("EXEC")
+        await client.expect(b"+OK\r\n" + b"+QUEUED\r\n" * count + b"*%d\r\n" % count + b"+OK\r\n" * count)
+    return 0
+
+
+async def writes_that_may_not_fit(server: Server) -> int:
+    """Send the largest commands and transactions. Each must be executed, or get an error for its size."""
+    [client] = await server.connect(1)
+    for count, size in [
+        (0, 6 * MB),
+        (0, 8 * MB - 100),
+        (1, 6 * MB),
+        (1, 7 * MB),
+        (2, 7 * MB),
+        (600, 10 * KB),
+        (790, 10 * KB),
+        (7_500, KB),
+        (30_000, 90),
+    ]:
+        client.send("MULTI", times=count > 0)
+        client.send("SET", "written", bytes(size), times=max(1, count))
+        client.send("EXEC", times=count > 0)
+        client.send("PING")
+        errors = []
+        while (line := await client.reader.readuntil()) != b"+PONG\r\n":
+            errors += [line] if line.startswith(b"-") else []
+        assert not errors or re.search(b"memory budget|exceeds 8388608 bytes", errors[0]), errors[0]
+    return 0
 
 
 async def connect_until_refused(server: Server) -> list[Client]:

@@ -6,6 +6,7 @@ The tests bypass the guards: they give the expiry times to the primary's engine 
 
 import subprocess
 from contextlib import suppress
+from itertools import islice
 
 import pytest
 import redis
@@ -13,6 +14,7 @@ import redis
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
+from tests.e2e.small_budget import small_budget_cluster
 from tests.support.programs import AZIMUTH, azimuth_json, json_output
 from tests.support.releases import install_release
 from tests.support.running_cluster import NO_RETRY, RunningCluster
@@ -194,6 +196,21 @@ def test_a_script_that_deletes_too_much_leaves_only_the_keys_that_have_not_expir
             client.eval(FOR_EACH_NAME % "redis.call('del', name)" + " redis.call('del', 'other')", 0)
     wait_for_reply(cluster, ["DBSIZE"], 1 if expire else NAMES + 1)
     assert count_in_logs(cluster, "expiry_cleanup_finished")
+
+
+def test_expiry_beyond_the_limit_of_a_small_budget_is_deleted_in_several_rounds():
+    with small_budget_cluster(plain=True) as cluster:
+        wait_for_active_expiry(cluster)
+        with client_of(cluster) as client, engine_of(cluster) as engine:
+            client.hset("h", "kept", 1)
+            for name in islice(long_names(), 40):
+                engine.execute_command("HSETEX", "h", "PX", 100, "FIELDS", 1, name, 1)
+                client.set("acknowledged", 1)
+            client.set("timer", 1, px=100)
+            wait_until(lambda: not client.exists("timer"), "the expiry time of the last field")
+            engine.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 1)
+        wait_for_reply(cluster, ["HLEN", "h"], 1)
+        assert count_in_logs(cluster, "expiry_cleanup_finished") >= 2
 
 
 def test_the_eviction_of_keys_with_long_names_costs_no_failover(make_cluster):

@@ -10,11 +10,11 @@ import pytest
 import redis
 
 from azimuth.cluster.control.local.up import UpOptions, down
-from azimuth.cluster.front.engine.memory_meter import COMMANDS_IN_BUDGET
+from azimuth.cluster.front.engine.memory_meter import COMMANDS_IN_BUDGET, write_bytes_max
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.runtime.config import Limits
-from azimuth.cluster.runtime.memory.clients import largest_router_budget
+from azimuth.cluster.runtime.memory.clients import ROUTER_BUDGET_BYTES_MIN, largest_router_budget
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from tests.e2e import client_loads
 from tests.e2e.client_loads import DOCUMENTS, KEY, LONG_ROWS, MB, SHORT_ROWS, VALUE, Load, Server, measure
@@ -61,6 +61,8 @@ NEVER_DISCONNECTED = (
     *SEARCHES,
     *LARGEST_COMMANDS,
     client_loads.amplifying_scripts,
+    client_loads.transactions_of_the_largest_size,
+    client_loads.writes_that_may_not_fit,
     client_loads.as_many_connections_as_fit,
 )
 MAIN_LOADS = (
@@ -79,6 +81,8 @@ def serving(
     with its budget. The budgets are `BUDGET`, unless they are `small`. With `searches`, the cluster has
     the indexes that the search loads need."""
     node_budget, router_budget = (SMALLEST_BUDGET, SIDECAR_BUDGET) if small else (BUDGET, BUDGET)
+    if place == "smallest router":
+        router_budget = ROUTER_BUDGET_BYTES_MIN
     shards = {"sharded router": 3, "one of two shards": 2}.get(place, 1)
     with TemporaryClusters() as temporary, ExitStack() as stack:
         cluster = stack.enter_context(closing(RunningCluster(launcher := temporary.launcher())))
@@ -97,6 +101,8 @@ def serving(
             stack.callback(stopped.resume)
         elif place == "follower":
             nodes.append(next(node for node in pids if node not in nodes))
+        if place in ("all members", "primary with a stopped follower"):
+            nodes = [*(node for node in pids if node not in nodes), *nodes]
         if searches:
             create_indexes(cluster, is_plain=shards == 1)
         address, budgets = (
@@ -107,7 +113,9 @@ def serving(
             router = TemporaryRouter(launcher, "--client-memory-bytes-max", str(router_budget))
             address = stack.enter_context(router).address
             budgets[listener_at(address)] = router_budget
-        yield prepared_server(cluster, address, tls=tls), budgets
+        server = prepared_server(cluster, address, tls=tls)
+        server.write_bytes_max = write_bytes_max(node_budget)
+        yield server, budgets
 
 
 def prepared_server(cluster: RunningCluster, address: tuple[str, int], *, tls: bool) -> Server:
@@ -183,6 +191,30 @@ def test_sidecar_refuses_the_connections_that_do_not_fit_and_serves_the_others()
 @pytest.mark.feature("operate/memory")
 def test_scripts_that_log_much_stay_within_twice_the_smallest_budget_beside_a_stopped_follower() -> None:
     check((client_loads.amplifying_scripts,), "primary with a stopped follower", tls=True, small=True)
+
+
+@pytest.mark.feature("operate/memory")
+def test_short_form_of_the_largest_scripts_stays_within_twice_the_budget_on_all_members() -> None:
+    loads = client_loads.largest_scripts, client_loads.oversized_deletion
+    check(loads, "all members", tls=True, load_factor=0.45)
+
+
+@pytest.mark.parametrize("place", ["all members", "primary with a stopped follower"])
+@pytest.mark.parametrize("small", [True, False], ids=["smallest", "pod"])
+@pytest.mark.parametrize("native", ["1", "0"], ids=["native", "python"])
+def test_largest_scripts_stay_within_twice_the_budget(monkeypatch, native, small, place) -> None:
+    monkeypatch.setenv("AZIMUTH_NATIVE", native)
+    check((client_loads.largest_scripts, client_loads.oversized_value), place, tls=True, small=small)
+
+
+@pytest.mark.feature("operate/memory")
+def test_sidecar_executes_transactions_of_7_mb() -> None:
+    check((client_loads.transactions_of_the_largest_size,), "router", tls=True, small=True)
+
+
+@pytest.mark.parametrize("place", ["smallest router", "router"])
+def test_router_refuses_the_writes_that_do_not_fit_into_its_budget(place) -> None:
+    check((client_loads.writes_that_may_not_fit,), place, tls=True, small=True)
 
 
 @pytest.mark.parametrize("place", ["primary", "follower", "router", "sharded router"])

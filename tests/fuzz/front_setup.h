@@ -80,7 +80,7 @@ static void start_front(size_t command_bytes_max, bool has_all_kinds) {
         fill_tables(has_all_kinds);
     has_tables = true;
     memset(&front.policy, 0, offsetof(Front, args) - offsetof(Front, policy));
-    front.memory_limits = (MemoryLimits){INT64_MAX, INT64_MAX, 16 << 20, 31, 8 << 10};
+    front.memory_limits = (MemoryLimits){INT64_MAX, INT64_MAX, 16 << 20, 31, 8 << 10, 48 << 20};
     memset(front.served, 0xFF, sizeof front.served);
     int foreign = key_slot(FOREIGN_KEY, strlen(FOREIGN_KEY));
     front.served[foreign / 8] &= (uint8_t) ~(1 << foreign % 8);

@@ -353,7 +353,7 @@ MUTANTS = (
     Mutant(
         why="XAUTOCLAIM may claim more than fits into a log entry",
         file="cluster/native/c/translation.c",
-        old="count >= 0 && count <= claims_max(request->args)",
+        old="count >= 0 && count <= claims_max(front, request->args)",
         new="true",
         test=TRANSLATION,
     ),

@@ -37,7 +37,6 @@ TWINS = {
 # The constants of Python that only share their name with one of C.
 UNRELATED = {
     "front.search.cursors:CURSOR_BYTES_MAX",
-    "node.messages.replay:EFFECT_BYTES_MAX",
     "node.migration.applier:LARGE_BATCH_BYTES",
     "node.publication_queue:WAITING_BYTES_MAX",
     "node.script_replication:BATCH_BYTES_MAX",

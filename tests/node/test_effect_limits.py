@@ -5,6 +5,7 @@ import random
 import pytest
 
 from azimuth.cluster.front.engine.users import EngineUsers
+from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE, restored_record
 from azimuth.cluster.shard import expiry_cleanup, expiry_pacing
 from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.support.node_world import Client, World, text, text_code
@@ -87,6 +88,31 @@ def test_no_write_near_an_oversized_transaction_gets_a_wrong_answer(seed: int) -
         for number, reply in enumerate(writer.replies):
             if text_code(reply) != "INDOUBT":
                 assert reader.call("EXISTS", f"{place}:{number}") == (reply == b"OK"), reply
+
+
+@pytest.fixture
+def world_with_small_budget(monkeypatch: pytest.MonkeyPatch) -> World:
+    monkeypatch.setattr("azimuth.cluster.node.node.write_bytes_max", lambda budget_bytes: ENTRY_BYTES_MAX)
+    monkeypatch.setattr("azimuth.cluster.node.clients.lanes.COMMAND_BYTES_MAX", ENTRY_BYTES_MAX // 2)
+    return World(0)
+
+
+def test_budget_limits_the_clients_but_not_the_commands_of_the_node(world_with_small_budget: World) -> None:
+    world, replies, value = world_with_small_budget, [], b"x" * 2 * ENTRY_BYTES_MAX
+    primary = world.primary()
+    primary.node.clients.lanes.execute((b"SET", b"moved", value), replies.append)
+    world.run_until(lambda: replies == [b"+OK\r\n"])
+    assert "raise client_memory_bytes_max" in text(world.client(primary).call("SET", "moved", value[1:]))
+    world.converge()
+    assert world.client(world.primary()).call("GET", "moved") == value
+
+
+@pytest.mark.parametrize("reason", [UNFINISHED_RESTORE, "the backup was incomplete"])
+def test_budget_does_not_limit_a_restore(world_with_small_budget: World, reason: str) -> None:
+    primary = world_with_small_budget.primary()
+    primary.node.migration.record = restored_record("restore-1", reason)
+    reply = world_with_small_budget.client(primary).call("SET", "k", "x" * 2 * ENTRY_BYTES_MAX)
+    assert (reply == b"OK") == (reason == UNFINISHED_RESTORE)
 
 
 def long_keys(prefix: str) -> list[str]:

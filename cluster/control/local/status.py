@@ -49,9 +49,10 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import ProcessRef, is_stopped
 from azimuth.cluster.control.local.region_status import with_regions
 from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.control.migration.report import UNFINISHED_RESTORE, migration_for_status
+from azimuth.cluster.control.migration.report import migration_for_status
 from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
+from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
 from azimuth.cluster.runtime.delayed_start import describe_delay
 from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus, ServingState
 from azimuth.cluster.types import SLOT_COUNT, NodeId, Slot

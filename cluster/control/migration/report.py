@@ -36,7 +36,6 @@ ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses 
 ENDED: Final = ("promoted", "cancelled")
 Goals = Mapping[str, ServerInfo]  # the state of each source shard's primary, by its slots
 ESTIMATE_FROM: Final = 0.01  # the copied fraction from which the rest is estimated
-UNFINISHED_RESTORE: Final = "a restore or import has not finished"  # a reason why data are incomplete
 MARK_REMOVAL: Final = "a restore succeeds, or you run `azimuth replication cancel --accept-incomplete`"
 
 

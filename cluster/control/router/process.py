@@ -28,7 +28,6 @@ from azimuth.cluster.router.router import Router
 from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.runtime.memory.clients import (
     largest_router_budget,
-    log_small_router_budget,
     release_client_memory,
 )
 from azimuth.cluster.runtime.memory.connections import ROUTER, ConnectionMemory
@@ -259,7 +258,6 @@ async def _serve(
             links_use_tls=tls.authority is not None,
             is_forwarding=lambda: True,
         ).listeners = listeners
-        log_small_router_budget(settings.memory_budget_bytes(), settings.command_bytes_max, log)
         for bound, context in contexts.items():
             listen(bound)
             in_c = router.native_path if bound.family != socket.AF_UNIX else None

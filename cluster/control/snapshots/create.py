@@ -35,7 +35,7 @@ from typing import Final, Protocol
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.cluster_status import describe_states, primary_of
-from azimuth.cluster.control.migration.report import ACTIVE, UNFINISHED_RESTORE, incomplete_reason
+from azimuth.cluster.control.migration.report import ACTIVE, incomplete_reason
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import (
     Listing,
@@ -59,6 +59,7 @@ from azimuth.cluster.control.snapshots.store import SnapshotRepository, open_new
 from azimuth.cluster.control.snapshots.without_proof_keys import without_proof_keys
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
+from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, load
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2

@@ -126,6 +126,7 @@ class MemoryBudget:
             window_bytes=self.flow.window_bytes,
             extra_reads=self.flow.extra_reads_max,
             spare_bytes=spare_bytes(self.bytes_max),
+            effect_bytes_max=self.flow.effect_bytes_max,
         )
 
     @property

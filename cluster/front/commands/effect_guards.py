@@ -27,7 +27,7 @@ _AUTOCLAIM_DEFAULT_COUNT: Final = 100
 # With only these options, NOACK logs no entries. CLAIM logs them anyway, and so might an unknown option.
 _NOACK_OPTIONS: Final = frozenset({b"group", b"count", b"block", b"noack", b"streams"})
 # XREADGROUP may also log a new consumer and the group's position for each stream. Each of them may take this
-# fraction of EFFECT_BYTES_MAX, so that all effects together fit into an entry.
+# fraction of the limit, so that all effects together fit into an entry.
 _STREAM_BYTES_DIVISOR: Final = 4
 LONG_HASH_NAME: Final = (
     f"on Redis 7.4, the name of a hash with expiring fields may have at most {HASH_NAME_BYTES_MAX} bytes; "
@@ -35,7 +35,12 @@ LONG_HASH_NAME: Final = (
 )
 
 
-def limit_xreadgroup(args: list[bytes]) -> list[bytes] | None:
+def effect_bytes_max(entry_bytes_max: int) -> int:
+    """Return the limit on the effects of these commands if a log entry may have only `entry_bytes_max`."""
+    return min(entry_bytes_max * 2 // 3, EFFECT_BYTES_MAX)
+
+
+def limit_xreadgroup(args: list[bytes], bytes_max: int) -> list[bytes] | None:
     """Return XREADGROUP with a lower COUNT, or None if its effects fit. Raises Err if no COUNT fits."""
     options = last_options(args, 1, STREAM_OPTIONS)
     if b"streams" not in options:
@@ -44,30 +49,30 @@ def limit_xreadgroup(args: list[bytes]) -> list[bytes] | None:
     _, streams_at, words = options[b"streams"]
     keys, ids = words[: len(words) // 2], words[len(words) // 2 :]
     sizes = [_claim_bytes(key, *names) for key in keys]
-    if sum(sizes) > EFFECT_BYTES_MAX // _STREAM_BYTES_DIVISOR:
-        raise too_large_error("XREADGROUP", "read fewer streams at a time, or use shorter names")
+    if sum(sizes) > bytes_max // _STREAM_BYTES_DIVISOR:
+        raise too_large_error("XREADGROUP", bytes_max, "read fewer streams at a time, or use shorter names")
     # COUNT applies to each stream. Reading a consumer's history logs no entries.
     bytes_per_count = sum(size for size, id_ in zip(sizes, ids, strict=False) if option_name(id_) == b">")
     if not bytes_per_count or (b"noack" in options and _NOACK_OPTIONS.issuperset(options)):
         return None
-    count_max = EFFECT_BYTES_MAX // bytes_per_count
+    count_max = bytes_max // bytes_per_count
     if 0 < _count(options, default=0) <= count_max:
         return None
     return [*args[:streams_at], b"COUNT", b"%d" % count_max, *args[streams_at:]]  # the last COUNT applies
 
 
-def limit_xautoclaim(args: list[bytes]) -> list[bytes] | None:
+def limit_xautoclaim(args: list[bytes], bytes_max: int) -> list[bytes] | None:
     """Return XAUTOCLAIM with a lower COUNT, or None if its effects fit."""
     count = _count(last_options(args, 6, {b"count": 1}), default=_AUTOCLAIM_DEFAULT_COUNT)
-    count_max = max(1, EFFECT_BYTES_MAX // _claim_bytes(*args[1:4]))
+    count_max = max(1, bytes_max // _claim_bytes(*args[1:4]))
     return [*args, b"COUNT", b"%d" % count_max] if count > count_max else None
 
 
-def limit_xclaim(args: list[bytes]) -> None:
+def limit_xclaim(args: list[bytes], bytes_max: int) -> None:
     """Raise Err if XCLAIM has too many IDs."""
-    ids_max = max(1, EFFECT_BYTES_MAX // _claim_bytes(*args[1:4]))
+    ids_max = max(1, bytes_max // _claim_bytes(*args[1:4]))
     if len(args) - 5 > ids_max:  # options count as IDs
-        raise too_large_error("XCLAIM", f"claim at most {ids_max} IDs at a time")
+        raise too_large_error("XCLAIM", bytes_max, f"claim at most {ids_max} IDs at a time")
 
 
 def expires_long_field(args: Sequence[bytes]) -> bool:
@@ -104,7 +109,8 @@ def _count(options: Mapping[bytes, Option], *, default: int) -> int:
     return (strict_integer(b"".join(options[b"count"].values)) or 0) if b"count" in options else default
 
 
-def too_large_error(name: str, advice: str) -> Err:
+def too_large_error(name: str, bytes_max: int, advice: str) -> Err:
     """Return the error for the command `name`, whose effects would not fit into a log entry."""
-    megabytes = EFFECT_BYTES_MAX >> 20
-    return Err(f"{name} would write more than {megabytes} MB to the log; it was not executed: {advice}")
+    if bytes_max < EFFECT_BYTES_MAX:
+        advice += ", or raise client_memory_bytes_max"
+    return Err(f"{name} would write more than {bytes_max >> 20} MB to the log; it was not executed: {advice}")

@@ -85,6 +85,7 @@ class Replacement(CommandRule):
 class EffectLimit(CommandRule):
     """A rule that keeps a command's effects within one log entry, by lowering its COUNT or refusing it."""
 
-    # Returns the words to execute instead, or None. Raises Err to refuse the command. Without this function,
-    # the limit depends on the data, and session/preflight.py checks it.
-    limit: Callable[[list[bytes]], list[bytes] | None] | None
+    # Receives the words and the limit in bytes. Returns the words to execute instead, or None. Raises Err to
+    # refuse the command. Without this function, the effects depend on the data, and session/preflight.py
+    # checks them.
+    limit: Callable[[list[bytes], int], list[bytes] | None] | None

@@ -8,6 +8,7 @@ arrive on a lane, because a single one can exceed the budget.
 from collections.abc import Callable
 from typing import Final
 
+from azimuth.cluster.front.commands.effect_guards import EFFECT_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX, ReplySplitter
 
 HOLDS_SHARED_STATE = True
@@ -41,6 +42,12 @@ def log_share_bytes(budget_bytes: int) -> int:
     return max(budget_bytes // COMMANDS_IN_BUDGET, COMMAND_BYTES_MAX)
 
 
+def write_bytes_max(budget_bytes: int) -> int:
+    """Return the size of the largest log entry that fits into a node's budget. A member can hold three such
+    entries or copies at once, and may grow by twice the budget."""
+    return max(budget_bytes // 2, 2 * COMMAND_BYTES_MAX)
+
+
 class FlowControl:
     """The limits that the memory budget currently puts on all sessions and lanes of a process."""
 
@@ -49,6 +56,7 @@ class FlowControl:
         self.counted_bytes_min = GROWTH_BYTES_MIN  # a client that holds less is not counted
         self.extra_reads_max = EXTRA_READS_MAX
         self.command_memory_bytes_max = CLIENT_MEMORY_BYTES_MAX  # of one command while it is parsed
+        self.effect_bytes_max = EFFECT_BYTES_MAX  # of XREADGROUP and the like; a node may lower it
         self.links_max = 1  # of one client, each of which may get a copy of its record
         self.extra_reads = 0  # that the sessions have taken
         self.is_short = False  # a client may have only `GROWTH_BYTES_MIN` of commands in flight

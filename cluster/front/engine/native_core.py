@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from enum import Enum, IntEnum, IntFlag
 from typing import NamedTuple, Protocol
 
+from azimuth.cluster.front.commands.effect_guards import EFFECT_BYTES_MAX
 from azimuth.cluster.front.engine.connection_record import ConnectionRecord
 from azimuth.cluster.front.engine.forwarded import Request
 from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, WINDOW_BYTES_MAX
@@ -118,6 +119,7 @@ class MemoryLimits(NamedTuple):
     window_bytes: int = WINDOW_BYTES_MAX  # see front/session/read_window.py, also for the next
     extra_reads: int = EXTRA_READS_MAX
     spare_bytes: int = 1 << 60  # of a lane's delivered replies, and of WAL records that C keeps
+    effect_bytes_max: int = EFFECT_BYTES_MAX  # see front/commands/effect_guards.py
 
 
 class ClientMemory(NamedTuple):

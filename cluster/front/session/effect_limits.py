@@ -6,7 +6,8 @@ Left out: the effects of scripts and transactions, which are known only afterwar
 from typing import Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.commands import effect_guards, rule_table
+from azimuth.cluster.front.commands import rule_table
+from azimuth.cluster.front.commands.effect_guards import EFFECT_BYTES_MAX, too_large_error
 from azimuth.cluster.front.commands.rule import CommandRule, EffectLimit, EntryPoint, Refusal
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_command, strict_integer
@@ -20,8 +21,8 @@ _RULES: Final = {
 _POP_IS_TOO_LARGE: Final = load_lua(__file__, "pop_size.lua")
 
 
-def limit_effects(command: Command, table: CommandTable | None) -> Command:
-    """Lower or add a command's COUNT if needed, so that its replicated writes fit into one Raft log entry.
+def limit_effects(command: Command, table: CommandTable | None, bytes_max: int = EFFECT_BYTES_MAX) -> Command:
+    """Lower or add a command's COUNT if needed, so that its replicated writes fit into `bytes_max`.
 
     Returns the command to execute. Raises Err if a rule refuses the command, or if no COUNT can make the
     writes fit. Invalid arguments are left for the engine to report. `table` has the engine's commands. Until
@@ -32,25 +33,23 @@ def limit_effects(command: Command, table: CommandTable | None) -> Command:
             continue
         if isinstance(rule, Refusal) and rule.applies is not None and rule.applies(command.args):
             raise Err(rule.message)
-        if isinstance(rule, EffectLimit) and rule.limit is not None and (args := rule.limit(command.args)):
+        if isinstance(rule, EffectLimit) and rule.limit and (args := rule.limit(command.args, bytes_max)):
             command = Command(args, encode_command(args))
     return command
 
 
-def pop_size_check(args: list[bytes]) -> bytes | None:
+def pop_size_check(args: list[bytes], bytes_max: int = EFFECT_BYTES_MAX) -> bytes | None:
     """Build a read-only script call that estimates whether an SPOP is too large for one Raft log entry.
     Returns None if the SPOP removes at most one member, and so needs no check."""
     count = strict_integer(args[2]) if len(args) == 3 else None
     if count is None or count <= 1:
         return None
-    return encode_command(
-        [b"EVAL_RO", _POP_IS_TOO_LARGE, b"1", args[1], args[2], b"%d" % effect_guards.EFFECT_BYTES_MAX]
-    )
+    return encode_command([b"EVAL_RO", _POP_IS_TOO_LARGE, b"1", args[1], args[2], b"%d" % bytes_max])
 
 
-def pop_refusal(check_reply: bytes) -> bytes:
+def pop_refusal(check_reply: bytes, bytes_max: int = EFFECT_BYTES_MAX) -> bytes:
     """Convert the result of the size check before an SPOP into an error reply, or b"" if the SPOP may run.
     The check tests whether the popped members fit into one Raft log entry."""
     if check_reply == b":1\r\n":
-        return effect_guards.too_large_error("SPOP", "pop fewer members at a time").resp()
+        return too_large_error("SPOP", bytes_max, "pop fewer members at a time").resp()
     return check_reply if check_reply.startswith(b"-BUSY ") else b""

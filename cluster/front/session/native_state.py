@@ -19,5 +19,8 @@ def restore_session(
     """Give a session the transaction and the watched keys that C has had. See `Session.restore`."""
     queued = None
     if state.queued is not None:
-        queued = [limit_effects(Command(args, encode_command(args)), None) for args in state.queued]
+        bytes_max = session.pipeline.effect_bytes_max
+        queued = [
+            limit_effects(Command(args, encode_command(args)), None, bytes_max) for args in state.queued
+        ]
     session.restore(queued, state.watched, watch_lost=state.watch_lost, open_lane=open_lane)

@@ -281,7 +281,7 @@ class Pipeline:
         pause_check = self._host.server_state.pause_checked_once if self.has_wait_deadline else nullcontext
         try:
             with pause_check():
-                self.handler.dispatch(limit_effects(command, self._host.table))
+                self.handler.dispatch(limit_effects(command, self._host.table, self.effect_bytes_max))
         except ReplyError as error:
             # A standalone client or a router sends its whole pipeline again after these errors. So the
             # commands behind this one must fail too, instead of waiting until they can run. But the other
@@ -292,6 +292,11 @@ class Pipeline:
             self.handler.reject(error, command)
         # A measurement before the dispatch would find the command neither in the input nor in flight.
         self._output.memory.add(command.parsed_bytes)
+
+    @property
+    def effect_bytes_max(self) -> int:
+        """The limit on what XREADGROUP and the like may write to the log."""
+        return self._output.memory.flow.effect_bytes_max
 
     def take_turn(self) -> None:
         self._work_in_turn = 0

@@ -62,13 +62,14 @@ class Preflight:
     def maybe_check_pop(self, command: Command) -> bool:
         """Hold an SPOP with a count, and check whether the popped members fit into one Raft log entry.
         Returns False if the SPOP may run now."""
-        check = None if command is self._checked_pop else pop_size_check(command.args)
+        bytes_max = self._pipeline.effect_bytes_max
+        check = None if command is self._checked_pop else pop_size_check(command.args, bytes_max)
         execute_in = self._host.server_state.execute_in
         if check is None or execute_in is None:
             return False
 
         def on_reply(reply: bytes) -> bytes:
-            if not (refusal := pop_refusal(reply)):
+            if not (refusal := pop_refusal(reply, bytes_max)):
                 self._checked_pop = command
                 self._pipeline.dispatch_again(command)
             return refusal

@@ -13,7 +13,7 @@
 
 #include "front.h"
 
-enum { EFFECT_BYTES_MAX = 48 << 20, CLAIM_BYTES = 240, AUTOCLAIM_DEFAULT_COUNT = 100, CURSOR_BYTES_MAX = 48 };
+enum { CLAIM_BYTES = 240, AUTOCLAIM_DEFAULT_COUNT = 100, CURSOR_BYTES_MAX = 48 };
 enum { STREAM_BYTES_DIVISOR = 4 }; /* as in commands/effect_guards.py */
 enum { COMPARED_KEYS_MAX = 256 }; /* the search for a repeated key takes quadratic time */
 enum { HUGE_NUMBER_DIGITS = 19, PATH_PARTS_MAX = 1000 }; /* as in commands/json_guards.py */
@@ -211,7 +211,7 @@ typedef struct {
     int64_t count_max; /* the largest COUNT whose effects fit into a log entry; INT64_MAX if any does, 0 if none */
 } GroupRead;
 
-static GroupRead parse_xreadgroup(const Request *request) {
+static GroupRead parse_xreadgroup(const Front *front, const Request *request) {
     const Slice *args = request->args;
     GroupRead read = {.count_max = INT64_MAX};
     size_t names_size = 0, bytes_per_count = 0, stream_bytes = 0;
@@ -240,16 +240,16 @@ static GroupRead parse_xreadgroup(const Request *request) {
             bytes_per_count += size;
     }
     read.streams_at = at;
-    if (stream_bytes > EFFECT_BYTES_MAX / STREAM_BYTES_DIVISOR)
+    if (stream_bytes > front->memory_limits.effect_bytes_max / STREAM_BYTES_DIVISOR)
         read.count_max = 0;
     else if (bytes_per_count > 0 && (may_claim || !has_noack))
-        read.count_max = (int64_t)(EFFECT_BYTES_MAX / bytes_per_count);
+        read.count_max = (int64_t)(front->memory_limits.effect_bytes_max / bytes_per_count);
     return read;
 }
 
 /* Append XREADGROUP with a COUNT that limits its effects. The last COUNT applies. */
-static void limit_xreadgroup(const Request *request, Buffer *out) {
-    GroupRead read = parse_xreadgroup(request);
+static void limit_xreadgroup(const Front *front, const Request *request, Buffer *out) {
+    GroupRead read = parse_xreadgroup(front, request);
     char digits[24];
     if (read.count_max == INT64_MAX || (read.count > 0 && read.count <= read.count_max)) {
         append_slice(out, request->bytes);
@@ -263,16 +263,17 @@ static void limit_xreadgroup(const Request *request, Buffer *out) {
 }
 
 /* Return how many entries an XCLAIM or XAUTOCLAIM may claim. */
-static int64_t claims_max(const Slice *args) {
-    return (int64_t)(EFFECT_BYTES_MAX / (CLAIM_BYTES + args[1].size + args[2].size + args[3].size));
+static int64_t claims_max(const Front *front, const Slice *args) {
+    size_t claim_bytes = CLAIM_BYTES + args[1].size + args[2].size + args[3].size;
+    return (int64_t)(front->memory_limits.effect_bytes_max / claim_bytes);
 }
 
-static bool xautoclaim_fits(const Request *request) {
+static bool xautoclaim_fits(const Front *front, const Request *request) {
     int64_t count = AUTOCLAIM_DEFAULT_COUNT;
     for (int at = 6; at + 1 < request->count; at++)
         if (option_is(request->args[at], "count"))
             count = slice_number(request->args[at + 1]);
-    return count >= 0 && count <= claims_max(request->args);
+    return count >= 0 && count <= claims_max(front, request->args);
 }
 
 /* -- payloads -------------------------------------------------------------------------------------------- */
@@ -358,11 +359,11 @@ HandoffReason check_translation(Front *front, Request *request) {
         request->writes = request->writes && request->script->writes;
         return request->script->spec != NULL ? REASON_NONE : REASON_SCRIPT;
     case RULE_XREADGROUP:
-        return parse_xreadgroup(request).count_max > 0 ? REASON_NONE : REASON_EFFECTS;
+        return parse_xreadgroup(front, request).count_max > 0 ? REASON_NONE : REASON_EFFECTS;
     case RULE_XAUTOCLAIM:
-        return xautoclaim_fits(request) ? REASON_NONE : REASON_EFFECTS;
+        return xautoclaim_fits(front, request) ? REASON_NONE : REASON_EFFECTS;
     case RULE_XCLAIM:
-        return request->count - 5 <= claims_max(args) ? REASON_NONE : REASON_EFFECTS;
+        return request->count - 5 <= claims_max(front, args) ? REASON_NONE : REASON_EFFECTS;
     case RULE_SPOP:
         return request->count == 2 || slice_is(args[2], "1") ? REASON_NONE : REASON_EFFECTS;
     case RULE_JSON_PATH:
@@ -403,7 +404,7 @@ void translate(const Front *front, const Request *request, Batch *batch) {
     if (rule == RULE_SCRIPT)
         translate_script(request, batch);
     else if (rule == RULE_XREADGROUP)
-        limit_xreadgroup(request, &batch->commands);
+        limit_xreadgroup(front, request, &batch->commands);
     else if (rule == RULE_SCAN || rule == RULE_KEY_SCAN)
         translate_scan(front, request, &batch->commands);
     else if (is_replaced_with_lua(request))

@@ -54,7 +54,7 @@ typedef struct {
     int64_t admitted_bytes, readable_bytes;
     size_t window_bytes;
     uint32_t extra_reads;
-    size_t spare_bytes;
+    size_t spare_bytes, effect_bytes_max;
 } MemoryLimits;
 
 /* The part of `MemoryLimits` that C has used since. */

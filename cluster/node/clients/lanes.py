@@ -13,18 +13,13 @@ from azimuth.cluster.front.engine.native_core import ClientState
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_frames import ReplyFrames
 from azimuth.cluster.front.engine.work_budget import Turns
-from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX, encode_command
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
 from azimuth.cluster.types import Offset
 
-UNDONE = Err(
-    f"A script or transaction changed more than {ENTRY_BYTES_MAX >> 20} MB at once, more than the log can "
-    "carry. It was undone, and this command had no effect"
-).resp()
 # Shared lanes may exceed the limit on engine connections by this many, so that clients with dedicated lanes
 # cannot keep the others from running simple commands.
 SHARED_LANES_RESERVED = 64
@@ -57,6 +52,7 @@ class Lanes:
         # The number of sessions when the limit was found to be reached, during this iteration of the loop
         self._sessions_at_limit: int | None = None
         self.native_path: NativePath | None = None
+        self.large_own_commands = 0  # unanswered calls of `execute` beyond the default size of a command
 
     def shared(self, route: Route, protocol: int, user: str | None, database: int = 0) -> ClientLane:
         """Return a connection to the engine that many clients share, opening it if needed.
@@ -78,7 +74,15 @@ class Lanes:
         """Run a command on the primary's engine with full permissions. `words` holds the command's name and
         arguments. `on_reply` gets the reply once the result is committed. It is never called if the engine
         connection is lost first."""
-        self.shared(Route.PRIMARY, 2, None).submit(ReplyTo(on_reply), encode_command(words))
+        raw = encode_command(words)
+        if len(raw) > COMMAND_BYTES_MAX:
+            self.large_own_commands += 1
+            on_reply = partial(self._on_large_reply, on_reply)
+        self.shared(Route.PRIMARY, 2, None).submit(ReplyTo(on_reply), raw)
+
+    def _on_large_reply(self, on_reply: Callable[[bytes], None], reply: bytes) -> None:
+        self.large_own_commands -= 1
+        on_reply(reply)
 
     def execute_in(self, database: int, raw: bytes, on_reply: Callable[[bytes], None]) -> None:
         """Run the RESP-encoded command `raw` in `database` on the primary's engine, with full permissions.
@@ -276,11 +280,12 @@ class Lanes:
         keys = sorted(self._shared, key=lambda key: (key[0].value, key[1], key[2] or "", key[3]))
         lanes = [self._shared[key] for key in keys]
         self._shared.clear()
+        self.large_own_commands = 0
         for lane in lanes:
             lane.close()
         if (undone_from := self._context.replica.undone_from) is not None:
             for session_id in sorted(self._sessions):
-                self._sessions[session_id].refuse_undone(undone_from, UNDONE)
+                self._sessions[session_id].refuse_undone(undone_from, self._context.replica.undone_error)
 
     def on_shared_lost(self, protocol: int) -> None:
         self._context.log.warning("shared_lane_lost", protocol=protocol)

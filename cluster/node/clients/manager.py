@@ -16,6 +16,7 @@ from azimuth.cluster.front.commands.client_counts import OWN_FIELD, forwarder_fi
 from azimuth.cluster.front.commands.client_pause import ClientPause, Pause
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.front.commands.disk_full import DiskRefusal
+from azimuth.cluster.front.commands.effect_guards import effect_bytes_max
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.read_only import write_refused
 from azimuth.cluster.front.commands.routes import NodeReport
@@ -29,6 +30,7 @@ from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.engine.forwarding import parse_introduction
 from azimuth.cluster.front.engine.lane import SILENT_US, ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
+from azimuth.cluster.front.engine.memory_meter import write_bytes_max
 from azimuth.cluster.front.engine.message_batches import BatchSource
 from azimuth.cluster.front.engine.native_admission import SessionlessClient
 from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, Policy
@@ -60,7 +62,7 @@ from azimuth.cluster.node.clients.client_ids import ClientIds
 from azimuth.cluster.node.clients.fallback_reasons import fallback_reason
 from azimuth.cluster.node.clients.info_fields import Facts
 from azimuth.cluster.node.clients.key_search import KeySearch
-from azimuth.cluster.node.clients.lanes import UNDONE, Lanes
+from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.clients.native_host import NativeHost
 from azimuth.cluster.node.clients.published import Published
 from azimuth.cluster.node.clients.replica_offsets import Replicas
@@ -180,6 +182,9 @@ class Clients(Part):
             own_log=changes,
         )
         self.memory_budget = self.open_sessions.memory_budget
+        self.memory_budget.flow.effect_bytes_max = effect_bytes_max(
+            write_bytes_max(self.memory_budget.bytes_max)
+        )
         self.connection_limit = self.open_sessions.connection_limit
         self.sessionless = SessionlessClients(
             turns,
@@ -824,8 +829,8 @@ class Clients(Part):
         self._unblock_queue.forget()
         why, context.replica.lost_because = context.replica.lost_because, ""
         if self.native_path is not None:
-            undone_from = context.replica.undone_from
-            self.native_path.lose(why, None if undone_from is None else (undone_from, UNDONE))
+            undone_from, error = context.replica.undone_from, context.replica.undone_error
+            self.native_path.lose(why, None if undone_from is None else (undone_from, error))
         return why
 
     def _ping_engine(self, on_answer: Callable[[], None]) -> None:

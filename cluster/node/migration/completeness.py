@@ -15,6 +15,7 @@ from azimuth.cluster.shard.routing.slots import parse_slot_range
 AFTER_RESHARDING: Final = "start a new migration after the resharding"
 # The beginning of the reason in the record of a migration that has ended with incomplete data.
 ENDED_INCOMPLETE: Final = "ended with incomplete data: "
+UNFINISHED_RESTORE: Final = "a restore or import has not finished"  # a reason why data are incomplete
 
 
 def why_incomplete(stop_reason: str, sources_without_copy: Iterable[str]) -> str:

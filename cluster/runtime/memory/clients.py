@@ -19,8 +19,6 @@ from azimuth.cluster.front.engine.memory_meter import (
 )
 from azimuth.cluster.runtime.memory.limits import MemoryPool, process_memory
 from azimuth.cluster.runtime.system.process_setup import keep_little_memory, release_free_memory
-from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
-from azimuth.cluster.types import Log
 
 DELAY_S: Final = 1.0  # until the buffers of evicted clients have been freed
 GROWTH_SHARE: Final = 8  # the memory must grow by 1/8 of the budget between two releases
@@ -32,7 +30,6 @@ NODE_SHARE: Final = 8  # a node's clients get 1/8 of its memory
 ROUTER_SHARE: Final = 3  # those of a router get 1/3 of what its idle process leaves
 ROUTER_PROCESS_BYTES: Final = 64 << 20
 ROUTER_BUDGET_BYTES_MIN: Final = 16 << 20
-ROUTER_COMMANDS_IN_BUDGET: Final = 21 / 8  # with less room for the largest command, the budget is no bound
 
 
 def default_node_budget(memory_bytes: int, command_bytes_max: int) -> int:
@@ -40,26 +37,6 @@ def default_node_budget(memory_bytes: int, command_bytes_max: int) -> int:
     return max(
         min(memory_bytes // NODE_SHARE, CLIENT_MEMORY_BYTES_MAX), COMMANDS_IN_BUDGET * command_bytes_max
     )
-
-
-def log_small_node_budget(budget_bytes: int, log: Log) -> None:
-    """Log a hint if the largest log entry, which is never split, takes more than twice a node's budget."""
-    if budget_bytes < (bytes_min := COMMANDS_IN_BUDGET * ENTRY_BYTES_MAX):
-        hint = (
-            f"a write that logs more than {budget_bytes // COMMANDS_IN_BUDGET >> 20} MB at once can make the "
-            f"node grow by more than twice this budget, unless client_memory_bytes_max is {bytes_min} or more"
-        )
-        log.info("client_budget_small", budget_bytes=budget_bytes, hint=hint)
-
-
-def log_small_router_budget(budget_bytes: int, command_bytes_max: int, log: Log) -> None:
-    """Log a hint if the largest command takes more than twice a router's budget."""
-    if budget_bytes < (bytes_min := int(ROUTER_COMMANDS_IN_BUDGET * command_bytes_max)):
-        hint = (
-            "a large command can make the router grow by more than twice this budget, unless "
-            f"--client-memory-bytes-max is {bytes_min} or more"
-        )
-        log.info("client_budget_small", budget_bytes=budget_bytes, hint=hint)
 
 
 def kept_bytes(budget_bytes: int) -> int:

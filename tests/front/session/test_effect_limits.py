@@ -6,24 +6,21 @@ from unittest.mock import Mock
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.commands import effect_guards
-from azimuth.cluster.front.commands.effect_guards import CLAIM_BYTES
+from azimuth.cluster.front.commands.effect_guards import CLAIM_BYTES, EXPIRING_FIELD_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_check
 
 TABLE = Mock(specs={"hexpire"}, engine_version="Valkey 9.1.2")  # of an engine whose hash fields can expire
-
-
-@pytest.fixture(autouse=True)
-def limit_to_ten_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(effect_guards, "EFFECT_BYTES_MAX", 10 * (CLAIM_BYTES + 20))
+TEN_ENTRIES_BYTES = 10 * (CLAIM_BYTES + 20)
 
 
 def limited(line: str) -> str:
     args = line.encode().split()
-    command = limit_effects(Command(args, encode_command(args)), TABLE)
+    command = limit_effects(Command(args, encode_command(args)), TABLE, TEN_ENTRIES_BYTES)
     assert command.raw == encode_command(command.args)
-    assert limit_effects(command, TABLE) is command, "a command that waited is limited again"
+    assert limit_effects(command, TABLE, TEN_ENTRIES_BYTES) is command, (
+        "a command that waited is limited again"
+    )
     return b" ".join(command.args).decode()
 
 
@@ -100,7 +97,7 @@ def test_a_command_that_cannot_be_limited_is_refused(line: str) -> None:
     ],
 )
 def test_a_field_with_a_long_name_gets_no_expiry_time(line: str, is_refused: bool) -> None:
-    line = line.replace("LONG", "x" * (effect_guards.EXPIRING_FIELD_BYTES_MAX + 1))
+    line = line.replace("LONG", "x" * (EXPIRING_FIELD_BYTES_MAX + 1))
     with pytest.raises(Err, match="not executed") if is_refused else nullcontext():
         assert limited(line) == line
 

@@ -8,7 +8,6 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX, GROWTH_BYTES_MIN
 from azimuth.cluster.node.host import NodeSettings
 from azimuth.cluster.runtime.memory import connections
-from azimuth.cluster.runtime.memory.clients import log_small_node_budget, log_small_router_budget
 from azimuth.cluster.runtime.memory.connections import NODE, REFUSED_HANDSHAKES_MAX, ConnectionMemory
 from azimuth.cluster.runtime.net.native_sockets import ThreadIo
 from tests.support.node_world import World, text
@@ -81,11 +80,3 @@ def test_small_inputs_are_counted_when_there_are_many_connections() -> None:
     world.client(member).connection.receive(b"*2\r\n$4\r\nECHO\r\n$9000\r\n" + bytes(8 * KB))
     world.run(3 * SECOND)
     assert 8 * KB <= budget.held_bytes < GROWTH_BYTES_MIN
-
-
-@pytest.mark.parametrize(("node_mb", "router_mb", "is_logged"), [(287, 20, True), (288, 21, False)])
-def test_budget_that_is_too_small_for_the_largest_write_is_logged(node_mb, router_mb, is_logged) -> None:
-    log = Mock()
-    log_small_node_budget(node_mb * MB, log)
-    log_small_router_budget(router_mb * MB, 8 * MB, log)
-    assert [call.args for call in log.info.call_args_list] == [("client_budget_small",)] * 2 * is_logged

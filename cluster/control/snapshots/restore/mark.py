@@ -18,10 +18,10 @@ from typing import Final
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
-from azimuth.cluster.control.migration.report import MARK_REMOVAL, UNFINISHED_RESTORE, incomplete_reason
+from azimuth.cluster.control.migration.report import MARK_REMOVAL, incomplete_reason
 from azimuth.cluster.control.migration.target import open_target
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.node.migration.completeness import restored_record
+from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE, restored_record
 from azimuth.cluster.runtime.node_status import parse_release
 from azimuth.cluster.runtime.pb import admin_pb2
 

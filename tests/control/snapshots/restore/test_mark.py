@@ -7,7 +7,6 @@ import pytest
 
 from azimuth import __version__
 from azimuth.cluster.control.migration.report import (
-    UNFINISHED_RESTORE,
     describe,
     incomplete_reason,
     migration_for_status,
@@ -16,7 +15,11 @@ from azimuth.cluster.control.migration.report import (
 from azimuth.cluster.control.snapshots.restore import mark as mark_module
 from azimuth.cluster.control.snapshots.restore.mark import RestoreMark
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.node.migration.completeness import incomplete_reason_of, restored_record
+from azimuth.cluster.node.migration.completeness import (
+    UNFINISHED_RESTORE,
+    incomplete_reason_of,
+    restored_record,
+)
 from azimuth.cluster.runtime.pb import admin_pb2
 from tests.support.statuses import node_status
 
