@@ -18,10 +18,8 @@ from azimuth.cluster.forwarder.handshake import LoginRequest
 from azimuth.cluster.front.commands.tickets import LOGIN
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.record_copy import RecordCopy
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router.logins import ANSWER_US, Login
-from azimuth.cluster.router.routing_lane import RoutingLane
 from azimuth.cluster.router.routing_table import RoutingTable
 
 HOLDS_SHARED_STATE = False
@@ -41,19 +39,6 @@ class _Attempt:
     on_done: Callable[[bytes | None], None]
     link: Link | None = None  # set as soon as it is opened
     on_lost: Callable[[], None] | None = None  # set once the session has the link
-
-
-class AdoptingLane(RoutingLane):
-    """A lane to the shards whose first link was opened with the client's login."""
-
-    def adopt(self, link: Link, opened_with: ClientRecord) -> Callable[[], None]:
-        """Use a link that was opened with an earlier record. Returns the callback for the link's loss."""
-        session = self._session
-        self._add_link(link)
-        self._copies[link.shard] = RecordCopy(
-            session, link.lane, self.retry, session.lanes.on_tracking_set, opened_with
-        )
-        return partial(self._on_link_lost, link.shard)
 
 
 class LoginLinks:

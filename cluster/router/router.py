@@ -47,7 +47,7 @@ from azimuth.cluster.router.host import (
     format_address,
 )
 from azimuth.cluster.router.known_scripts import KnownScripts
-from azimuth.cluster.router.login_links import AdoptingLane, LoginLinks
+from azimuth.cluster.router.login_links import LoginLinks
 from azimuth.cluster.router.logins import AcceptedLogins
 from azimuth.cluster.router.monitor import RelayedMonitors
 from azimuth.cluster.router.native_clients import NativeClients
@@ -283,7 +283,7 @@ class Router:
         if self._is_plain:
             lanes.take_over(link.lane, opened_with)
             return lanes.on_dedicated_lost
-        lanes.take_over(lane := AdoptingLane(session, self._routing, lanes.on_dedicated_lost))
+        lanes.take_over(lane := RoutingLane(session, self._routing, lanes.on_dedicated_lost))
         return lane.adopt(link, opened_with)
 
     def _may_repeat_login(self, session: Session) -> bool:

@@ -30,6 +30,7 @@ from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ClientRefused, ReplyError
 from azimuth.cluster.forwarder.forwarder import Forwarder, Link
 from azimuth.cluster.front.engine.client_errors import call_for
+from azimuth.cluster.front.engine.client_record import ClientRecord
 from azimuth.cluster.front.engine.close_reasons import LOST_TOO_OFTEN
 from azimuth.cluster.front.engine.forwarded import Forwarded, RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver, ReplyTo
@@ -489,10 +490,17 @@ class RoutingLane(ClientLane):
         on_lost = partial(call_for, session, self._on_link_lost, connections.shard_of(opened))
         self._add_link(connections.take_over_link(session, opened, self, on_lost))
 
-    def _add_link(self, link: Link) -> None:
+    def adopt(self, link: Link, opened_with: ClientRecord) -> Callable[[], None]:
+        """Use a link that was opened with an earlier record. Returns the callback for the link's loss."""
+        self._add_link(link, opened_with)
+        return partial(self._on_link_lost, link.shard)
+
+    def _add_link(self, link: Link, opened_with: ClientRecord | None = None) -> None:
         session, self._links[link.shard] = self._session, link
         link.lane.push_to(_Invalidations(session, self._requests, self._services.routes))
-        self._copies[link.shard] = RecordCopy(session, link.lane, self.retry, session.lanes.on_tracking_set)
+        self._copies[link.shard] = RecordCopy(
+            session, link.lane, self.retry, session.lanes.on_tracking_set, opened_with
+        )
 
     def _is_usable(self, link: Link) -> bool:
         agreement = self._copies[link.shard].bring_into_agreement()
