@@ -54,6 +54,7 @@ PAUSE_US_MIN: Final = 100_000  # of a node's clock, between two samples
 STALL_US_MIN: Final = 200_000  # without a commit, after which a primary does not count as reachable
 IN_TRANSIT_US_MAX: Final = 1_000_000  # from a cause at another node until its effect
 WAIT_US_MIN: Final = 1_000_000  # a shorter wait for a primary can end during a slow handshake
+DELAY_AFTER_PAUSE_US_MAX: Final = 700_000  # until a forwarder has read the hangups of its clients
 REPLY_US_MAX: Final = 5_000_000  # while a primary is reachable
 _REFUSALS: Final = (b"-MOVED ", b"-CLUSTERDOWN ", lost_replies()[1])  # a router sends the command again
 _REFUSAL_BYTES_MAX: Final = max(map(len, _REFUSALS))
@@ -346,10 +347,11 @@ class SettlementCheck:
         """Record the limit, if any, for which the next command of `op` may have found no primary."""
         if not (self._is_wait_over(node, address, op) or self._is_failing_health_check(node, pipeline)):
             return
-        within_us = self.sim.world.now - op.began_us + self._outage_wait_us(node)
+        waited_us = self.sim.world.now - op.began_us
+        within_us = waited_us + self._outage_wait_us(node)
         if self._was_unreachable(node, within_us) or self._may_not_connect(node, address, op):
             self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
-        elif self._was_paused(node, within_us):
+        elif self._was_paused(node, max(within_us, waited_us + DELAY_AFTER_PAUSE_US_MAX)):
             self.on_limit(node, address, Excuse.LIMIT_PAUSED)
         else:
             return
@@ -589,7 +591,7 @@ class _ObservedLink(LinkObserver):
             self._on_ending(Excuse.LIMIT_FULL_NODE)
         elif isinstance(reply, bytes) and reply.startswith(b"bound"):
             self._term = int(reply.split()[1])
-        elif reply == b"unbound":
+        elif isinstance(reply, bytes) and reply.startswith(b"unbound"):
             self._may_be_unbound = self._had_old_member or self._may_have_old_member
 
     @property
