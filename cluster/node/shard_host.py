@@ -6,7 +6,7 @@ from functools import partial
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
-from azimuth.cluster.node.read_leases import ReadLeases
+from azimuth.cluster.node.router_leases import RouterLeases
 from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.messages import FunctionsMessage
@@ -17,7 +17,7 @@ from azimuth.cluster.types import NodeId, Offset, Slot
 
 
 class ShardHost:
-    def __init__(self, context: NodeContext, clients: Clients, search: Search, leases: ReadLeases) -> None:
+    def __init__(self, context: NodeContext, clients: Clients, search: Search, leases: RouterLeases) -> None:
         self._context = context
         self._clients = clients
         self.now_us, self.call_later = context.host.now_us, context.call_later

@@ -2,7 +2,7 @@
 (front/session/sessionless.py and cluster/native/include/opening.h).
 
 1. C repeats a login only while the first shard's primary reports the version of the users that has accepted
-   it, and only during that report's login lease (node/clients/route_reports.py). Each primary still checks
+   it, and only during that report's login lease (node/router_leases.py). Each primary still checks
    the password of each stream.
 2. C opens streams with a client's password. After a change of the users, all clients therefore get a session,
    which can present a ticket.

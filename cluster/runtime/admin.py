@@ -426,9 +426,6 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 )
             except (AzimuthError, ValueError) as error:
                 return admin_pb2.AccessReply(reason=str(error))
-        # Until its login lease ends, a router may still answer an old password with OK.
-        left_us = node.clients.route_reports.login_leases_end_us - node.host.now_us()
-        await asyncio.sleep(max(0, left_us) / 1_000_000)
         return admin_pb2.AccessReply(accepted=True, record=record.encode())
 
     async def Settings(self, request: admin_pb2.SettingsRequest, context: Context) -> admin_pb2.SettingsReply:

@@ -738,7 +738,7 @@ class NodeProcess:
             "logins_refused": self.node.users.logins_refused,
             "access_version": self.node.users.access.version,
             "users_in_engine": int(self.engine is None or self.node.users.lanes_open),
-            "awaits_read_leases": int(self.node.read_leases.is_waiting),
+            "awaits_router_leases": int(self.node.router_leases.is_waiting),
             "has_settings": 1,
             "shards_known": len(self.topology.shards),
             "shards_numbers_used": max(

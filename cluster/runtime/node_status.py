@@ -109,7 +109,7 @@ class NodeStatus:
     members_numbers_used: int  # the highest number that a node of its shard has ever had
     access_version: int  # of the users and ACLs
     users_in_engine: bool  # its engine has those users
-    awaits_read_leases: bool | None  # a router may still read with earlier users (node/read_leases.py)
+    awaits_router_leases: bool | None  # a router may still use earlier users (node/router_leases.py)
     tls_expires: int | None  # Unix time
     replication: ReplicationStatus
 
@@ -125,7 +125,7 @@ class NodeStatus:
     def from_reply(cls, reply: StatusReply) -> "NodeStatus":
         """Convert the reply of a node of any release."""
         counters = dict(reply.counters)
-        awaits_leases = counters.get("awaits_read_leases")
+        awaits_leases = counters.get("awaits_router_leases")
         return cls(
             cluster_id=reply.cluster_id,
             node=NodeId(reply.node),
@@ -183,7 +183,7 @@ class NodeStatus:
             members_numbers_used=counters.get("members_numbers_used", 0),
             access_version=counters.get("access_version", 0),
             users_in_engine=bool(counters.get("users_in_engine", 1)),
-            awaits_read_leases=None if awaits_leases is None else bool(awaits_leases),
+            awaits_router_leases=None if awaits_leases is None else bool(awaits_leases),
             tls_expires=counters.get("tls_expires"),
             replication=reply.replication,
             has_settings="has_settings" in counters,

@@ -56,9 +56,9 @@ MUTANTS = (
         test=AT_ROUTER + "test_old_password_is_refused_once_its_change_is_acknowledged",
     ),
     Mutant(
-        why="a new primary acknowledges a change of users during its predecessor's login lease",
-        file="cluster/node/clients/manager.py",
-        old="self.route_reports.on_promoted()",
+        why="a change of users is acknowledged during a login lease",
+        file="cluster/node/router_leases.py",
+        old="self._has_granted_login_lease = True",
         new="pass",
         test=AT_ROUTER + "test_old_password_is_refused_once_its_change_is_acknowledged",
     ),

@@ -4,7 +4,7 @@ permissions."""
 from tests.mutants import ZONE_READ_TESTS, Mutant
 
 ROUTER, REPLICA = "cluster/native/c/zone_reads.c", "cluster/native/c/replica_reads.c"
-LEASES = "cluster/node/read_leases.py"
+LEASES = "cluster/node/router_leases.py"
 IN_WORLD = "tests/router/test_zone_reads.py::"
 
 MUTANTS = (
@@ -124,8 +124,8 @@ MUTANTS = (
     Mutant(
         why="a change of users does not wait for the routers' read leases",
         file=LEASES,
-        old="self._take_granted() or not self._context.raft.is_leader",
-        new="not self._context.raft.is_leader",
+        old="self._take_granted() or has_granted",
+        new="False",
         test=IN_WORLD + "test_session_obeys_a_change_of_users_once_the_primary_stops_waiting",
     ),
     Mutant(

@@ -291,13 +291,11 @@ def test_remembered_login_ends_with_its_password_but_its_client_stays(is_plain):
     assert client.pipeline(*(("INCR", key) for key in routed.keys)) == [1, 1]
 
 
-def commit_new_password(world) -> int:
-    """Change the password of `app`, and return the time at which the primary may acknowledge that."""
+def commit_new_password(world):
     node = world.primary().node
     version = node.users.access.version
     propose_passwords(world, app="new", default="")
     world.run_until(lambda: node.users.access.version > version)
-    return node.clients.route_reports.login_leases_end_us
 
 
 def test_primary_refuses_a_login_that_the_router_repeats_before_it_learns_of_a_change(monkeypatch):
@@ -320,8 +318,8 @@ def test_old_password_is_refused_once_its_change_is_acknowledged(is_plain, login
     if fails_over:
         old.node.transfer(next(node for node in old.node.raft.membership.members if node != old.id))
         world.primary(but=old.id)
-    acknowledged_us = commit_new_password(world)
-    world.run(max(0, acknowledged_us - world.now))
+    commit_new_password(world)
+    world.run_until(lambda: not world.primary().node.router_leases.is_waiting)
     assert text_code(routed.front.client().call(*login)) == "WRONGPASS"
 
 

@@ -452,7 +452,7 @@ def test_session_obeys_a_change_of_users_once_the_primary_stops_waiting(world):
     client = router.reader("k", login=("AUTH", "app", "any"))
     cut_off(world, router)
     set_rules(world, app="~* +set")
-    world.run_until(lambda: not world.primary().node.read_leases.is_waiting)
+    world.run_until(lambda: not world.primary().node.router_leases.is_waiting)
     assert text_code(client.call("GET", "k")) == "NOPERM"
 
 
@@ -475,19 +475,19 @@ def test_forward_jump_of_the_clock_does_not_end_the_wait_for_read_leases(world):
     ZoneRouter(world, ReadFrom.ZONE_SESSION).reader("k")
     timers = []
     primary.host.call_later = lambda delay_us, callback: timers.append((delay_us, callback))
-    primary.node.read_leases.on_users_changed()
+    primary.node.router_leases.on_users_changed()
     waited_us = -timers[0][0]  # the jump makes the first timer fire at once
     while timers:
         delay_us, callback = timers.pop()
         waited_us += delay_us
-        assert primary.node.read_leases.is_waiting
+        assert primary.node.router_leases.is_waiting
         callback()
     assert waited_us >= 1.2 * READ_LEASE_US
 
 
 def test_changes_do_not_wait_if_no_router_has_asked_for_a_read_lease(sharded):
     ZoneRouter(sharded, ReadFrom.ZONE).reader(sharded.first)
-    leases = sharded.primary().node.read_leases
+    leases = sharded.primary().node.router_leases
     set_rules(sharded, default="~* +@all")
     assert not leases.is_waiting and leases.maybe_end_for_move()
 

@@ -37,7 +37,7 @@ def read_access(launcher: Launcher) -> Access:
 
 
 def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Changed:
-    """Commit a change of users or ACLs, and wait for it to reach the nodes and the routers' reads.
+    """Commit a change of users or ACLs, and wait for it to reach the nodes and the routers.
 
     `action` names the change, such as "user create", and `fields` holds its arguments (see
     cluster/shard/acl.py). Returns the new users and ACLs, and the nodes that do not have them yet. Raises
@@ -56,7 +56,7 @@ def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Ch
                 if status.access_version < access.version
                 or ((status.is_primary or status.is_replica) and not status.users_in_engine)
             ]
-            if not late and not _may_have_read_leases(statuses.values()):
+            if not late and not _may_have_leases(statuses.values()):
                 break
     silent = [node for node in nodes if node not in statuses]
     refused = tuple(
@@ -68,10 +68,10 @@ def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Ch
     return Changed(access, tuple(sorted([*silent, *late])), refused)
 
 
-def _may_have_read_leases(statuses: Iterable[NodeStatus]) -> bool:
-    """Return whether a router may still read at a replica that lacks the users of these nodes. One node of
-    each shard must report that the leases have expired, unless the shard has only earlier releases."""
-    reports = {(status.shard, status.awaits_read_leases) for status in statuses}
+def _may_have_leases(statuses: Iterable[NodeStatus]) -> bool:
+    """Return whether a router may still use earlier users than those of these nodes. One node of each
+    shard must report that the leases have expired, unless the shard has only earlier releases."""
+    reports = {(status.shard, status.awaits_router_leases) for status in statuses}
     return any(is_waiting and (shard, False) not in reports for shard, is_waiting in reports)
 
 

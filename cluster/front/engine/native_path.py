@@ -398,7 +398,7 @@ class NativePath:
         """Fail the commands that are queued behind a long-running script with the error `busy_reply`, and the
         single-key reads of batches that have been unanswered for `SILENT_US`."""
         sent_until_us = self._host.now_us() - SILENT_US
-        self.core.refuse_sent_reads(busy_reply, sent_until_us)  # type: ignore[attr-defined]  # not in `Core`
+        self.core.refuse_sent_reads(busy_reply, sent_until_us)
         self.core.refuse_gathered(busy_reply)
         self.wake()
 

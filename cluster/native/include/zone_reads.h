@@ -5,7 +5,7 @@
    data that it sends (multiplex.h), and a primary *confirms* its position on request. The router sends a read
    with the highest position that it knows, and the replica runs the read once its keys are current as of that
    entry. A confirmation covers the reads that arrived before its request. One that is a *read lease* also
-   covers later ones, for a limited time (cluster/node/read_leases.py).
+   covers later ones, for a limited time (cluster/node/router_leases.py).
 
    A *run* is a client's reads that are in flight together, of which some are at replicas. Nothing else of the
    client is in flight meanwhile. If any of them fails, all that are undelivered return to the client's input,

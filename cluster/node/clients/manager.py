@@ -76,6 +76,7 @@ from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.server import PsyncServer
+from azimuth.cluster.node.router_leases import RouterLeases
 from azimuth.cluster.node.settlement.service import SettlementService
 from azimuth.cluster.node.tickets.commands import TicketCommands
 from azimuth.cluster.node.tickets.service import Tickets
@@ -129,6 +130,7 @@ class Clients(Part):
         parameters: Parameters,
         cross_shard: CrossShardEffects,
         authority: Authority,
+        router_leases: RouterLeases,
         search: SearchService,
         psync: PsyncServer,
         settlement: SettlementService,
@@ -217,7 +219,7 @@ class Clients(Part):
         if users.engine is not None:
             loader = ScriptLoader(context.script_cache, scripts, users.engine, host.call_soon)
         self._availability = Availability(context, sessions)
-        self.route_reports = RouteReports(context, authority)
+        self._route_reports = RouteReports(context, authority, router_leases)
         self._sentinel = None
         if is_plain and context.settings.sentinel_master_name:
             self._sentinel = Sentinel(context, sessions, self._availability.serving_leader)
@@ -769,8 +771,6 @@ class Clients(Part):
                 self._context.host.call_soon(self.sessionless.open_all)
         elif self._context.replica.draining_to is not None:
             self.unblock_for_failover()
-        else:
-            self.route_reports.on_promoted()
         if serving not in (Serving.PROMOTING, Serving.PRIMARY):
             self._prepare_long_name_expiry(serving)
         self.update_native_path()
@@ -1046,7 +1046,7 @@ class Clients(Part):
 
     def report_to_router(self, known_layout_id: bytes) -> NodeReport:
         assert self.table is not None, "the command was looked up"
-        return self.route_reports.report(
+        return self._route_reports.report(
             self.table,
             known_layout_id,
             idle_timeout_s=self._idle_timeout_s,

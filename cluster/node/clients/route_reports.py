@@ -1,33 +1,21 @@
-"""A node's replies to the polls of routers (front/commands/routes.py).
-
-The first shard's primary grants a login lease with each report, during which the router may repeat successful
-logins without asking. A change of users is acknowledged only after the earlier leases have ended.
-"""
-
-from typing import Final
+"""A node's replies to the polls of routers (front/commands/routes.py)."""
 
 from azimuth.cluster.front.commands.routes import Layout, NodeReport, layout_of
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.session.host import Authority
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
-
-LOGIN_LEASE_US: Final = 500_000  # five polls
-LOGIN_LEASE_MARGIN_US: Final = 100_000  # for a router's clock that runs more slowly than this node's
+from azimuth.cluster.node.router_leases import RouterLeases
 
 
 class RouteReports:
     """The source of a node's reports, which computes the layout again only after a change."""
 
-    def __init__(self, context: NodeContext, authority: Authority) -> None:
+    def __init__(self, context: NodeContext, authority: Authority, leases: RouterLeases) -> None:
         self._context = context
         self._authority = authority
+        self._leases = leases
         self._cached: tuple[object, object, Layout] | None = None  # with its topology and slot ownership
-        self.login_leases_end_us = 0  # by then, all leases of this node and its predecessors have ended
-
-    def on_promoted(self) -> None:
-        """Assume that the former primary has granted a login lease just now."""
-        self._record_login_lease()
 
     def report(
         self,
@@ -61,7 +49,7 @@ class RouteReports:
             users_version=context.users.access.version
             if accepts_opening and context.users.is_known
             else None,
-            login_lease_us=LOGIN_LEASE_US if self._maybe_grant_login_lease() else 0,
+            login_lease_us=self._grant_login_lease(),
             accepts_tickets=Feature.TICKETS in context.settings.features and not context.users.is_open,
             command_bytes_max=context.settings.command_bytes_max,
             client_memory_bytes_max=context.settings.client_memory_bytes_max,
@@ -74,21 +62,10 @@ class RouteReports:
             reads_several_slots=serves_in_c and Feature.OPENING in context.settings.features,
         )
 
-    def _maybe_grant_login_lease(self) -> bool:
-        """Grant a login lease if this node has the current users, and return whether it did. A member of an
-        older release would not wait for the lease if it became the primary."""
-        context = self._context
-        is_granted = (
-            not context.users.is_open
-            and self._authority.is_confirmed(all_shards=True)
-            and context.features.all_have(context.raft.membership.members, Feature.OPENING)
-        )
-        if is_granted:
-            self._record_login_lease()
-        return is_granted
-
-    def _record_login_lease(self) -> None:
-        self.login_leases_end_us = self._context.host.now_us() + LOGIN_LEASE_US + LOGIN_LEASE_MARGIN_US
+    def _grant_login_lease(self) -> int:
+        """Grant a login lease if this node has the current users, and return its duration, or else 0."""
+        is_current = not self._context.users.is_open and self._authority.is_confirmed(all_shards=True)
+        return self._leases.grant_login_lease() if is_current else 0
 
     def _layout(self) -> Layout:
         shard_map, cached = self._context.shard_map, self._cached

@@ -8,7 +8,7 @@
 1. The target agrees to take the slots (OFFER). Their keys are collected while the slots are still served
    (FIND): SCAN finds the existing keys, and the effect stream shows new ones. If an effect's keys are unknown
    (a newer engine's command), SCAN runs again before the copy. FIND also lasts until the routers' read leases
-   have expired (node/read_leases.py).
+   have expired (node/router_leases.py).
 2. Then, for a few slots at a time, new commands wait (HOLD) until all earlier ones are executed and
    committed. So the copy is complete, and no client can change the keys.
 3. The target commits each piece before the next one is sent (COPY).

@@ -64,7 +64,7 @@ class PermissionCheck(DialogueClient):
 def _knows_leases_expired(machine: Machine, version: int) -> bool:
     """Return whether a node reports that no read lease precedes `version` of the users."""
     node = machine.node
-    is_waiting = not isinstance(node, AzimuthNode) or node.inner.read_leases.is_waiting
+    is_waiting = not isinstance(node, AzimuthNode) or node.inner.router_leases.is_waiting
     return not is_waiting and _version_at(machine) >= version
 
 

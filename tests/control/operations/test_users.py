@@ -9,7 +9,7 @@ from azimuth.cluster.control.operations import users
 from azimuth.cluster.shard.acl import Access
 from tests.support.statuses import node_status
 
-WAITING, EXPIRED, OLD_RELEASE = {"awaits_read_leases": 1}, {"awaits_read_leases": 0}, {}
+WAITING, EXPIRED, OLD_RELEASE = {"awaits_router_leases": 1}, {"awaits_router_leases": 0}, {}
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,13 @@
-"""Waits for the read leases of the routers with `--read-from zone-session`.
+"""Grants the leases with which routers answer without asking a primary, and waits for their end.
 
-A primary's confirmation of its position can be a read lease, with which a router reads at a replica for
-`READ_LEASE_US` without asking again. If the replica is cut off, neither learns of a change in that time. So
-two changes wait until all earlier leases of the shard have expired:
+With a *read lease*, a router with `--read-from zone-session` reads at a replica. With a *login lease*, which
+the first shard's primary grants with each report, a router repeats successful logins. Both last for
+`READ_LEASE_US`, and a router that is cut off learns of no change in that time. So two changes wait:
 
-1. A slot move waits before its first step, while the slots are still served. The primary grants no lease
-   until the move is over, so each read needs its own confirmation.
-2. A change of users is committed at once, because later leases include its position. The command that has
-   made the change waits until one node of each shard reports that the earlier ones have expired.
+1. A slot move waits for the read leases before its first step, while the slots are still served. The primary
+   grants none until the move is over, so each read needs its own confirmation.
+2. A change of users is committed at once, because later leases include it. The command that has made the
+   change waits until one node of each shard reports that the earlier leases of both kinds have expired.
 
 Only a primary knows whether it has granted a lease. A new leader assumes that its predecessor has, and a
 follower assumes that its leader has. Earlier releases do not wait, so a shard with such a member grants none.
@@ -28,13 +28,14 @@ STEP_US: Final = 25_000
 STEPS: Final = READ_LEASE_US * (100 + DRIFT_PERCENT_MAX) // 100 // STEP_US + 1
 
 
-class ReadLeases(Part):
-    """A node's wait for the read leases of its shard."""
+class RouterLeases(Part):
+    """A node's wait for the leases that its shard has granted."""
 
     def __init__(self, context: NodeContext, find_native_path: Callable[[], NativePath | None]) -> None:
         self._context = context
         self._find_native_path = find_native_path
         self._steps_left = 0
+        self._has_granted_login_lease = False  # since the last change of users
 
     @property
     def is_waiting(self) -> bool:
@@ -57,22 +58,35 @@ class ReadLeases(Part):
 
     def on_users_changed(self) -> None:
         """Wait for the leases that do not include the users that this node has just applied."""
-        if self._take_granted() or not self._context.raft.is_leader:
+        has_granted, self._has_granted_login_lease = self._has_granted_login_lease, False
+        if self._take_granted() or has_granted or not self._context.raft.is_leader:
             self._restart_wait()
 
+    def grant_login_lease(self) -> int:
+        """Grant a login lease if all members would wait for it, and return its duration, or else 0. The
+        caller must have confirmed that this node has the current users."""
+        if not self._would_all_wait:
+            return 0
+        self._has_granted_login_lease = True
+        return READ_LEASE_US
+
     def maybe_end_for_move(self) -> bool:
-        """Stop granting leases because of the current slot move, and return whether all have expired."""
+        """Stop granting read leases because of the current slot move, and return whether all have expired."""
         self._update_granting()
         if self._take_granted():
             self._restart_wait()
         return not self.is_waiting
 
     def _update_granting(self) -> None:
-        context = self._context
         if (native_path := self._find_native_path()) is not None:
-            members = (node.id for node in context.shard.nodes)
-            would_all_wait = context.features.all_have(members, Feature.ZONE_READS)
-            native_path.core.zone.set_grants_leases(would_all_wait and context.moves.export is None)
+            native_path.core.zone.set_grants_leases(
+                self._would_all_wait and self._context.moves.export is None
+            )
+
+    @property
+    def _would_all_wait(self) -> bool:
+        members = (node.id for node in self._context.shard.nodes)
+        return self._context.features.all_have(members, Feature.ZONE_READS)
 
     def _take_granted(self) -> bool:
         native_path = self._find_native_path()
