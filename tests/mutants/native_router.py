@@ -124,6 +124,13 @@ MUTANTS = (
         test=ROUTING_TESTS + "test_redirected_blocking_command_gets_only_the_time_that_it_has_left",
     ),
     Mutant(
+        why="WATCH is answered before an earlier write of its key can be read at a replica",
+        file="cluster/native/c/gate.c",
+        old="return watches_committed_keys(front, lane, number);",
+        new="return true;",
+        test="tests/router/test_zone_reads.py::test_read_on_another_connection_sees_a_write_that_precedes_the_watch",
+    ),
+    Mutant(
         why="a multiplexed connection stays open without any login",
         file=MULTIPLEXING,
         old="connection.seconds_without_login += 1",

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import LostReplies, NativeScript
+from azimuth.cluster.front.engine.native_core import ClientState, LostReplies, NativeScript
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import MARK_PREFIX
@@ -189,7 +189,7 @@ def test_transaction_and_watch_move_to_python_with_the_client(front):
     assert front.replies(client) == OK * 2 + QUEUED and front.unread[client] == encode("PING; EXEC")
     socket = front.core.socket_of(lane)
     state = front.core.take_state(client)
-    assert state == ([[b"SET", b"a", b"1"]], {b"a"}, False, lane, socket, 77, 0, b"", ())
+    assert state == ClientState([[b"SET", b"a", b"1"]], {b"a"}, False, lane, socket, 77, returned=[])
     assert front.core.take_state(client) is None and front.core.dedicated_lanes() == 0
 
 
@@ -218,6 +218,17 @@ def test_watched_read_is_released_before_another_keys_commit(front):
     front.core.effects(effect)
     front.answer(lane, OK + b":1\r\n:2\r\n:3\r\n" + role(len(effect)))
     assert front.replies(client) == OK * 2 + b":1\r\n"
+
+
+def test_watch_of_an_earlier_batch_waits_for_the_commit_of_its_key(front):
+    client, effect = front.client(), encode("SET k 1")
+    front.send(client, "WATCH k")
+    lane = front.accept_dedicated()
+    front.answer(lane, OK + role(len(effect)))
+    front.send(client, "WATCH o")
+    front.core.effects(effect)
+    front.answer(lane, OK + role(len(effect)))
+    assert front.replies(client) == b""
 
 
 # -- scripts -------------------------------------------------------------------------------------------------

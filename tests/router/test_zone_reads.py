@@ -284,6 +284,44 @@ def test_watching_client_and_its_transaction_read_at_the_primary(world):
     router.await_zone(client, "k")
 
 
+@in_both_modes
+@pytest.mark.parametrize("keys", [["k"], ["other", "k"], [*map(str, range(40)), "k"]], ids=len)
+def test_read_on_another_connection_sees_a_write_that_precedes_the_watch(world, mode, keys):
+    """The transaction does not fail for such a write, so a program that misses it would overwrite it."""
+    router, primary = ZoneRouter(world, mode), world.primary()
+    watcher, bystander, reader = (router.reader("k") for _ in range(3))
+    writer = world.client(primary)
+    writer.call("GET", "k")
+    world.isolate(primary.id)
+    writer.send("SET", "k", "new")
+    world.run(MOMENT // 10)
+    watcher.replies.clear()
+    watcher.send("WATCH", *keys)
+    assert bystander.call("WATCH", "other", "third") == b"OK"
+    world.run(MOMENT // 10)
+    assert (watcher.replies, writer.replies) == ([], [b"old"])
+    world.heal()
+    world.run_until(lambda: watcher.replies == [b"OK"])
+    assert router.run(reader, ("GET", "k")) == ([b"new"], {"zone": 1})
+
+
+def test_read_on_another_connection_sees_a_write_whose_message_precedes_the_subscription(world):
+    router, primary = ZoneRouter(world), world.primary()
+    subscriber, reader, writer = router.client(), router.reader("k"), world.client(primary)
+    subscriber.call("SUBSCRIBE", "other")
+    writer.call("GET", "k")
+    world.isolate(primary.id)
+    for command in ("MULTI",), ("SET", "k", "new"), ("PUBLISH", "done", "k"), ("EXEC",):
+        writer.send(*command)
+    world.run(MOMENT // 10)
+    subscriber.send("SUBSCRIBE", "done")
+    world.run(MOMENT // 5)
+    assert len(subscriber.replies) == 1
+    world.heal()
+    world.run_until(lambda: len(subscriber.replies) == 2)
+    assert router.run(reader, ("GET", "k")) == ([b"new"], {"zone": 1})
+
+
 def test_reads_at_the_replica_follow_the_database_protocol_and_user(world):
     set_passwords(world, app="secret", reader="other")
     router = ZoneRouter(world)

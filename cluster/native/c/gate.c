@@ -3,6 +3,7 @@
 #include "front.h"
 
 enum { CALLERS_BYTES_MAX = 256 << 10 }; /* of scripts that may have flushed, until Python takes them */
+enum { CHECKED_WATCH_KEYS_MAX = 32 };   /* the reply to a longer WATCH waits for the commit of all earlier writes */
 
 /* Return whether the data that the reply shows are committed, and leadership is proven by the lease or by ReadIndex. */
 static bool may_release(const Front *front, const Reply *reply, bool leased) {
@@ -58,11 +59,28 @@ static void release_in_order(Front *front, Lane *lane, bool leased, int64_t now_
     }
 }
 
-/* Return whether the reply shows only committed data, although its offset is not committed. */
-static bool shows_committed(const Front *front, const Reply *reply) {
-    if (reply->kind == REPLY_WATCH || reply->kind == REPLY_UNWATCH)
-        return true;
-    return reply->key != 0 && uncommitted_is_clean(&front->uncommitted, reply->key);
+/* Return whether the WATCH with the reply `number` is known to have no key with an uncommitted change. Such a change
+   would not make the transaction fail, and a read at a replica on another connection would miss it. */
+static bool watches_committed_keys(const Front *front, const Lane *lane, uint64_t number) {
+    const Reply *reply = reply_at(lane, number);
+    if (number < lane->last_batch_first) /* the lane no longer has the command */
+        return false;
+    Slice args[1 + CHECKED_WATCH_KEYS_MAX];
+    int count = 0;
+    const char *command = buffer_start(&lane->last_batch.commands) + reply->command_start;
+    command_length(command, reply->command_size, args, 1 + CHECKED_WATCH_KEYS_MAX, &count);
+    bool is_clean = count <= 1 + CHECKED_WATCH_KEYS_MAX;
+    for (int at = 1; is_clean && at < count; at++)
+        is_clean = uncommitted_is_clean(&front->uncommitted, key_hash(args[at].data, args[at].size));
+    return is_clean;
+}
+
+/* Return whether the reply `number` depends only on committed data, although its offset is not committed. */
+static bool shows_committed(const Front *front, const Lane *lane, uint64_t number) {
+    const Reply *reply = reply_at(lane, number);
+    if (reply->kind == REPLY_WATCH)
+        return watches_committed_keys(front, lane, number);
+    return reply->kind == REPLY_UNWATCH || (reply->key != 0 && uncommitted_is_clean(&front->uncommitted, reply->key));
 }
 
 /* Release single-key reads out of order if the key has no uncommitted change, the lease is valid, and the client has
@@ -72,10 +90,11 @@ static void release_reads(Front *front, Lane *lane, bool leased, size_t *release
     if (replies->checked < replies->left)
         replies->checked = replies->left;
     for (; replies->checked < replies->stamped && !has_released_enough(*released_bytes); replies->checked++) {
-        Reply *reply = reply_at(lane, replies->checked);
+        uint64_t at = replies->checked;
+        Reply *reply = reply_at(lane, at);
         if (reply->offset > front->uncommitted.tapped)
             return;
-        if (!reply->is_done && leased && reply->sequence == reply->client->answered && shows_committed(front, reply)) {
+        if (!reply->is_done && leased && reply->sequence == reply->client->answered && shows_committed(front, lane, at)) {
             *released_bytes += reply->size;
             reply_deliver_copy(front, lane, reply);
         }
