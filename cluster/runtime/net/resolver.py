@@ -7,10 +7,15 @@ A name server can be in the lost zone. The C library then asks the next server o
 3. A lookup runs in its own thread, so that it delays neither other lookups, nor file operations in the event
    loop's thread pool, nor the exit of the process.
 4. A failed lookup is logged once, repeated with backoff, and listed by `problems` until it succeeds.
+
+In Kubernetes, a restarted pod has a new address, but a DNS cache may return the old one for 30 seconds. So
+the Helm chart gives each pod a Service, whose address stays the same. A connection uses that Service if the
+pod's own name does not lead to a connection quickly.
 """
 
 import asyncio
 import ipaddress
+import re
 import socket
 import threading
 from collections.abc import Callable, Collection
@@ -25,6 +30,11 @@ NEW_RESULT_WAIT_S: Final = 0.2  # a restarted pod has a new address, so a quick 
 RETRY_MAX_S: Final = 2.0
 SLOW_S: Final = 2.0
 CONNECT_TIMEOUT_S: Final = 3.0  # for each address
+POD_WAIT_S: Final = 0.25  # before each attempt through a pod's Service
+SERVICE_TIMEOUT_S: Final = 0.5  # short, because a Service also leads to the old address for a moment
+_POD_HOST: Final = re.compile(
+    r"(?P<pod>(?P<release>[^.]+)-shard-\d+-\d+)\.(?P=release)-nodes\.(?P<domain>.+)"
+)
 
 
 def look_up(host: str) -> list[str]:
@@ -51,6 +61,13 @@ def is_ip_address(host: str) -> bool:
     return True
 
 
+def pod_service(host: str) -> str | None:
+    """Return the absolute name of the Service that leads only to the pod `host`. Returns None if `host` is
+    not the name of a pod of the Helm chart."""
+    match = _POD_HOST.fullmatch(host)
+    return f"{match['pod']}.{match['domain']}." if match else None
+
+
 @dataclass(slots=True)
 class _Name:
     """What is known about one host name."""
@@ -62,6 +79,7 @@ class _Name:
     next_lookup_s: float = 0.0
     retry_s: float = FRESH_S
     was_slow: bool = False
+    is_optional: bool = False  # a failed lookup is not logged, repeated or listed
 
 
 class Resolver:
@@ -88,8 +106,35 @@ class Resolver:
         return name.addresses
 
     async def connect(self, host: str, port: int) -> socket.socket:
-        """Return a non-blocking socket that is connected to the first address of `host` that accepts. Raises
-        OSError."""
+        """Return a non-blocking socket that is connected to `host`, or to its Service if `host` is a pod of
+        the Helm chart that does not accept quickly. Raises OSError."""
+        if (service := pod_service(host)) is None:
+            return await self._connect_to_name(host, port)
+        direct, connection = asyncio.create_task(self._connect_to_name(host, port)), None
+        try:
+            while connection is None:
+                await asyncio.wait([direct], timeout=POD_WAIT_S)
+                if not _has_succeeded(direct):
+                    connection = await self._try_service(service, port)
+                if connection is None and direct.done():
+                    connection = direct.result()
+            return connection
+        finally:
+            if _has_succeeded(direct) and direct.result() is not connection:
+                direct.result().close()
+            direct.cancel()
+
+    async def _try_service(self, service: str, port: int) -> socket.socket | None:
+        """Return a socket that is connected to a pod's `service`, or None if that fails or is slow. The
+        charts of earlier releases have no such Service."""
+        self._names.setdefault(service, _Name(is_optional=True))
+        with suppress(OSError):
+            async with asyncio.timeout(SERVICE_TIMEOUT_S):
+                return await self._connect_to_name(service, port)
+        return None
+
+    async def _connect_to_name(self, host: str, port: int) -> socket.socket:
+        """Return a socket that is connected to the first address of `host` that accepts. Raises OSError."""
         *others, last = await self.addresses(host)
         for address in others:
             with suppress(OSError):
@@ -106,7 +151,7 @@ class Resolver:
             f"it cannot look up {host} ({_reason(name.error)})"
             + (", and uses its last address" if name.addresses else "")
             for host, name in sorted(self._names.items())
-            if name.error is not None
+            if name.error is not None and not name.is_optional
         ]
 
     def _start_lookup(self, host: str, name: _Name) -> None:
@@ -131,10 +176,11 @@ class Resolver:
         loop, lookup, name.lookup = asyncio.get_running_loop(), name.lookup, None
         assert lookup is not None
         if isinstance(result, OSError):
-            if name.error is None:
-                self._log.warning("name_not_resolved", host=host, reason=_reason(result))
+            if not name.is_optional:
+                if name.error is None:
+                    self._log.warning("name_not_resolved", host=host, reason=_reason(result))
+                loop.call_later(name.retry_s, self._start_lookup, host, name)
             name.error, name.next_lookup_s = result, loop.time() + name.retry_s
-            loop.call_later(name.retry_s, self._start_lookup, host, name)
             name.retry_s = min(2 * name.retry_s, RETRY_MAX_S)
         else:
             took_s = loop.time() - name.started_s
@@ -145,6 +191,10 @@ class Resolver:
             name.addresses, name.error, name.was_slow = tuple(result), None, took_s > SLOW_S
             name.next_lookup_s, name.retry_s = loop.time() + FRESH_S, FRESH_S
         lookup.set_result(None)
+
+
+def _has_succeeded(attempt: asyncio.Task[socket.socket]) -> bool:
+    return attempt.done() and not attempt.cancelled() and attempt.exception() is None
 
 
 def _reason(error: OSError) -> str:

@@ -15,6 +15,7 @@ from azimuth.cli.commands import cli
 from azimuth.cli.policies import MANAGERS, POLICIES
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.net.resolver import pod_service
 from azimuth.cluster.runtime.node_process import ZONE_VARIABLE
 from tests.deploy.kubernetes.pod import expand, label_of
 from tests.deploy.kubernetes.rendering import (
@@ -106,6 +107,17 @@ def test_jobs_plan_nodes_for_exactly_the_pods_of_the_chart(everything) -> None:
         "parameters.activedefrag": "yes",
         "snapshots.store": "s3://b/$(HOME)",
     }.items() < release.settings().items()
+
+
+@needs_helm
+def test_each_pod_has_the_service_that_nodes_and_routers_expect(everything) -> None:
+    services = {it["metadata"]["name"]: it["spec"] for it in of_kind(everything, "Service")}
+    for pod in (f"db-shard-{position}-{ordinal}" for position in (1, 2) for ordinal in range(5)):
+        assert pod_service(f"{pod}.db-nodes.shop.svc.cluster.local") == f"{pod}.shop.svc.cluster.local."
+        service = services[pod]
+        assert service["selector"] == {"statefulset.kubernetes.io/pod-name": pod}
+        assert service["ports"] == services["db-nodes"]["ports"]
+        assert service["publishNotReadyAddresses"] and "clusterIP" not in service
 
 
 @needs_helm

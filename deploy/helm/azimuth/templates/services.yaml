@@ -28,3 +28,24 @@ spec:
   ports:
     - {name: redis, port: {{ .Values.port }}}
     - {name: peers, port: {{ add .Values.port 10000 }}}
+{{- range $position := untilStep 1 (int (add1 .Values.shards)) 1 }}
+{{- range $ordinal := until (int $.Values.zones) }}
+{{- $pod := printf "%s-shard-%d-%d" $.Release.Name $position $ordinal }}
+---
+# A fixed address of one pod. Nodes and routers use it while DNS still returns the address of the pod's predecessor.
+# Its name must match cluster/runtime/net/resolver.py.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $pod }}
+  labels:
+    {{- include "azimuth.labels" (list $ "node") | nindent 4 }}
+spec:
+  publishNotReadyAddresses: true
+  selector:
+    statefulset.kubernetes.io/pod-name: {{ $pod }}
+  ports:
+    - {name: redis, port: {{ $.Values.port }}}
+    - {name: peers, port: {{ add $.Values.port 10000 }}}
+{{- end }}
+{{- end }}
