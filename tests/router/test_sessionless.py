@@ -50,12 +50,13 @@ class Routed:
         self.teach()
 
     def teach(self) -> None:
-        """Let Python see the handshake and a command for each shard, until C has learnt them."""
+        """Let Python see the handshake and a command for each shard, until C has learnt them. Each client stays
+        until it has its ticket, so that the router's shared connection for login checks is open too."""
         for _ in range(4):
             client = self.front.client()
             client.pipeline(*self.handshake, ("MGET", *self.keys))
-            self.leave(client)
             self.world.run(SECOND // 5)
+            self.leave(client)
 
     def client(self) -> RouterClient:
         """Return a client that has run the handshake without a session."""
