@@ -195,6 +195,7 @@ def test_redirected_commands_run_once_and_in_order(world, keys, order, monkeypat
     move(world, a, FIRST, SECOND_SHARD)
     writes = [("INCR", key) for key in (stays, a, b, a, stays, b)]
     assert client.pipeline(*writes, ("GET", a), ("PING",)) == [1, 1, 1, 2, 2, 2, b"2", b"PONG"]
+    client.call("MGET", b, stays)  # Python opens the links that the redirects have closed
     before = commands_in_c(router)
     assert client.pipeline(("MGET", b, a, stays), ("GET", b)) == [[b"2"] * 3, b"2"]
     assert 0 < before < commands_in_c(router)
