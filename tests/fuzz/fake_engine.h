@@ -76,10 +76,12 @@ static void execute_ticket(Connection *connection, int number, bool is_script) {
     assert(!(engine.is_replica && ticket->writes) && "a replica executes no write");
     assert(ticket->key < KEYS && "a key of another shard is not served");
     assert(ticket->user == connection->user && "a command runs as its client's user");
-    assert((ticket->client == NO_CLIENT || number > engine.last_executed[ticket->client]) && "commands run in order");
+    /* A read can be refused after it was sent. It changes nothing, and its client never gets its result. */
+    int client = ticket->is_refused ? NO_CLIENT : ticket->client;
+    assert((client == NO_CLIENT || number > engine.last_executed[client]) && "commands run in order");
     assert((!ticket->is_queued || connection->in_transaction) && "a queued command runs in a transaction");
     assert((!ticket->is_queued || ticket->watch == connection->watch) && "exactly the client's WATCH guards it");
-    engine.last_executed[ticket->client] = number;
+    engine.last_executed[client] = number;
     ticket->is_executed = true;
     ticket->begin = engine.offset;
     ticket->executed_us = engine.now_us;
