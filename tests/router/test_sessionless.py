@@ -50,8 +50,8 @@ class Routed:
         self.teach()
 
     def teach(self) -> None:
-        """Let Python see the handshake and a command for each shard, until C has learnt them. Each client stays
-        until it has its ticket, so that the router's shared connection for login checks is open too."""
+        """Let Python see the handshake and a command for each shard, until C has learnt them. Each client
+        stays until it has its ticket, so that the router's shared connection for login checks is open too."""
         for _ in range(4):
             client = self.front.client()
             client.pipeline(*self.handshake, ("MGET", *self.keys))
