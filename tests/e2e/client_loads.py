@@ -274,8 +274,7 @@ def writing_script(commands: int, kilobytes: int) -> str:
 async def largest_scripts(server: Server) -> int:
     """Pipeline scripts that each log as much as is allowed, in many commands and in a single one."""
     [client], kilobytes = await server.connect(1), server.write_bytes_max // KB - 4
-    for commands in (32, 1):
-        count = max(2, server.scaled(4))
+    for commands, count in ((32, max(3, server.scaled(6))), (1, max(1, server.scaled(3)))):
         client.send("EVAL", writing_script(commands, kilobytes // commands), 1, "written", times=count)
         await client.expect(b"$-1\r\n" * count)
     return 0

@@ -1,14 +1,17 @@
 """Whatever many clients do at once, the resident memory of a process grows by at most twice their budget."""
 
 import ssl
+import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 
 import psutil
 import pytest
 import redis
 
+from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.local.up import UpOptions, down
 from azimuth.cluster.front.engine.memory_meter import COMMANDS_IN_BUDGET, write_bytes_max
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
@@ -16,11 +19,13 @@ from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.runtime.config import Limits
 from azimuth.cluster.runtime.memory.clients import ROUTER_BUDGET_BYTES_MIN, largest_router_budget
 from azimuth.cluster.runtime.memory.limits import MemoryPool
+from azimuth.cluster.types import NodeId
 from tests.e2e import client_loads
 from tests.e2e.client_loads import DOCUMENTS, KEY, LONG_ROWS, MB, SHORT_ROWS, VALUE, Load, Server, measure
 from tests.e2e.small_logs import NODES
 from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_in_cgroup
 from tests.support.modules import SEARCH, needs_modules
+from tests.support.peak_memory import peak_bytes, reset_peak
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S
 
@@ -115,7 +120,29 @@ def serving(
             budgets[listener_at(address)] = router_budget
         server = prepared_server(cluster, address, tls=tls)
         server.write_bytes_max = write_bytes_max(node_budget)
+        if place == "all members":
+            stack.enter_context(repeated_consistency_checks(cluster, nodes[-1]))
         yield server, budgets
+
+
+@contextmanager
+def repeated_consistency_checks(cluster: RunningCluster, primary: NodeId) -> Iterator[None]:
+    """Run one consistency check after another, so that log entries arrive while the followers' feeds are
+    paused. The background check causes that only now and then."""
+    stopped = threading.Event()
+
+    def repeat() -> None:
+        while not stopped.wait(0.01):
+            with suppress(Unreachable):  # a load may cause a failover
+                cluster.admin.check(primary, lambda reply: None)
+
+    with ThreadPoolExecutor(1) as pool:
+        checks = pool.submit(repeat)
+        try:
+            yield
+        finally:
+            stopped.set()
+        checks.result()
 
 
 def prepared_server(cluster: RunningCluster, address: tuple[str, int], *, tls: bool) -> Server:
@@ -156,13 +183,22 @@ def listener_at(address: tuple[str, int]) -> psutil.Process:
 def check(
     loads: tuple[Load, ...], place: str, *, tls: bool, small: bool = False, load_factor: float = 1
 ) -> None:
-    """Run the loads one after another. Growth counts from the start, so memory that stays is noticed."""
+    """Run the loads one after another. Growth counts from the start, so memory that stays is noticed.
+
+    A copy of a log entry can be freed between two samples. So the largest scripts are judged by the kernel's
+    peak, which is read after the later loads too, because followers finish after the client.
+    """
     problems = []
+    uses_kernel_peak = psutil.LINUX and client_loads.largest_scripts in loads
     with serving(place, tls=tls, small=small, searches=loads is SEARCHES) as (server, budgets):
         server.load_factor = load_factor
         at_start = [process.memory_info().rss for process in budgets]
+        for process in budgets if uses_kernel_peak else ():
+            reset_peak(process.pid)
         for load in loads:
             peaks, disconnected = measure(load, server, list(budgets))
+            if uses_kernel_peak:
+                peaks = [peak_bytes(process.pid) for process in budgets]
             growth = [peak - size for peak, size in zip(peaks, at_start, strict=True)]
             growth_mb = [size // MB for size in growth]
             print(line := f"{load.__name__}: grew by {growth_mb} MB, {disconnected} clients disconnected")

@@ -1,13 +1,12 @@
 """A node's memory does not grow with the data that it copies from a source, or with its lag."""
 
 import random
-import re
-from pathlib import Path
 
 import psutil
 import pytest
 import redis
 
+from tests.support.peak_memory import peak_bytes
 from tests.support.programs import run_azimuth
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import valkey_binary
@@ -17,10 +16,6 @@ pytestmark = pytest.mark.process
 VALUE_BYTES = 10_000
 COPIED_KEYS, LIST_ELEMENTS, STREAMED_KEYS = 60_000, 20_000, 30_000  # 1.1 GB together
 NODE_BYTES_MAX = 300 << 20
-
-
-def peak_bytes(pid):
-    return int(re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text("ascii"))[1]) << 10
 
 
 def write(client, count, command):

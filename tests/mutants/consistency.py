@@ -23,8 +23,8 @@ MUTANTS = (
     Mutant(
         why="a replica is fed past the offset at which it is to be read",
         file="cluster/runtime/valkey/feed_pause.py",
-        old="self._held[: self._limit - self._written]",
-        new="self._held",
+        old="if len(data) > size:",
+        new="if False:",
         test="tests/runtime/valkey/test_feed_pause.py",
     ),
 )

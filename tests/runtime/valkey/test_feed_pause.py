@@ -32,6 +32,17 @@ def test_a_pause_ends_by_itself_when_too_much_is_held():
     assert not pause.is_active and len(written) == HELD_BYTES_MAX + 1
 
 
+@pytest.mark.parametrize("limit", [0, 100, HELD_BYTES_MAX, 3 * HELD_BYTES_MAX])
+def test_a_large_entry_reaches_the_engine_without_a_copy(limit):
+    entry, written = bytes(2 * HELD_BYTES_MAX), []
+    pause = FeedPause(0, written.append)
+    pause.feed_up_to(limit)
+    pause.feed(memoryview(entry))
+    pause.end()
+    assert sum(map(len, written)) == len(entry)
+    assert all(memoryview(data).obj is entry for data in written)
+
+
 def test_a_discarded_pause_writes_nothing():
     written = bytearray()
     pause = FeedPause(0, written.extend)
