@@ -643,21 +643,27 @@ class ShardReplica:
             return
         last_index = self.stream.index if self._feed_limit is None else self._feed_limit
         while self._fed_index < last_index and not engine.feed_full_up():
-            entries = self.raft.entries(Index(self._fed_index + 1), last_index, FEED_CHUNK_BYTES)
-            effects: list[memoryview] = []
-            for entry in entries:
-                check_passable(entry)
-                if entry.kind is EntryKind.EFFECTS:
-                    major_minor = major_minor_in(entry.payload)
-                    if major_minor != self._major_minor and not self._check_engine_version(major_minor):
-                        return
-                    effects.append(self._next_effects(entry.payload))
-                self._fed_index = entry.index
-            if effects and len(effects[0]) > FEED_COPY_BYTES:
-                engine.feed(effects[0][:-FEED_COPY_BYTES])
-                effects[0] = effects[0][-FEED_COPY_BYTES:]
-            if effects:
-                engine.feed(b"".join(effects))
+            if not self._maybe_feed_chunk(engine, last_index):
+                return
+
+    def _maybe_feed_chunk(self, engine: Engine, last_index: Index) -> bool:
+        """Send the next entries up to `last_index` to the engine. Returns False if the engine is too old for
+        them. Each chunk has its own call, so that a large entry is freed before the next one is read."""
+        effects: list[memoryview] = []
+        for entry in self.raft.entries(Index(self._fed_index + 1), last_index, FEED_CHUNK_BYTES):
+            check_passable(entry)
+            if entry.kind is EntryKind.EFFECTS:
+                major_minor = major_minor_in(entry.payload)
+                if major_minor != self._major_minor and not self._check_engine_version(major_minor):
+                    return False
+                effects.append(self._next_effects(entry.payload))
+            self._fed_index = entry.index
+        if effects and len(effects[0]) > FEED_COPY_BYTES:
+            engine.feed(effects[0][:-FEED_COPY_BYTES])
+            effects[0] = effects[0][-FEED_COPY_BYTES:]
+        if effects:
+            engine.feed(b"".join(effects))
+        return True
 
     def _next_effects(self, payload: bytes) -> memoryview:
         """Return the part of a log entry's replication data that has not been sent to the engine yet, and

@@ -11,7 +11,8 @@ from azimuth.cluster.raft.messages import Entry
 
 class RecentEntries:
     """A cache of the newest consecutive log entries, limited to about `bytes_max` payload bytes. The cache
-    may exceed the limit by one entry, so that a very large entry is cached until it is applied."""
+    may exceed the limit by one entry, so that a very large entry is cached until it is applied, or until
+    another one is read from disk."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -31,9 +32,19 @@ class RecentEntries:
             self._bytes -= len(entries.popleft().payload)
 
     def on_applied(self, index: int) -> None:
-        """Evict the oldest entry if it is applied and alone exceeds the limit. Only the oldest entry can."""
+        """Evict the entry that alone exceeds the limit, if it is applied."""
+        if self._entries and self._entries[0].index <= index:
+            self.evict_large_entry()
+
+    def before_disk_read(self, size: int) -> None:
+        """Evict the entry that alone exceeds the limit, if a read of `size` bytes exceeds the limit too."""
+        if size > self._bytes_max:
+            self.evict_large_entry()
+
+    def evict_large_entry(self) -> None:
+        """Evict the oldest entry if it alone exceeds the limit. Only the oldest entry can."""
         entries = self._entries
-        if entries and entries[0].index <= index and len(entries[0].payload) > self._bytes_max:
+        if entries and len(entries[0].payload) > self._bytes_max:
             self._bytes -= len(entries.popleft().payload)
 
     def clear(self) -> None:

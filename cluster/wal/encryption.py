@@ -11,7 +11,8 @@ is repeated at the same position, and GCM must never reuse a nonce. Decryption f
 moved, changed or taken from another file.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
 from io import BytesIO
 from typing import Final
 
@@ -26,7 +27,7 @@ WRAPPED_BYTES: Final = KEY_BYTES + 8
 _SALT_BYTES: Final = 8
 _PLACE_BYTES: Final = 4
 _TAG_BYTES: Final = 16
-_PIECE_BYTES: Final = 2 << 20  # a larger block is encrypted in pieces, which saves a copy
+PIECE_BYTES: Final = 2 << 20  # a larger block is processed in pieces, which saves a copy
 ENCRYPTION_OVERHEAD_BYTES: Final = _SALT_BYTES + _TAG_BYTES  # added to each block by encryption
 
 
@@ -45,6 +46,39 @@ class Altered(Exception):
     """Decryption failed: the data was changed, or was encrypted with another key or for another position."""
 
 
+def _nonce(place: int, salt: bytes) -> bytes:
+    return place.to_bytes(_PLACE_BYTES, "little") + salt
+
+
+@dataclass(frozen=True, slots=True)
+class LazyBlock:
+    """An encrypted block that is never in memory as a whole. Each iteration encrypts the data again, and
+    yields the same pieces."""
+
+    key: bytes = field(repr=False)
+    place: int
+    salt: bytes
+    data: bytes = field(repr=False)
+    context: bytes
+
+    def __len__(self) -> int:
+        return len(self.data) + ENCRYPTION_OVERHEAD_BYTES
+
+    def __iter__(self) -> Iterator[bytes]:
+        mode = modes.GCM(_nonce(self.place, self.salt))
+        encryptor = ciphers.Cipher(algorithms.AES(self.key), mode).encryptor()
+        encryptor.authenticate_additional_data(self.context)
+        yield self.salt
+        for start in range(0, len(self.data), PIECE_BYTES):
+            yield encryptor.update(self.data[start : start + PIECE_BYTES])
+        yield encryptor.finalize() + encryptor.tag
+
+
+def pieces_of(data: bytes | LazyBlock) -> Iterable[bytes]:
+    """Return the byte strings whose concatenation is `data`."""
+    return data if isinstance(data, LazyBlock) else (data,)
+
+
 class Cipher:
     """AES-256-GCM with one file's key. `chance(n)` must return n random bytes."""
 
@@ -56,26 +90,43 @@ class Cipher:
     def encrypt(self, place: int, data: bytes, context: bytes = b"") -> bytes:
         """Encrypt one block of a file. `place` is the block's position and becomes part of the nonce.
         `context` is the AES-GCM associated data. Decryption needs the same two values."""
+        if len(data) > PIECE_BYTES:
+            block = BytesIO()
+            block.writelines(self.encrypt_lazily(place, data, context))
+            return block.getvalue()
         salt = self._chance(_SALT_BYTES)
-        nonce = place.to_bytes(_PLACE_BYTES, "little") + salt
-        if len(data) <= _PIECE_BYTES:
-            return salt + self._cipher.encrypt(nonce, data, context)
-        encryptor, block = ciphers.Cipher(algorithms.AES(self.key), modes.GCM(nonce)).encryptor(), BytesIO()
-        encryptor.authenticate_additional_data(context)
-        block.write(salt)
-        for start in range(0, len(data), _PIECE_BYTES):
-            block.write(encryptor.update(data[start : start + _PIECE_BYTES]))
-        block.write(encryptor.finalize() + encryptor.tag)
-        return block.getvalue()
+        return salt + self._cipher.encrypt(_nonce(place, salt), data, context)
+
+    def encrypt_lazily(self, place: int, data: bytes, context: bytes) -> LazyBlock:
+        """Return a block like that of `encrypt`, but encrypt its pieces only when they are read."""
+        return LazyBlock(self.key, place, self._chance(_SALT_BYTES), data, context)
 
     def open(self, place: int, block: bytes, context: bytes = b"") -> bytes:
         """Decrypt a block made by `encrypt`. Raises Altered if authentication fails."""
-        salt = block[:_SALT_BYTES]
-        nonce = place.to_bytes(_PLACE_BYTES, "little") + salt
+        nonce = _nonce(place, block[:_SALT_BYTES])
         try:
             return self._cipher.decrypt(nonce, memoryview(block)[_SALT_BYTES:], context)
         except (InvalidTag, ValueError):
             raise Altered from None
+
+    def open_in_place(self, place: int, block: BytesIO, context: bytes) -> None:
+        """Replace the encrypted content of `block` by its plaintext. Raises Altered if authentication fails,
+        and the content must then be discarded."""
+        with block.getbuffer() as view:
+            size = len(view) - ENCRYPTION_OVERHEAD_BYTES
+            if size < 0:
+                raise Altered
+            mode = modes.GCM(_nonce(place, bytes(view[:_SALT_BYTES])), bytes(view[-_TAG_BYTES:]))
+            decryptor = ciphers.Cipher(algorithms.AES(self.key), mode).decryptor()
+            decryptor.authenticate_additional_data(context)
+            for start in range(0, size, PIECE_BYTES):
+                end = min(size, start + PIECE_BYTES)
+                view[start:end] = decryptor.update(bytes(view[_SALT_BYTES + start : _SALT_BYTES + end]))
+        try:
+            decryptor.finalize()
+        except InvalidTag:
+            raise Altered from None
+        block.truncate(size)
 
 
 class FileKeys:

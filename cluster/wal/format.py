@@ -33,7 +33,8 @@ detected without the key.
 
 import struct
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, Protocol
+from io import BytesIO
+from typing import NamedTuple, Protocol, TypeVar
 
 import google_crc32c
 
@@ -42,10 +43,13 @@ from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.types import NodeId
 from azimuth.cluster.wal.encryption import (
     ENCRYPTION_OVERHEAD_BYTES,
+    PIECE_BYTES,
     WRAPPED_BYTES,
     Altered,
     Cipher,
     FileKeys,
+    LazyBlock,
+    pieces_of,
     without_overhead,
 )
 
@@ -126,6 +130,9 @@ class Directory(Protocol):
         ...
 
 
+_Payload = TypeVar("_Payload", bound=bytes | LazyBlock)
+
+
 class Record(NamedTuple):
     position: int
     end: int  # where the next record starts
@@ -151,16 +158,16 @@ def segment_seed(identity: str, number: int) -> int:
 
 
 def encode_record(
-    seed: int, position: int, batch: int, kind: int, index: int, term: int, payload: bytes
-) -> tuple[bytes, bytes, bytes]:
+    seed: int, position: int, batch: int, kind: int, index: int, term: int, payload: _Payload
+) -> tuple[bytes, _Payload, bytes]:
     """Encode a record as (header, payload, padding). The pieces are separate so that a large payload is
     copied only once, when they are joined."""
     size = len(payload)
     assert size <= PAYLOAD_BYTES_MAX, "payload too large for a record"
     body = _BODY.pack(size, kind, position, batch, index, term)
     crc = google_crc32c.extend(seed, body)
-    if size:
-        crc = google_crc32c.extend(crc, payload)
+    for piece in pieces_of(payload) if size else ():
+        crc = google_crc32c.extend(crc, piece)
     return _PREFIX.pack(MARK, crc) + body, payload, _PADDING[-size & 7]
 
 
@@ -185,22 +192,6 @@ def decode_record(seed: int, data: bytes, at: int, position: int) -> Record | No
     return Record(
         position, position + RECORD_HEADER_BYTES + size + padding, kind, batch, index, term, payload
     )
-
-
-def read_record(seed: int, file: File, position: int) -> Record | None:
-    """Read the record at `position` of a segment without copying its payload. Returns None unless it is
-    intact and was written there."""
-    header = file.read(position, RECORD_HEADER_BYTES)
-    if len(header) < RECORD_HEADER_BYTES:
-        return None
-    size, kind, _, batch, index, term = _BODY.unpack_from(header, _PREFIX.size)
-    if size > PAYLOAD_BYTES_MAX:
-        return None
-    start = position + RECORD_HEADER_BYTES
-    payload, padding = file.read(start, size), file.read(start + size, -size & 7)
-    if encode_record(seed, position, batch, kind, index, term, payload) != (header, payload, padding):
-        return None
-    return Record(position, start + size + len(padding), kind, batch, index, term, payload)
 
 
 def decode_records(seed: int, data: bytes, position: int, *, has_room: bool = False) -> Iterator[Record]:
@@ -231,10 +222,37 @@ class RecordCodec(NamedTuple):
 
     def encode(
         self, position: int, batch: int, kind: int, index: int, term: int, payload: bytes
-    ) -> tuple[bytes, bytes, bytes]:
+    ) -> tuple[bytes, bytes | LazyBlock, bytes]:
+        """Encode a record as (header, payload, padding), and encrypt the payload if there is a cipher."""
+        stored: bytes | LazyBlock = payload
         if self.cipher is not None:
-            payload = self.cipher.encrypt(position, payload, _CONTEXT.pack(kind, batch, index, term))
-        return encode_record(self.seed, position, batch, kind, index, term, payload)
+            encrypt = self.cipher.encrypt_lazily if len(payload) > PIECE_BYTES else self.cipher.encrypt
+            stored = encrypt(position, payload, _CONTEXT.pack(kind, batch, index, term))
+        return encode_record(self.seed, position, batch, kind, index, term, stored)
+
+    def read_opened(self, file: File, position: int) -> Record | None:
+        """Read and decrypt the record at `position`, with its payload in memory only once. Returns None
+        unless the record is intact, unaltered, and was written there."""
+        header = file.read(position, RECORD_HEADER_BYTES)
+        if len(header) < RECORD_HEADER_BYTES:
+            return None
+        size, kind, own_position, batch, index, term = _BODY.unpack_from(header, _PREFIX.size)
+        if size > PAYLOAD_BYTES_MAX or own_position != position:
+            return None
+        start, padding = position + RECORD_HEADER_BYTES, _PADDING[-size & 7]
+        payload, crc = BytesIO(), google_crc32c.extend(self.seed, header[_PREFIX.size :])
+        for done in range(0, size, PIECE_BYTES):
+            piece = file.read(start + done, min(PIECE_BYTES, size - done))
+            crc = google_crc32c.extend(crc, piece)
+            payload.write(piece)
+        if _PREFIX.unpack_from(header) != (MARK, crc) or file.read(start + size, len(padding)) != padding:
+            return None
+        if self.cipher is not None:
+            try:
+                self.cipher.open_in_place(position, payload, _CONTEXT.pack(kind, batch, index, term))
+            except Altered:
+                return None
+        return Record(position, start + size + len(padding), kind, batch, index, term, payload.getvalue())
 
     def opened(self, record: Record) -> Record:
         """Return `record` with its payload decrypted. Raises WalCorrupt if it was altered despite a valid

@@ -14,7 +14,6 @@ from azimuth.cluster.wal.format import (
     corrupt,
     decode_record,
     open_segment,
-    read_record,
 )
 from azimuth.cluster.wal.index import LogPositions
 
@@ -22,14 +21,16 @@ _LARGE_BYTES = 2 << 20  # a larger record is read on its own, which saves a copy
 
 
 def _read_records(
-    file: File, seed: int, positions: list[int], end: int, *, is_large: bool
+    file: File, codec: RecordCodec, positions: list[int], end: int, *, is_large: bool
 ) -> Iterable[Record | None]:
-    """Read the records at `positions`, which end before `end`. A damaged record is returned as None."""
+    """Read and decrypt the records at `positions`, which end before `end`. A damaged record is returned as
+    None."""
     start = positions[0]
     if is_large:
-        return [read_record(seed, file, start)]
+        return [codec.read_opened(file, start)]
     data = file.read(start, end - start)
-    return (decode_record(seed, data, position - start, position) for position in positions)
+    records = (decode_record(codec.seed, data, position - start, position) for position in positions)
+    return (None if record is None else codec.opened(record) for record in records)
 
 
 class WalReader:
@@ -64,7 +65,7 @@ class WalReader:
                 return found
             self.before_read.notify(end - start)
             try:
-                records = _read_records(file, codec.seed, positions, end, is_large=is_large)
+                records = _read_records(file, codec, positions, end, is_large=is_large)
             except OSError as error:
                 # Converted also because uvloop swallows an OSError raised in `data_received`.
                 raise corrupt(segment, start, f"entry {index} cannot be read back: {error}") from error
@@ -93,7 +94,7 @@ class WalReader:
         kind = None if record is None else ENTRY_KINDS.get(record.kind)
         if record is None or kind is None or record.entry_index != index:
             raise corrupt(codec.number, position, f"entry {index} can no longer be read back")
-        return Entry(Index(index), Term(record.term), kind, codec.opened(record).payload)
+        return Entry(Index(index), Term(record.term), kind, record.payload)
 
     def _file(self, segment: int) -> tuple[File, RecordCodec]:
         found = self._files.get(segment)

@@ -118,9 +118,10 @@ class Recovery:
             spare, last = last, last - 1
             if last < self._first:
                 raise WalCorrupt(f"{segment_name(last)} is missing from the log")
-        for number in range(self._first, last):
-            self._replay(*self._load(number), is_last=False)
-        if spare is not None:
+        if len(numbers) > 1:
+            del data  # only one segment is in memory at a time
+            for number in range(self._first, last):
+                self._replay(*self._load(number), is_last=False)
             data, size, codec = self._load(last)
         found = self._replay(data, size, codec, is_last=True)
         found.spare = spare
@@ -185,6 +186,7 @@ class Recovery:
             replayed += 1
             kinds_seen.add(record.kind)
             batch, ends_with_sync_marker, position = record.batch, record.kind == KIND_SYNC_MARKER, record.end
+            del record  # a large payload is freed before the next one is copied
         if not replayed and not is_last:
             raise corrupt(number, position, "the segment is empty although another follows")
         if not replayed and number == self._first > 1:
@@ -259,6 +261,7 @@ class Recovery:
         if self._recent is not None:
             kind = ENTRY_KINDS[record.kind]
             self._recent.put(Entry(Index(index), Term(record.term), kind, record.payload))
+            self._recent.evict_large_entry()
 
     def _reset(self, index: int, term: int | None) -> None:
         """Drop all recovered entries and restart the log after the entry (index, term)."""

@@ -39,6 +39,7 @@ class DurableLog:
         self.cut_bytes = found.cut_bytes  # > 0 if a torn batch was discarded
         self._positions: LogPositions = found.positions
         self.reader = WalReader(directory, identity, self._positions, keys)
+        self.reader.before_read.add(self._recent.before_disk_read)
 
     @property
     def first_index(self) -> Index:

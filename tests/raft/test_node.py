@@ -21,6 +21,7 @@ from azimuth.cluster.raft import (
     Role,
     VoteResponse,
 )
+from azimuth.cluster.raft.leader.progress import INFLIGHT_BYTES_MAX
 from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, Term
@@ -93,6 +94,35 @@ def test_inflight_window_is_bounded_and_waiting_entries_are_batched() -> None:
     assert [len(append.entries) for append in first] == [1, 1, 1]
     (late,) = appends(peer.answer([(B, first[0])]), B)
     assert len(late.entries) == 7
+
+
+def payload_sizes(messages: Sequence[AppendEntries]) -> list[int]:
+    return [len(entry.payload) for message in messages for entry in message.entries]
+
+
+def test_bytes_in_flight_are_bounded_and_a_large_entry_is_in_flight_alone() -> None:
+    half, large = INFLIGHT_BYTES_MAX // 2, INFLIGHT_BYTES_MAX + 1
+    peer = Peer()
+    peer.lead()
+    for size in (half, half, half, large, large, 1, half):
+        peer.node.propose(EntryKind.EFFECTS, bytes(size))
+    sent = peer.settle()
+    for expected in ([half, half], [half], [large], [large], [1, half]):
+        assert payload_sizes(appends(sent, B)) == expected
+        sent = peer.answer(sent)
+
+
+def test_large_entry_is_sent_only_after_a_probe_has_succeeded() -> None:
+    peer = Peer()
+    peer.lead()
+    peer.node.propose(EntryKind.EFFECTS, bytes(INFLIGHT_BYTES_MAX + 1))
+    (lost,) = appends(peer.settle(), B)
+    rejection = AppendResponse(
+        lost.term, False, Index(0), Term(0), lost.round, lost.prev_index, lost.prev_term
+    )
+    (probe,) = appends(peer.get(B, rejection), B)
+    assert (probe.prev_index, probe.entries) == (lost.prev_index, ())
+    assert payload_sizes(appends(peer.answer([(B, probe)]), B)) == [INFLIGHT_BYTES_MAX + 1]
 
 
 def test_lagging_peer_gets_one_slice_of_entries_per_ready() -> None:

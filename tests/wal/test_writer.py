@@ -3,6 +3,7 @@
 import errno
 import random
 from collections.abc import Sequence
+from io import BytesIO
 
 import pytest
 from hypothesis import given, settings
@@ -13,7 +14,7 @@ from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
 from azimuth.cluster.raft.storage import MemoryStorage
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.cache import RecentEntries
-from azimuth.cluster.wal.encryption import Altered, FileKeys
+from azimuth.cluster.wal.encryption import PIECE_BYTES, Altered, Cipher, FileKeys
 from azimuth.cluster.wal.format import (
     RECORD_HEADER_BYTES,
     decode_record,
@@ -543,6 +544,24 @@ def test_large_entries_that_are_written_in_pieces_are_durable_and_read_back() ->
     disk.names[segment_name(1)].current[1 << 20] ^= 1
     with pytest.raises(WalCorrupt, match="entry 2 can no longer be read back"):
         reader.entries(2, 2, 1)
+
+
+def test_large_block_that_is_processed_in_pieces_has_the_usual_format_and_is_authenticated() -> None:
+    cipher, data = Cipher(bytes(32), bytes), random.Random(0).randbytes(PIECE_BYTES + 5)
+    lazy, whole = cipher.encrypt_lazily(7, data, b"context"), cipher.encrypt(7, data, b"context")
+    assert b"".join(lazy) == b"".join(lazy) == whole and len(lazy) == len(whole)
+    assert cipher.open(7, whole, b"context") == data
+    cipher.open_in_place(7, block := BytesIO(whole), b"context")
+    assert block.getvalue() == data
+    changed = whole[:100] + bytes([whole[100] ^ 1]) + whole[101:]
+    for place, stored, context in (
+        (8, whole, b"context"),
+        (7, whole, b"other"),
+        (7, changed, b"context"),
+        (7, whole[:10], b"context"),
+    ):
+        with pytest.raises(Altered):
+            cipher.open_in_place(place, BytesIO(stored), context)
 
 
 def test_entry_beyond_the_limit_of_the_cache_is_kept_only_until_it_is_applied() -> None:

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from azimuth.cluster.raft.leader.lease import LeaderLease
-from azimuth.cluster.raft.leader.progress import LARGE_MESSAGE_BYTES, Progress, ProgressState
+from azimuth.cluster.raft.leader.progress import INFLIGHT_BYTES_MAX, Progress, ProgressState
 from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
 from azimuth.cluster.raft.membership import encode_membership, joint, left
 from azimuth.cluster.raft.messages import (
@@ -326,8 +326,16 @@ class Leadership:
             self._needs_snapshot(peer, progress)
             return
         entries = self._log.slice_to_send(progress.next_index, self._node.config.message_bytes_max)
-        self._send_append(peer, progress, Index(progress.next_index - 1), entries)
-        progress.sent_entries(entries[-1].index, is_large=len(entries[0].payload) > LARGE_MESSAGE_BYTES)
+        size = sum(len(entry.payload) for entry in entries)
+        if size > INFLIGHT_BYTES_MAX and progress.state is ProgressState.PROBE:
+            # A probe's entries can be sent again before the peer has written them, so this one has none.
+            self._send_heartbeat(peer, progress)
+            progress.probe_sent = True
+        elif size > INFLIGHT_BYTES_MAX and progress.inflight:
+            progress.is_next_large = True
+        else:
+            self._send_append(peer, progress, Index(progress.next_index - 1), entries)
+            progress.sent_entries(entries[-1].index, size)
 
     def _send_heartbeat(self, peer: NodeId, progress: Progress) -> None:
         if progress.next_index < self._log.first_index:

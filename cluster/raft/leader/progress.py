@@ -1,7 +1,8 @@
 """A leader's replication state and flow control for one peer.
 
     PROBE      the matching index is unknown: send one message at a time and wait for its response
-    REPLICATE  the logs match at match_index: pipeline up to `inflight_messages_max` messages
+    REPLICATE  the logs match at match_index: pipeline up to `inflight_messages_max` messages and about
+               `INFLIGHT_BYTES_MAX` bytes
     SNAPSHOT   the peer's next entry was compacted: send only heartbeats until it acknowledges a higher
                index; the snapshot is sent separately (cluster/shard/snapshot/transfer.py)
 
@@ -16,11 +17,13 @@ its log is durable.
 
 from collections import deque
 from enum import Enum
+from itertools import islice
 
 from azimuth.cluster.types import Index
 
-# No message follows a larger one until it is answered, so that a slow peer holds only one in memory.
-LARGE_MESSAGE_BYTES = 12 << 20
+# A peer keeps entries in memory until it has written them. So it gets no further message while this much is
+# unanswered, and a larger message is in flight alone.
+INFLIGHT_BYTES_MAX = 8 << 20
 
 
 class ProgressState(Enum):
@@ -39,7 +42,7 @@ class Progress:
         "incarnation_round",
         "inflight",
         "inflight_messages_max",
-        "is_last_large",
+        "is_next_large",
         "match_index",
         "next_index",
         "probe_sent",
@@ -47,6 +50,7 @@ class Progress:
         "responded_ticked_us",
         "sent_at_us",
         "sent_commit",
+        "sent_sizes",
         "state",
     )
 
@@ -56,7 +60,8 @@ class Progress:
         self.next_index = next_index  # the next entry to send
         self.inflight: deque[Index] = deque()  # last index of each unanswered message, REPLICATE only
         self.inflight_messages_max = inflight_messages_max
-        self.is_last_large = False  # the last message with entries exceeded LARGE_MESSAGE_BYTES
+        self.sent_sizes: deque[int] = deque(maxlen=inflight_messages_max)  # payload bytes, newest first
+        self.is_next_large = False  # the next message exceeds INFLIGHT_BYTES_MAX, and waits for all responses
         self.probe_sent = False  # in PROBE: waiting for a response to the probe or to a heartbeat
         self.reset_round = round_  # rejections of this round or older ones are stale
         self.responded_ticked_us = ticked_us  # when the peer last responded in this term, on the tick clock
@@ -71,12 +76,15 @@ class Progress:
         """Return whether flow control allows sending entries to the peer now. Heartbeats are always
         allowed."""
         if self.state is ProgressState.REPLICATE:
-            return len(self.inflight) < (1 if self.is_last_large else self.inflight_messages_max)
+            count = len(self.inflight)
+            count_max = 1 if self.is_next_large else self.inflight_messages_max
+            return count < count_max and sum(islice(self.sent_sizes, count)) < INFLIGHT_BYTES_MAX
         return self.state is ProgressState.PROBE and not self.probe_sent
 
-    def sent_entries(self, last_index: Index, *, is_large: bool = False) -> None:
-        """Record that a message with entries up to `last_index` was sent."""
-        self.is_last_large = is_large
+    def sent_entries(self, last_index: Index, size: int) -> None:
+        """Record that a message with entries up to `last_index` and `size` payload bytes was sent."""
+        self.is_next_large = False
+        self.sent_sizes.appendleft(size)
         if self.state is ProgressState.REPLICATE:
             self.inflight.append(last_index)
             self.next_index = Index(last_index + 1)

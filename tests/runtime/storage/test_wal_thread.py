@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+import tracemalloc
 from collections.abc import Callable
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from azimuth.cluster.wal.cache import RecentEntries
+from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import segment_name
 from tests.support.memory_disk import MemoryDisk, MemoryFile
 
@@ -92,6 +94,35 @@ class SlowDisk(MemoryDisk):
 
         self.names[name] = SlowFile(self, size)
         return self.names[name]
+
+
+def test_cached_large_entry_is_evicted_when_another_one_is_read_from_disk(tmp_path: Path) -> None:
+    loop, wal = Loop(), open_wal(tmp_path / "log", cache_bytes=1000)
+    wal.start(loop.call_soon_threadsafe, never_fails)
+    small, older, newer = entry(1), entry(2, 1, bytes(2000)), entry(3, 1, bytes(2000))
+    append_durably(wal, loop, None, [small, older, newer])
+    for read, stays_cached in ((small, True), (older, False)):
+        assert wal.entries(read.index, read.index, 1) == [read]
+        (found,) = wal.entries(newer.index, newer.index, 1)
+        assert found == newer and (found.payload is newer.payload) == stays_cached
+    wal.close()
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
+def test_large_entry_is_written_and_read_without_a_copy(tmp_path: Path, is_encrypted: bool) -> None:
+    size, keys = 24 << 20, FileKeys(bytes(32), os.urandom) if is_encrypted else None
+    loop, large = Loop(), entry(1, 1, bytes(size))
+    wal = Wal.open(tmp_path / "log", identity=IDENTITY, log=NullLog(), cache_bytes=0, keys=keys)
+    wal.start(loop.call_soon_threadsafe, never_fails)
+    tracemalloc.start()
+    try:
+        append_durably(wal, loop, None, [large])
+        assert tracemalloc.get_traced_memory()[1] < size / 2
+        assert wal.entries(large.index, large.index, 1) == [large]
+        assert size < tracemalloc.get_traced_memory()[1] < 1.5 * size
+    finally:
+        tracemalloc.stop()
+        wal.close()
 
 
 def test_appends_are_there_after_reopening(tmp_path: Path) -> None:
