@@ -1,4 +1,4 @@
-"""A cluster whose nodes have the smallest memory budget, so that a script may log only 16 MB."""
+"""A cluster whose nodes have the smallest memory budget, so that a script may log only 12 MB."""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

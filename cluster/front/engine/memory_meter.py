@@ -43,9 +43,9 @@ def log_share_bytes(budget_bytes: int) -> int:
 
 
 def write_bytes_max(budget_bytes: int) -> int:
-    """Return the size of the largest log entry that fits into a node's budget. A member can hold three such
-    entries or copies at once, and may grow by twice the budget."""
-    return max(budget_bytes // 2, 2 * COMMAND_BYTES_MAX)
+    """Return the size of the largest log entry that fits into a node's budget. A member can hold four such
+    entries or copies at once beside its other work, and may grow by twice the budget."""
+    return max(budget_bytes, COMMANDS_IN_BUDGET * COMMAND_BYTES_MAX) * 3 // 8
 
 
 class FlowControl:
