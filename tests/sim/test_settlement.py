@@ -58,7 +58,7 @@ def busy_followers(*faults: PlannedFault, is_native: bool, **settings) -> SimCon
 @paths
 @pytest.mark.parametrize("kind", ["kill", "pause", "reset_links"])
 def test_clients_of_followers_get_every_reply(kind, is_native) -> None:
-    times_ms = range(100, 600, 50) if kind == "reset_links" else [300]
+    times_ms = range(100, 600, 50) if kind == "reset_links" else [320]
     faults = [PlannedFault(at_ms * MS, kind, LEADER, 350 * MS, 0.3) for at_ms in times_ms]
     outcome = Simulation(busy_followers(*faults, is_native=is_native)).run()
     assert outcome.violations == []
