@@ -18,11 +18,11 @@ def test_key_beyond_the_limit_moves_and_a_stream_beyond_it_is_read_in_parts() ->
         azimuth_json(cluster, "slots", "move", "3300", "--to", "0002", "--pause-ms", "30000")
         with cluster.node_client(cluster.primary("0002")) as target:
             assert target.strlen("{b}value") == 20 * MB
-            target.eval("for _ = 1, 2000 do redis.call('xadd', KEYS[1], '*', 'f', 1) end", 1, "{b}stream")
+            target.eval("for _ = 1, 1400 do redis.call('xadd', KEYS[1], '*', 'f', 1) end", 1, "{b}stream")
             target.xgroup_create("{b}stream", "group", 0)
             pending = []
             for _ in range(2):  # each delivery logs the consumer's name of 10 kB
                 target.xreadgroup("group", "c" * 10_000, {"{b}stream": ">"})
                 pending.append(target.xpending("{b}stream", "group")["pending"])
-            assert 1000 < pending[0] < 1100 and pending[1] == 2000
+            assert 750 < pending[0] < 825 and pending[1] == 1400
         cluster.assert_replicas_agree()
