@@ -83,7 +83,7 @@ def test_connection_to_an_earlier_term_of_the_same_primary_is_given_up(world, mo
             transport = transport_of(session)
             transport.write = transport.close = transport.abort = lambda *data: None
     with monkeypatch.context() as unnoticed:
-        unnoticed.setattr(router.router.routes, "add_report", lambda address, report: None)
+        unnoticed.setattr(router.router.routes, "add_report", lambda *_: None)
         primary.node.transfer(None)
         successor = world.primary(but=primary.id)
         world.run(SECOND)
