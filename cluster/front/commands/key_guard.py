@@ -33,7 +33,7 @@ _CALLED: Final = re.compile(rb"\s*[(\"]")
 _COMMAND: Final = re.compile(rb"\s*\(\s*\"([\w.]+)\"\s*(?=[,)])")
 _MODULE_COMMAND: Final = re.compile(rb"(?i:json|bf|cf|cms)\.\w+")
 _ELEMENT: Final = re.compile(rb",\s*(\w+)\s*\[[^\[\]]*\]\s*(?=[,)])")
-_SINGLE_VALUES: Final = re.compile(rb"((?:,(?:[^(),{.]|\.(?!\.\.))*+)*+)\)")  # no call and no `...`
+_SINGLE_VALUES: Final = re.compile(rb"((?>,(?>[^(),{.]|\.(?!\.\.))*+)*+)\)")  # no call and no `...`
 _ASSIGNED: Final = re.compile(rb"(?:\s*,\s*[\w.\[\]]+){0,8}\s*=(?!=)")
 _CALLBACK: Final = rb"(?:register_function\s*\(\s*\"[\w ]*\"\s*,|\bcallback\s*=)\s*"
 _API_GLOBALS: Final = b"_G|getfenv|load|loadstring"  # globals that give access to the real `redis`

@@ -10,7 +10,7 @@ CHANNEL_BYTES_MAX: Final = 4096
 _NOTIFICATION_PREFIXES: Final = (b"__keyspace@", b"__keyevent@")
 _LITERAL_PREFIX: Final = re.compile(rb"[^*?\[\\]*")
 _SET_ITEM: Final = re.compile(rb"\\(.)|([^\]])-(.)|([^\]])", re.S)
-_TOKEN: Final = re.compile(rb"\[(\^?)((?:\\.|[^\]]-.|[^\]])*+)\]?|\\?(.)", re.S)
+_TOKEN: Final = re.compile(rb"\[(\^?)((?>\\.|[^\]]-.|[^\]])*+)\]?|\\?(.)", re.S)
 
 
 def matches(pattern: bytes, channel: bytes) -> bool:

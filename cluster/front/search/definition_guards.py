@@ -21,7 +21,7 @@ _FUNCTIONS: Final = (
     b"abs ceil contains day dayofmonth dayofweek dayofyear exists exp floor hour log log2 lower minute month "
     b"monthofyear parsetime sqrt startswith strlen substr timefmt to_number upper year"
 ).split()
-_FIELD: Final = re.compile(rb"@(?:[\w\x80-\xff]|\\[ -/:-@\[-`{-~])++")
+_FIELD: Final = re.compile(rb"@(?>[\w\x80-\xff]|\\[ -/:-@\[-`{-~])++")
 # Stricter than the module, which skips unknown characters and may read on after a backslash and a quote.
 _TOKEN: Final = re.compile(
     rb"""\s*+(\d+(?:\.\d+)?(?:[eE]-?\d+)?|%b|[A-Za-z]\w*+"""

@@ -129,7 +129,7 @@ def timeout_of(options: Mapping[bytes, Option]) -> int | None:
 
 # -- KNN -----------------------------------------------------------------------------------------------------
 
-_NAME: Final = rb"(?:[^\s\\\]{};$]|\\.)++"
+_NAME: Final = rb"(?>[^\s\\\]{};$]|\\.)++"
 _KNN: Final = re.compile(
     rb"=>\s*\[\s*KNN\s*(?P<count>\$?\w+)\s*@(?P<field>%b)(?P<options>(?:[^\\\[\]]|\\.)*)\]"
     rb"\s*(?:=>\s*\{(?P<attributes>[^{}]*)\}\s*)?" % _NAME,
@@ -137,7 +137,7 @@ _KNN: Final = re.compile(
 )
 _ALIAS: Final = re.compile(rb"(?:\sAS\b\s*|\$YIELD_DISTANCE_AS\s*:\s*)(\$?%b)" % _NAME, re.IGNORECASE)
 # Wider than `_KNN`, because the engine skips most punctuation.
-_VECTOR_CLAUSE: Final = re.compile(rb"=>(?:[^\w=]|=(?!>))*+KNN", re.IGNORECASE)
+_VECTOR_CLAUSE: Final = re.compile(rb"=>(?>[^\w=]|=(?!>))*+KNN", re.IGNORECASE)
 _ESCAPE: Final = re.compile(rb"\\(.)")
 
 

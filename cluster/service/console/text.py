@@ -16,7 +16,7 @@ _UNESCAPED: Final = {escape[1:].encode(): char.encode() for char, escape in _ESC
 _ESCAPE: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
 # As in redis-cli, a quote may start in the middle of an argument, and its end is the end of the argument.
 _ARGUMENT: Final = re.compile(
-    rb"""([^\s"']*+)(?:"((?:[^"\\]|\\.)*+)"|'((?:\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL
+    rb"""([^\s"']*+)(?:"((?>[^"\\]|\\.)*+)"|'((?>\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL
 )
 
 
