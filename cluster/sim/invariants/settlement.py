@@ -125,6 +125,7 @@ class SettlementCheck:
         self._applied_us: dict[tuple[NodeId, str, Excuse], int] = {}  # the last time, by node and client
         self._lost_us: dict[tuple[NodeId, str], list[int]] = {}  # the ends of connections that had commands
         self._handshake_us: dict[tuple[NodeId, str], int] = {}  # the last step of one, by node and client
+        self._loading_users_us: int | None = None  # when a primary's engine last lacked the current users
         self._refused_us: dict[tuple[NodeId, str], int] = {}  # the last refusal of a client's command
         self._unreachable_us: dict[NodeId, int] = {}  # the last time at which a node could reach no primary
         self._outage_began_us: dict[NodeId, int] = {}  # the first such time since it last had one for long
@@ -223,6 +224,8 @@ class SettlementCheck:
         if commit_index > index or commit_index == last_index:
             since_us = now_us
         self._commits[machine.id] = commit_index, since_us
+        if not node.inner.users.lanes_open:
+            self._loading_users_us = now_us
         is_stalled = process.paused or process.is_engine_hung or now_us - since_us >= STALL_US_MIN
         return node.established and node.replica.draining_to is None and not is_stalled
 
@@ -268,7 +271,7 @@ class SettlementCheck:
         was_paused = self._was_paused(node, IN_TRANSIT_US_MAX)
         has_outage = was_paused or self._was_unreachable(node, IN_TRANSIT_US_MAX)
         if has_command and CloseReason.TEMPORARY_ERROR in reasons:
-            return has_outage or self._may_time_out_in_handshake(node, address, since_us)
+            return has_outage or self._may_exceed_short_wait(node, address, since_us)
         if CloseReason.NO_PRIMARY in reasons:
             return was_paused or self._has_lasting_outage(node)
         return has_outage and CloseReason.DISMISSED in reasons
@@ -378,13 +381,15 @@ class SettlementCheck:
         handshake, and any wait while the primary of a settlement is full."""
         since_us = op.began_us - TIMEOUT_APPLIES_US  # the rest of a pipeline does not wait again
         was_full = self._has_applied(node, address, Excuse.LIMIT_FULL_NODE, since_us)
-        return was_full or self._may_time_out_in_handshake(node, address, since_us)
+        return was_full or self._may_exceed_short_wait(node, address, since_us)
 
-    def _may_time_out_in_handshake(self, node: NodeId, address: str, since_us: int) -> bool:
-        """Return whether `node` waits only briefly for a primary, and has been connecting to one for a client
-        at or after the time `since_us`."""
+    def _may_exceed_short_wait(self, node: NodeId, address: str, since_us: int) -> bool:
+        """Return whether `node` waits only briefly for a primary, and at or after the time `since_us` has
+        been connecting to one for a client, or a primary has been giving its engine changed users."""
         if self._outage_wait_us(node) >= WAIT_US_MIN:
             return False
+        if self._loading_users_us is not None and self._loading_users_us >= since_us:
+            return True
         steps_us = [self._handshake_us.get((node, client), since_us - 1) for client in (address, _ANY_CLIENT)]
         return max(steps_us) >= since_us or any(
             link.is_opening(node, address) for link in self.links.values()
