@@ -105,7 +105,7 @@ nightly: nightly-pure nightly-extended mutants fuzz nightly-nodes
 nightly-pure: $(VENV)/.installed-dev
 	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e and not extended"
 	AZIMUTH_EXAMPLES=30 $(STATEFUL_TESTS)
-	$(BIN)/python -m tests.mutants --simulator --one-per-test --seeds 0
+	$(BIN)/python -m tests.mutants sim_raft sim_wal --simulator --one-per-test --seeds 0
 
 # The same random tests with further seeds and examples. Too long for CI.
 nightly-extended: $(VENV)/.installed-dev

@@ -1,6 +1,6 @@
 """Seeds and scenario files that must pass.
 
-`make nightly-pure` runs a few short seeds that have every kind of fault and workload, a quarter of the other
+`make nightly-pure` runs a few short seeds that have every kind of fault and workload, an eighth of the other
 seeds, and all files. `make nightly-extended` runs the rest.
 """
 

@@ -7,9 +7,9 @@ import pytest
 
 def seeds(quick: int, total: int | Sequence[int]) -> list[object]:
     """Return seeds for `parametrize`: `total` itself, or that many. The first `quick` have no marker.
-    A quarter of the others are marked `nightly`, and the rest `extended`."""
+    An eighth of the others are marked `nightly`, and the rest `extended`."""
     values = range(total) if isinstance(total, int) else total
-    in_ci = quick + (len(values) - quick + 3) // 4
+    in_ci = quick + (len(values) - quick + 7) // 8
     extended = [pytest.param(seed, marks=pytest.mark.extended) for seed in values[in_ci:]]
     return [*first_quick(values[:in_ci], quick), *extended]
 
