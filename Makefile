@@ -12,7 +12,7 @@ C_FILES = $(filter-out $(shell grep -v '^\#' .clang-format-ignore),$(shell git l
 STATEFUL_TESTS = $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
 VALKEY := $(VENV)/valkey/bin/valkey-server
 
-.PHONY: demo test test-processes test-stories test-features tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes clean
+.PHONY: demo test test-processes test-stories test-features test-kubernetes tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes coredns clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -100,6 +100,7 @@ test-in-venv: $(VENV)/.installed-test
 # What `make test` and `make test-processes` leave out.
 nightly: nightly-pure nightly-extended mutants fuzz nightly-nodes
 	AZIMUTH_NATIVE=0 $(MAKE) test test-processes test-stories
+	$(MAKE) test-kubernetes
 
 # What comes out the same on any machine. CI runs this, too.
 nightly-pure: $(VENV)/.installed-dev
@@ -115,6 +116,10 @@ nightly-extended: $(VENV)/.installed-dev
 # The tests on real nodes that `make test` leaves out. Run them before a release.
 nightly-nodes: tools
 	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup -m "nightly and e2e"
+
+# Builds the image, and runs the Helm chart under real kubelets. Needs root; docs/internals/testing.md has the options.
+test-kubernetes: $(VENV)/.installed-dev valkey kubernetes coredns
+	AZIMUTH_SLOWNESS=$${AZIMUTH_SLOWNESS:-1} $(BIN)/pytest tests/deploy/real_kubelets $(PYTEST_OPTIONS)
 
 # Needs luacheck (Debian's package lua-check).
 check: $(VENV)/.installed-dev
@@ -210,6 +215,11 @@ $(VENV)/redis8/bin/redis-server: | $(VENV)/.installed
 kubernetes: helm $(VENV)/kubernetes/bin/kube-apiserver
 $(VENV)/kubernetes/bin/kube-apiserver: | $(VENV)/.installed
 	$(CONDA_CREATE) $(abspath $(VENV))/kubernetes etcd 'kubernetes-server=1.34' 'kubernetes-client=1.34'
+
+# The name server of the cluster that `make test-kubernetes` starts.
+coredns: $(VENV)/coredns/bin/coredns
+$(VENV)/coredns/bin/coredns: | $(VENV)/.installed
+	$(CONDA_CREATE) $(abspath $(VENV))/coredns coredns
 
 # Regenerates cluster/runtime/pb from proto/*.proto.
 proto: $(VENV)/.installed-dev

@@ -9,6 +9,8 @@
 | `extended`                     | `make nightly-extended` |
 | `e2e`                          | `make nightly-nodes`    |
 
+Only `make test-kubernetes` collects tests/deploy/real_kubelets (see tests/deploy/conftest.py).
+
 `make test` passes `--quick`. A test that starts a process then fails, unless it is marked `quick`.
 That target installs only the extra `test`. A test that imports a package of `dev` is then skipped.
 """
@@ -38,6 +40,7 @@ OTHER_TARGETS = {
     "nightly-pure": "take long",
     "nightly-extended": "repeat a test with further seeds",
     "nightly-nodes": "run on real nodes",
+    "test-kubernetes": "run under real kubelets",
 }
 
 

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import time
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,14 @@ IMAGES = {  # the Python code that `azimuth` runs first in each
     "azimuth:2": "azimuth.__version__ = '99.0.0'",
     "azimuth:crashes": "sys.argv[1:3] == ['node', 'run'] and sys.exit('this image cannot run a node')",
 }
+API_OPTIONS = (
+    "--endpoint-reconciler-type=none",
+    "--disable-admission-plugins=TaintNodesByCondition",  # no controller here would remove the taint
+)
+CONTROLLERS = (
+    "statefulset,deployment,replicaset,job,disruption,garbagecollector,serviceaccount,"
+    "persistentvolume-binder,pvc-protection"
+)
 _getaddrinfo = socket.getaddrinfo
 
 
@@ -36,8 +45,11 @@ class KubernetesCluster:
         self.directory = directory
         self.network = stack.enter_context(closing(NetnsNetwork([CONTROL, *POD_SLOTS])))
         self.network.create()
-        self.api = stack.enter_context(closing(ControlPlane(directory, self.network)))
-        self.api.start()
+        self.api = ControlPlane(directory, self.network.address(CONTROL), partial(self.network.argv, CONTROL))
+        stack.callback(self.api.close)
+        self.api.start(API_OPTIONS, [f"--controllers={CONTROLLERS}"])
+        labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+        self.api.request("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
         self.kubelet = stack.enter_context(closing(Kubelet(directory, self.network, self.api)))
         for name, prelude in IMAGES.items():
             self.kubelet.add_image(name, prelude)

@@ -7,6 +7,7 @@ import secrets
 import subprocess
 import threading
 import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,6 @@ import requests
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from azimuth.cluster.live.faults.netns import NetnsNetwork
 from azimuth.cluster.types import Az
 from tests.deploy.kubernetes.tools import program
 from tests.support.waiting import wait_until
@@ -23,25 +23,24 @@ from tests.support.waiting import wait_until
 CONTROL = Az("control-plane")  # the name of its network namespace
 PORT = 6443
 NAMESPACE = "shop"
-CONTROLLERS = (
-    "statefulset,deployment,replicaset,job,disruption,garbagecollector,serviceaccount,"
-    "persistentvolume-binder,pvc-protection"
-)
+SERVICE_NETWORK = "10.96.0.0/24"
 
 
 class ControlPlane:
     """The control plane's processes, and an administrator's `kubectl`, `helm` and API session."""
 
-    def __init__(self, directory: Path, network: NetnsNetwork) -> None:
-        self.directory, self._network = directory, network
-        self.host = network.address(CONTROL)
+    def __init__(self, directory: Path, host: str, enter: Callable[[Sequence[str]], list[str]]) -> None:
+        """Prepare a control plane at the IP address `host`. `enter` turns a command into one that runs in the
+        network namespace with that address."""
+        self.directory, self.host, self._enter = directory, host, enter
         self.certificate = directory / "certs" / "apiserver.crt"  # self-signed
         self._token = secrets.token_hex(16)
         self._processes: list[subprocess.Popen] = []
         self._sessions = threading.local()
         self.environment = {"HOME": str(directory), "KUBECONFIG": str(directory / "kubeconfig")}
 
-    def start(self) -> None:
+    def start(self, api_options: Sequence[str] = (), controller_options: Sequence[str] = ()) -> None:
+        """Start the processes, with further options for the API server and the controller manager."""
         directory, etcd = self.directory, "http://127.0.0.1:2379"
         key = rsa.generate_private_key(65537, 2048).private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -67,22 +66,19 @@ class ControlPlane:
             f"--service-account-issuer=https://{self.host}",
             f"--service-account-key-file={directory}/account.key",
             f"--service-account-signing-key-file={directory}/account.key",
-            "--service-cluster-ip-range=10.96.0.0/24",
-            "--endpoint-reconciler-type=none",
+            f"--service-cluster-ip-range={SERVICE_NETWORK}",
             "--kubelet-preferred-address-types=InternalIP",
-            "--disable-admission-plugins=TaintNodesByCondition",  # no controller here would remove the taint
+            *api_options,
         )
         wait_until(self._is_ready, "the API server is ready")
         common = (f"--kubeconfig={directory}/kubeconfig", "--secure-port=0", "--leader-elect=false")
         self.spawn(
             program("kube-controller-manager"),
             *common,
-            f"--controllers={CONTROLLERS}",
             f"--flex-volume-plugin-dir={directory}/flex",
+            *controller_options,
         )
         self.spawn(program("kube-scheduler"), *common)
-        labels = {"pod-security.kubernetes.io/enforce": "restricted"}
-        self.request("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": labels}})
 
     def _write_kubeconfig(self) -> None:
         cluster = {"server": f"https://{self.host}:{PORT}", "certificate-authority": str(self.certificate)}
@@ -103,16 +99,16 @@ class ControlPlane:
         """Start a server in the control plane's network namespace. `close` stops it."""
         environment = {**self.environment, "PATH": os.environ["PATH"]}
         with open(self.directory / f"{Path(argv[0]).name}.log", "ab") as log:
-            command = self._network.argv(CONTROL, argv)
-            self._processes.append(subprocess.Popen(command, stdout=log, stderr=log, env=environment))
+            self._processes.append(
+                subprocess.Popen(self._enter(argv), stdout=log, stderr=log, env=environment)
+            )
 
     def _is_ready(self) -> bool:
         self.check_running()
-        time.sleep(0.5)
-        try:
-            return self._send("GET", "/readyz").ok
-        except OSError:
-            return False
+        time.sleep(1)
+        command = self._enter([program("kubectl"), "get", "--raw", "/readyz"])
+        environment = {**self.environment, "PATH": os.environ["PATH"]}
+        return subprocess.run(command, env=environment, capture_output=True).returncode == 0
 
     def check_running(self) -> None:
         assert all(process.poll() is None for process in self._processes), f"see the logs in {self.directory}"

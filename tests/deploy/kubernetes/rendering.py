@@ -32,7 +32,12 @@ def printed_sidecar(**values: Any) -> str:
     """Return the YAML of the router's sidecar from the notes that Helm prints. No cluster is contacted."""
     done = _run_helm(["install", "db", "--dry-run=client", "--output", "json"], values)
     assert done.returncode == 0, done.stderr
-    (text,) = re.findall(r"^spec:\n(?:  .*\n)+", json.loads(done.stdout)["info"]["notes"], re.MULTILINE)
+    return sidecar_in(json.loads(done.stdout)["info"]["notes"])
+
+
+def sidecar_in(notes: str) -> str:
+    """Return the YAML of the router's sidecar in the notes of a release."""
+    (text,) = re.findall(r"^spec:\n(?:  .*\n)+", notes, re.MULTILINE)
     return text
 
 

@@ -9,7 +9,8 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "deploy" / "helm" / "azimuth"
-SEARCH_PATH = os.pathsep.join([f"{sys.prefix}/helm/bin", f"{sys.prefix}/kubernetes/bin", os.environ["PATH"]])
+INSTALLED = [f"{sys.prefix}/{name}/bin" for name in ("helm", "kubernetes", "coredns", "valkey")]
+SEARCH_PATH = os.pathsep.join([*INSTALLED, os.environ["PATH"]])
 CONTROL_PLANE = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl", "helm")
 
 

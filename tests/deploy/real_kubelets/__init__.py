@@ -1,0 +1,1 @@
+"""The Helm chart under real kubelets: `make test-kubernetes`."""
