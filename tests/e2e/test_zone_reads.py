@@ -22,6 +22,7 @@ def set_user(cluster: RunningCluster, action: str, name: str, rules: str) -> Non
     change_access(cluster.launcher, f"user {action}", fields)
 
 
+@pytest.mark.feature("use/router")
 @pytest.mark.parametrize(
     ("plain", "mode"), [(True, "zone-session"), (False, "zone")], ids=["plain-session", "sharded-tls"]
 )
