@@ -137,7 +137,9 @@ class ZoneReads:
             try:
                 self._zone = find_zone(self._zone, report.zones)
             except ValueError as error:
-                self.failure = f"--zone: {error}"
+                # A node that has its real zone lists none. During an upgrade, only some nodes have it.
+                if all(other.zones or not other.zone for other in self._routes.reports.values()):
+                    self.failure = f"--zone: {error}"
             if self._mode is not ReadFrom.PRIMARY and not self._is_on:
                 self._log.warning("zone_reads_unavailable", reason="the router runs without its C extension")
         if self._native_path is not None and self._is_on:
