@@ -230,6 +230,15 @@ class RecordCodec(NamedTuple):
             stored = encrypt(position, payload, _CONTEXT.pack(kind, batch, index, term))
         return encode_record(self.seed, position, batch, kind, index, term, stored)
 
+    def payload_bytes(self, file: File, position: int) -> int:
+        """Return the size of the decrypted payload that the header at `position` states, without verifying
+        the record. Returns 0 if the header is incomplete."""
+        header = file.read(position, RECORD_HEADER_BYTES)
+        if len(header) < RECORD_HEADER_BYTES:
+            return 0
+        stored_bytes: int = _BODY.unpack_from(header, _PREFIX.size)[0]
+        return RECORD_HEADER_BYTES + stored_bytes - self.record_bytes
+
     def read_opened(self, file: File, position: int) -> Record | None:
         """Read and decrypt the record at `position`, with its payload in memory only once. Returns None
         unless the record is intact, unaltered, and was written there."""

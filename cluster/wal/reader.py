@@ -61,10 +61,10 @@ class WalReader:
                 end = positions.pop()
             start = positions[0]
             is_large = end - start > _LARGE_BYTES and len(positions) == 1
-            if is_large and found and size + end - start > bytes_max:
-                return found
-            self.before_read.notify(end - start)
             try:
+                if is_large and found and size + codec.payload_bytes(file, start) > bytes_max:
+                    return found
+                self.before_read.notify(end - start)
                 records = _read_records(file, codec, positions, end, is_large=is_large)
             except OSError as error:
                 # Converted also because uvloop swallows an OSError raised in `data_received`.

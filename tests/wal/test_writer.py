@@ -541,6 +541,9 @@ def test_large_entries_that_are_written_in_pieces_are_durable_and_read_back() ->
     positions = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS).recovered.positions
     reader = WalReader(disk, IDENTITY, positions, KEYS)
     assert (reader.entries(1, 4, 1 << 20), reader.entries(2, 4, 1 << 20)) == (entries[:1], entries[1:2])
+    first_two_bytes = len(entries[0].payload) + len(large)
+    assert reader.entries(1, 4, first_two_bytes) == entries[:2], "only payloads count toward the limit"
+    assert reader.entries(1, 4, first_two_bytes - 1) == entries[:1]
     disk.names[segment_name(1)].current[1 << 20] ^= 1
     with pytest.raises(WalCorrupt, match="entry 2 can no longer be read back"):
         reader.entries(2, 2, 1)
