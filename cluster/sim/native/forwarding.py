@@ -12,7 +12,9 @@ from azimuth.cluster.sim.machine.process import LinkObserver, SimProcess
 from azimuth.cluster.types import NodeId
 
 _FRAME_HEAD = struct.Struct("<QHBB")  # stream id, size in 24 bits as 16 and 8, kind (multiplex.h)
-_OPEN, _DATA, _CREDIT, _CLOSE, _KEEP, _REPEAT, _POSITION = 1, 2, 3, 4, 5, 6, 8
+_KINDS = range(1, 10)
+_OPEN, _DATA, _CREDIT, _CLOSE, _KEEP, _REPEAT, _CONFIRM, _POSITION, _LEASE = _KINDS
+_WITH_PAYLOAD = (_DATA, _KEEP, _POSITION, _LEASE)
 
 
 class SimDial:
@@ -94,7 +96,8 @@ class _Frames:
         data, at, found = self._incomplete + data, 0, []
         while len(data) - at >= _FRAME_HEAD.size:
             stream, low, high, kind = _FRAME_HEAD.unpack_from(data, at)
-            end = at + _FRAME_HEAD.size + (high << 16 | low if kind in (_DATA, _KEEP, _POSITION) else 0)
+            assert kind in _KINDS, f"the observer of a multiplexed connection does not know frame kind {kind}"
+            end = at + _FRAME_HEAD.size + (high << 16 | low if kind in _WITH_PAYLOAD else 0)
             if end > len(data):
                 break
             payload = data[at + _FRAME_HEAD.size : end]
