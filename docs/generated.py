@@ -63,7 +63,7 @@ def serving() -> str:
 
 
 def commands() -> str:
-    """Return the table of top-level commands, each with its summary and its subcommands."""
+    """Return the table of top-level commands and their subcommands. `--help` has their descriptions."""
 
     def visible(group: click.Command) -> list[tuple[str, click.Command]]:
         members = group.commands if isinstance(group, click.Group) else {}
@@ -73,12 +73,14 @@ def commands() -> str:
         for name, command in visible(group):
             yield from [f"{name} {rest}" for rest in paths(command)] or [name]
 
-    lines = ["| command | what it does |", "|---|---|"]
+    lines = ["| command | subcommands |", "|---|---|"]
+    single = []
     for name, command in visible(cli):
-        what = command.get_short_help_str(limit=1000).replace("|", "\\|")
-        subcommands = ", ".join(f"`{path}`" for path in paths(command))
-        lines.append(f"| `azimuth {name}`{subcommands and ': '}{subcommands} | {what} |")
-    return "\n".join(lines)
+        if subcommands := ", ".join(f"`{path}`" for path in paths(command)):
+            lines.append(f"| `{name}` | {subcommands} |")
+        else:
+            single.append(f"`{name}`")
+    return "\n".join([*lines, f"| {', '.join(single)} | none |"])
 
 
 def options() -> str:
