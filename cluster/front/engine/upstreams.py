@@ -104,6 +104,8 @@ class Upstream:
         for callback in self.on_release:
             callback()
         if must_disconnect:
+            if not self._is_bound:
+                self._client.on_loss(CloseReason.CANNOT_SETTLE)
             self._client.give_up_after_loss()
 
     def bind(self, term: int) -> None:
@@ -183,8 +185,6 @@ class Upstream:
                 self._core.resume(self.number)
         if event.has_ended and not self.is_closed:
             if not self._core.needs_settlement(self.number):
-                if not self._is_bound:
-                    self._client.on_loss(CloseReason.CANNOT_SETTLE)
                 self.close()
             self._on_closed()
 
