@@ -52,7 +52,7 @@ class Excuse(Enum):
     )
     LIMIT_OVERTAKEN = (
         _NOT_EXECUTED,
-        "A router answers TRYAGAIN if a node has refused a command, and has run a later write for its slot.",
+        "A command is not sent again if a node has refused it, and has run a later write of its pipeline.",
     )
 
     # A healed cluster may need more time (simulation.py and invariants/deadlines.py).

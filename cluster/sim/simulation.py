@@ -42,6 +42,7 @@ from azimuth.cluster.sim.invariants.deadlines import (
     install_deadline_us,
     probes_per_second,
     reboot_deadline_us,
+    resend_deadline_us,
     serve_deadline_us,
 )
 from azimuth.cluster.sim.invariants.read_leases import check_no_read_lease
@@ -286,8 +287,12 @@ class Simulation(SimCluster):
         if not served and self._unserved_shards() <= backing_off:
             Excuse.ENGINE_BACKOFF.count(marks)
             served = self.go(max(0, reboot_due - self.world.now), self._every_shard_serves)
-        if not served and (entries := min(backlogs[shard] for shard in self._unserved_shards())):
-            served = self.go(catch_up_deadline_us(self.config, entries), self._every_shard_serves)
+        if not served:
+            catch_up_us = min(
+                catch_up_deadline_us(self.config, backlogs[shard]) + self._faulty_leader_us(shard, healed)
+                for shard in self._unserved_shards()
+            )
+            served = catch_up_us > 0 and self.go(catch_up_us, self._every_shard_serves)
             Excuse.LOG_BACKLOG.count(marks, served)
         installing |= _shards_installing(healed) | self._shards_installed_since(healed, began)
         if not served and installing and self._unserved_shards() <= installing:
@@ -372,6 +377,19 @@ class Simulation(SimCluster):
             for machine in healed:
                 lengths[machine.shard].append(self.safety.durable_index(machine.id))
         return Counter({shard: max(each) - min(each) for shard, each in lengths.items()})
+
+    def _faulty_leader_us(self, shard: ShardId, healed: Sequence[Machine]) -> int:
+        """Return the time for resending lost entries if a leader outside the `healed` zones keeps its quorum
+        over lossy links. Returns 0 for any other leader."""
+        leader, links, times_us = self.leader_of(shard), self.network.links, [0]
+        if leader is None or leader in healed or self.safety is None:
+            return 0
+        for follower in (machine for machine in healed if machine.shard == shard):
+            there, back = links[leader.id, follower.id], links[follower.id, leader.id]
+            entries = self.safety.durable_index(leader.id) - self.safety.durable_index(follower.id)
+            if not (there.cuts or back.cuts):
+                times_us.append(resend_deadline_us(self.config, entries, there.drop_percent))
+        return max(times_us)
 
     def _fail_unserved(self, shards: Sequence[str], what: str, began: int) -> None:
         ms = (self.world.now - began) // 1000
@@ -463,8 +481,14 @@ class Simulation(SimCluster):
         Excuse.TRANSFER_RESTARTED.count(self.trace.marks, self.trace.marks["snapshot_transfer_replaced"])
 
     def _await_replicas(self) -> None:
-        if not self.go(CONVERGE_US, self._settled):
-            self._fail_liveness(f"replicas did not converge: {self._positions()}")
+        """Wait until all replicas are at their primary's position. The deadline starts again while a long
+        pipeline is still being answered, because its writes keep moving that position."""
+        began_us = self.world.now
+        while not self.go(began_us + CONVERGE_US - self.world.now, self._settled):
+            began_us = max((client.replied_us for client in self._reference_clients), default=0)
+            if began_us + CONVERGE_US <= self.world.now:
+                self._fail_liveness(f"replicas did not converge: {self._positions()}")
+                return
 
     def _end_subscriptions(self) -> None:
         """Let the remaining listeners unsubscribe, once any lost message must have been reported."""

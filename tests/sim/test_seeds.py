@@ -87,3 +87,18 @@ def test_small_jumps_of_a_followers_clock_count_toward_its_wait_for_a_primary() 
 @pytest.mark.nightly
 def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
     assert Simulation(swarm.draw_base_config(12494158)).run().violations == []
+
+
+@pytest.mark.apart
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(29000861, id="frames that grant a read lease"),
+        pytest.param(29000737, id="a leader keeps its quorum over a lossy link"),
+        pytest.param(31000107, id="a follower leaves an unbound connection to a former primary"),
+        pytest.param(29000340, id="a primary refuses a write and runs the next", marks=pytest.mark.extended),
+        pytest.param(29000656, id="a long pipeline outlasts the faults", marks=pytest.mark.extended),
+    ],
+)
+def test_rare_run_has_no_violations(seed: int) -> None:
+    assert Simulation(swarm.draw_config(seed)).run().violations == []

@@ -39,6 +39,16 @@ def catch_up_deadline_us(config: SimConfig, entries: int) -> int:
     return entries // config.raft.inflight_messages_max * _exchange_us(config)
 
 
+def resend_deadline_us(config: SimConfig, entries: int, drop_percent: float) -> int:
+    """Return the microseconds that lost messages add to sending `entries` entries over a link that drops
+    `drop_percent` in each direction. Only the response to a later heartbeat reveals each loss."""
+    if drop_percent >= 100:
+        return 0
+    round_trips = 1 / (1 - drop_percent / 100) ** 2  # on average, until one succeeds
+    heartbeat_us = (config.raft.heartbeat_ms + config.raft.tick_ms) * 1000
+    return int(entries * (round_trips - 1) * round_trips * heartbeat_us)
+
+
 def reboot_deadline_us(config: SimConfig) -> int:
     """Return the microseconds that a shard may take to get a primary if all its healed engines are waiting
     for their restart.

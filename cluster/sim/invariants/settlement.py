@@ -12,6 +12,7 @@ A sweep reports `forwarder_failure_excused` beside `command_forwarded`.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import dropwhile
 from string import digits
 from typing import Any, Final, Literal
 
@@ -91,7 +92,7 @@ _WAITING: Final = (Excuse.LIMIT_PAUSED, Excuse.LIMIT_NO_PRIMARY, Excuse.LIMIT_OW
 _UNBOUND: Final = _EVIDENCE[CloseReason.CANNOT_SETTLE]
 _OUTAGE: Final = (*_WAITING, *_UNBOUND)  # a read that is not sent again gets such an error too
 _LIMITS_BY_ERROR: Final = {  # the other errors report an outage
-    "REFUSED": (*_REFUSING, *_NOT_RESENT),
+    "REFUSED": (*_REFUSING, *_NOT_RESENT, Excuse.LIMIT_OVERTAKEN),
     "INDOUBT": (*_OUTAGE, *_REFUSING, *_NOT_RESENT),
     "TRYAGAIN": (*_OUTAGE, *_NOT_RESENT),  # for a lost read in front of a write in doubt
 }
@@ -496,6 +497,7 @@ class _ObservedLink(LinkObserver):
             Callable[[object], None] | None
         ] = []  # for the replies of the handshake and query
         self._has_commands = self._has_ended = self._is_watching = False
+        self._has_refused_command = False
         self._key = b""  # known once the handshake is sent
         self._transaction: list[list[bytes]] = []  # from MULTI on, until EXEC
         self._term = 0  # to which the connection is bound
@@ -575,7 +577,9 @@ class _ObservedLink(LinkObserver):
         self._bytes_before_c += len(data)
         recent = self._reply_tail + data  # a refusal may be sent in pieces
         self._reply_tail = recent[1 - _REFUSAL_BYTES_MAX :]
-        if not self._check.sim.config.plain and any(refusal in recent for refusal in _REFUSALS):
+        is_refusal = any(refusal in recent for refusal in _REFUSALS)
+        self._has_refused_command |= is_refusal or b"-LOADING " in recent
+        if is_refusal and not self._check.sim.config.plain:
             self._check.on_refused(self._forwarder, self._address)
         # A refusal may begin before the connection's first command, or before a settlement's query.
         if self._awaited or not self._key or (self._is_temporary and not self._has_commands):
@@ -655,6 +659,10 @@ class _ObservedLink(LinkObserver):
             self._marks[f"settlement_{name}"] += 1
             if outcome == NoReply.IN_DOUBT and (limit := self._cause_of_doubt(query, number)) is not None:
                 self._apply(limit)
+        lost = self._check.links.get(query.key)
+        from_absent = dropwhile(lambda outcome: outcome != NoReply.ABSENT, reply)
+        if lost and lost._has_refused_command and any(isinstance(later, bytes) for later in from_absent):
+            self._apply(Excuse.LIMIT_OVERTAKEN)
 
     def _cause_of_doubt(self, query: Query, number: int) -> Excuse | None:
         """Return why this connection's leader cannot know the outcome of a lost command, or None."""
