@@ -44,7 +44,8 @@ def builder(sources: Path = Path("cluster/native")) -> FFI:
         sources=sorted(map(str, sources.glob("c/*.c"))),
         depends=sorted(map(str, sources.glob("include/*.h"))),
         include_dirs=[str(sources / "include")],
-        extra_compile_args=["-std=gnu11", "-O2", "-Wall", "-fvisibility=hidden"],
+        # A vector load of two fields that were just stored one by one makes the processor wait.
+        extra_compile_args=["-std=gnu11", "-O2", "-fno-tree-slp-vectorize", "-Wall", "-fvisibility=hidden"],
         optional=True,
         py_limited_api=False,
     )

@@ -2,12 +2,10 @@
 
 #include <strings.h>
 
-enum { SMALLEST_CAPACITY = 512, LARGEST_CAPACITY_KEPT = 1 << 20, DIGITS_MAX = 9 };
+enum { SMALLEST_CAPACITY = 512, DIGITS_MAX = 9 };
 
-char *buffer_reserve(Buffer *buffer, size_t size) {
+char *buffer_make_room(Buffer *buffer, size_t size) {
     size_t held = buffer_size(buffer), capacity = buffer->capacity;
-    if (buffer->data != NULL && capacity - buffer->end >= size)
-        return buffer->data + buffer->end;
     /* Grow if more than half is in use, otherwise only compact. So each byte is moved a bounded number of times. */
     capacity = held > capacity / 2 ? capacity * 2 : capacity;
     if (capacity < SMALLEST_CAPACITY)
@@ -23,25 +21,6 @@ char *buffer_reserve(Buffer *buffer, size_t size) {
         buffer->capacity = capacity;
     }
     return buffer->data + held;
-}
-
-void buffer_append(Buffer *buffer, const void *data, size_t size) {
-    if (size > 0) {
-        memcpy(buffer_reserve(buffer, size), data, size);
-        buffer->end += size;
-    }
-}
-
-void buffer_take(Buffer *buffer, size_t size) {
-    INVARIANT(size <= buffer_size(buffer), "only bytes that a buffer holds are removed");
-    buffer->begin += size;
-    if (buffer->begin == buffer->end)
-        buffer->begin = buffer->end = 0;
-    if (buffer->end == 0 && buffer->capacity > LARGEST_CAPACITY_KEPT) {
-        free(buffer->data);
-        buffer->data = NULL;
-        buffer->capacity = 0;
-    }
 }
 
 void buffer_free(Buffer *buffer) {

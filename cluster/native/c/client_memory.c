@@ -224,7 +224,7 @@ void lane_take_delivered(const Front *front, Lane *lane, size_t size) {
     Buffer *received = &lane->received;
     size_t step = front->memory_limits.spare_bytes + 1, before = received->begin;
     buffer_take(received, size);
-    if (received->begin > before && received->begin / step > before / step) {
+    if (received->begin >= step && received->begin / step > before / step) {
         release_pages(received->data, buffer_start(received));
         release_pages(received->data + received->end, received->data + received->capacity);
     }

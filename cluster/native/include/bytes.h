@@ -18,15 +18,35 @@ typedef struct {
     size_t begin, end, capacity;
 } Buffer;
 
+enum { LARGEST_CAPACITY_KEPT = 1 << 20 }; /* by a buffer that is empty */
+
 static inline size_t buffer_size(const Buffer *buffer) { return buffer->end - buffer->begin; }
 static inline char *buffer_start(const Buffer *buffer) { return buffer->data ? buffer->data + buffer->begin : ""; }
-/* Reserve `size` bytes at the end and return them. Call `buffer_added` with the number used. */
-char *buffer_reserve(Buffer *buffer, size_t size);
-static inline void buffer_added(Buffer *buffer, size_t size) { buffer->end += size; }
-void buffer_append(Buffer *buffer, const void *data, size_t size);
-void buffer_take(Buffer *buffer, size_t size); /* removes `size` bytes from the front */
-static inline void buffer_clear(Buffer *buffer) { buffer_take(buffer, buffer_size(buffer)); }
 void buffer_free(Buffer *buffer);
+/* Compact or grow a buffer that lacks `size` free bytes at its end, and return those bytes. */
+char *buffer_make_room(Buffer *buffer, size_t size);
+/* Reserve `size` bytes at the end and return them. Call `buffer_added` with the number used. */
+static inline char *buffer_reserve(Buffer *buffer, size_t size) {
+    bool fits = buffer->data != NULL && buffer->capacity - buffer->end >= size;
+    return fits ? buffer->data + buffer->end : buffer_make_room(buffer, size);
+}
+static inline void buffer_added(Buffer *buffer, size_t size) { buffer->end += size; }
+static inline void buffer_append(Buffer *buffer, const void *data, size_t size) {
+    if (size > 0) {
+        memcpy(buffer_reserve(buffer, size), data, size);
+        buffer->end += size;
+    }
+}
+/* Remove `size` bytes from the front. */
+static inline void buffer_take(Buffer *buffer, size_t size) {
+    INVARIANT(size <= buffer_size(buffer), "only bytes that a buffer holds are removed");
+    buffer->begin += size;
+    if (buffer->begin == buffer->end)
+        buffer->begin = buffer->end = 0;
+    if (buffer->end == 0 && buffer->capacity > LARGEST_CAPACITY_KEPT)
+        buffer_free(buffer);
+}
+static inline void buffer_clear(Buffer *buffer) { buffer_take(buffer, buffer_size(buffer)); }
 
 typedef struct {
     const char *data;

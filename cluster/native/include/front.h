@@ -149,9 +149,9 @@ typedef struct {
 typedef struct {
     Slice bytes;
     const Slice *args;
-    int count;
     const CommandSpec *spec;
     const Script *script; /* for RULE_SCRIPT */
+    int count;            /* of `args` */
     int slot;             /* NO_SLOT if there are no keys, or slots are not checked */
     bool writes, blocks;
     Fallback fallback; /* set by `zone_plan` */
