@@ -43,16 +43,17 @@ $(VENV)/.installed: pyproject.toml constraints.txt setup.py cluster/native/build
 		'same). It needs a C compiler and the headers of Python. To see the cause: $(BIN)/pip install -v -e .')"
 	touch $@
 
+# These name the package that is installed by now. Its path would make pip compile the C extension again.
 $(VENV)/.installed-dev: $(VENV)/.installed
-	$(PIP_INSTALL) --no-build-isolation --editable '.[dev]'
+	$(PIP_INSTALL) 'azimuth-db[dev]'
 	touch $@
 
 $(VENV)/.installed-test: $(VENV)/.installed
-	$(PIP_INSTALL) --no-build-isolation --editable '.[test]'
+	$(PIP_INSTALL) 'azimuth-db[test]'
 	touch $@
 
 $(VENV)/.installed-docs: $(VENV)/.installed
-	$(PIP_INSTALL) --no-build-isolation --editable '.[docs]'
+	$(PIP_INSTALL) 'azimuth-db[docs]'
 	touch $@
 
 # Renews constraints.txt: read the difference, then run `make check test` before you commit it.
