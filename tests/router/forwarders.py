@@ -11,8 +11,15 @@ from tests.support.node_world import World, transport_of
 PATHS = ["python"] if native.core is None else ["native", "python"]
 FOLLOWERS = [f"follower-{path}" for path in PATHS]
 ROUTERS = [*(f"plain_router-{path}" for path in PATHS), f"sharded_router-{PATHS[0]}"]
-every_forwarder = pytest.mark.parametrize("kind", [*FOLLOWERS, *ROUTERS])
-every_router = pytest.mark.parametrize("kind", ROUTERS)
+
+
+def with_one_quick(kinds: list[str]) -> list:
+    """Return `kinds` as parameters, of which `make test` runs only the plain router on the default path."""
+    return [pytest.param(kind, marks=[pytest.mark.nightly] * (kind != ROUTERS[0])) for kind in kinds]
+
+
+every_forwarder = pytest.mark.parametrize("kind", with_one_quick([*FOLLOWERS, *ROUTERS]))
+every_router = pytest.mark.parametrize("kind", with_one_quick(ROUTERS))
 
 
 class Forwarding:

@@ -98,7 +98,7 @@ class WorldRouter:
             else:
                 callback()
 
-        self.world.at(self.world.now + delay_us, run)
+        self.world.at(self.world.now + delay_us, run, only=())
 
     after = call_later
 

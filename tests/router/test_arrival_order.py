@@ -9,7 +9,7 @@ from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.subscriber import Subscriber
 from tests.native.arrival_cases import CASES, Step, read_input
-from tests.router.forwarders import PATHS, Forwarding
+from tests.router.forwarders import FOLLOWERS, PATHS, Forwarding, with_one_quick
 from tests.router.multiplexed_world import MultiplexingRouter
 from tests.router.router_world import RouterClient, WorldRouter
 
@@ -25,9 +25,7 @@ FORWARDED_CASES = {
 SHARDED = [f"sharded_router-{path}" for path in PATHS]
 
 
-@pytest.fixture(
-    params=[*(f"{kind}-{path}" for kind in ("follower", "plain_router") for path in PATHS), *SHARDED]
-)
+@pytest.fixture(params=with_one_quick([*FOLLOWERS, *(f"plain_router-{path}" for path in PATHS), *SHARDED]))
 def cluster(request, monkeypatch):
     if request.param.endswith("native"):
         monkeypatch.setattr("tests.router.forwarders.WorldRouter", MultiplexingRouter)

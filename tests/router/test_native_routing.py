@@ -30,7 +30,10 @@ from tests.router.router_world import (
 )
 from tests.support.node_world import Client, text_code
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 TOTAL, SLOT = PipelineOrder.TOTAL, PipelineOrder.SLOT
 BOTH_ORDERS = pytest.mark.parametrize("order", [TOTAL, SLOT])

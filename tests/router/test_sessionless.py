@@ -34,7 +34,9 @@ HANDSHAKES = {
         *NAMES,
     ),
 }
-both_modes = pytest.mark.parametrize("is_plain", [True, False], ids=["plain", "shards"])
+both_modes = pytest.mark.parametrize(
+    "is_plain", [True, pytest.param(False, marks=pytest.mark.nightly)], ids=["plain", "shards"]
+)
 
 
 class Routed:
@@ -194,6 +196,7 @@ def test_blocking_first_command_gets_its_element():
 @both_modes
 @pytest.mark.parametrize("fault", ["crash", "pause"])
 @pytest.mark.parametrize("is_committed", [False, True], ids=["unsent", "committed"])
+@pytest.mark.nightly
 def test_first_write_in_flight_during_a_failover_runs_once(is_plain, fault, is_committed):
     routed = Routed(is_plain=is_plain)
     client, world = routed.client(), routed.world
@@ -210,6 +213,7 @@ def test_first_write_in_flight_during_a_failover_runs_once(is_plain, fault, is_c
 
 @both_modes
 @pytest.mark.parametrize("fault", ["crash", "pause", "isolate"])
+@pytest.mark.nightly
 def test_idle_client_needs_no_session_for_a_failover(is_plain, fault):
     routed = Routed(is_plain=is_plain)
     client = routed.client()

@@ -21,7 +21,10 @@ from tests.router.multiplexed_world import MultiplexingRouter
 from tests.router.router_world import MOMENT, SECOND, set_passwords
 from tests.support.node_world import Client, World, text_code
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 DELAY_US_MAX = 150_000  # of virtual time, until the primary has answered instead of a replica
 in_both_modes = pytest.mark.parametrize("mode", [ReadFrom.ZONE, ReadFrom.ZONE_SESSION])

@@ -14,7 +14,7 @@ from tests.support.cpu_limit import cpu_limit
 ROOT = Path(__file__).resolve().parents[2]
 
 
-LONG = (8, 19, 24, 25, 35, 36, 37, 47)
+LONG = (8, 19, 24, 25, 28, 35, 36, 37, 42, 43, 46, 47)
 
 
 @pytest.mark.parametrize(

@@ -192,7 +192,7 @@ class MemberHost:
             else:
                 callback()
 
-        self.world.at(self.world.now + delay_us, run, self.member)
+        self.world.at(self.world.now + delay_us, run, [self.member])
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
         self.world.deliver(self.member, to, message)
@@ -305,7 +305,7 @@ class World:
         self.cut: set[frozenset[NodeId]] = set()
         self.drop_percent = 0
         self.slow_disks: set[NodeId] = set()
-        self._events: list[tuple[int, int, Callable[[], None], Member | None]] = []
+        self._events: list[tuple[int, int, Callable[[], None], Sequence[Member] | None]] = []
         self._sequence = 0
         self.members = {node.id: Member(node.id) for node in self.topology.nodes}
         self.journal_only = {node.id for node in self.topology.nodes if node.journal_only}
@@ -314,9 +314,9 @@ class World:
 
     # -- time ------------------------------------------------------------------------------------------
 
-    def at(self, when: int, callback: Callable[[], None], only: Member | None = None) -> None:
-        """Schedule `callback` for the time `when`. If `only` is given, the callback can change only that
-        member, so only its invariants are checked afterwards."""
+    def at(self, when: int, callback: Callable[[], None], only: Sequence[Member] | None = None) -> None:
+        """Schedule `callback` for the time `when`. If `only` is given, the callback can change only those
+        members, so only their invariants are checked afterwards."""
         self._sequence += 1
         heapq.heappush(self._events, (when, self._sequence, callback, only))
 
@@ -338,7 +338,7 @@ class World:
         when, _, callback, only = heapq.heappop(self._events)
         self.now = max(self.now, when)
         callback()
-        for member in (only,) if only else self.members.values():
+        for member in self.members.values() if only is None else only:
             if member.alive:
                 invariants.check_roles(member.node.raft, member.node.raft._leadership)
 
@@ -433,7 +433,7 @@ class World:
                 target.host.ticks.before_message()
                 target.node.on_peer_messages(sender.id, [message])
 
-        self.at(self.now + self.rng.randint(100, 2_000), arrive, self.members[to])
+        self.at(self.now + self.rng.randint(100, 2_000), arrive, [self.members[to]])
 
     def isolate(self, node_id: NodeId | str) -> None:
         for other in self.members:

@@ -173,6 +173,7 @@ def test_any_bytes_are_a_frame_or_a_protocol_error(data: bytes) -> None:
         assert str(error) and "\n" not in str(error)
 
 
+@pytest.mark.nightly
 @given(messages, st.data())
 def test_damaged_messages_are_messages_or_a_protocol_error(
     message: Message | Gossip, data: st.DataObject
