@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from azimuth.cluster.front.engine.native_io import DIAL_US_MAX, Dialed
+from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.native.inline_core import InlineCore, MemorySocket
 from azimuth.cluster.sim.machine.front_links import FrontLink
 from azimuth.cluster.sim.machine.process import LinkObserver, SimProcess
@@ -52,10 +53,11 @@ class SimDial:
             self._socket.put(data)
             return
         self._reply += data
-        if self._reply.endswith(b"\r\n"):
+        if self._reply == OK:  # no frames follow a refusal
             self._link.observer = StreamObservers(
                 self._observe_stream, self._link.when_delivered, self._on_repeat
             )
+        if self._reply.endswith(b"\r\n"):
             self._establish()
 
     def _observe_stream(self) -> LinkObserver:
