@@ -5,13 +5,15 @@ The tests bypass the guards: they give the expiry times to the primary's engine 
 """
 
 import subprocess
-from contextlib import suppress
+import time
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import islice
 
 import pytest
 import redis
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
 from tests.e2e.small_budget import small_budget_cluster
@@ -57,6 +59,15 @@ def wait_for_active_expiry(cluster):
         wait_until(lambda: client.dbsize() == 0, "active expiry")
 
 
+@contextmanager
+def expiring_together():
+    """Yield an expiry time in milliseconds, and wait after the block until that time is over. Data that
+    expired one by one could be deleted early, because a node also scans its keys in the background."""
+    expiry_ms = int((time.time() + 8 * slowness()) * 1000)
+    yield expiry_ms
+    wait_until(lambda: time.time() * 1000 > expiry_ms + 1, "the expiry time")
+
+
 def wait_for_reply(cluster, command, expected, database=0):
     """Wait until the primary answers `command` with `expected`, accepts a write, and equals its replicas."""
 
@@ -87,11 +98,10 @@ def test_expired_fields_with_long_names_are_deleted(make_cluster, binary, trigge
     wait_for_active_expiry(cluster)
     with client_of(cluster, 3) as client, engine_of(cluster, 3) as engine:
         client.hset("h", "kept", 1)
-        for name in long_names():
-            engine.execute_command("HSETEX", "h", "PX", 100, "FIELDS", 1, name, 1)
-            client.set("acknowledged", 1)
-        client.set("timer", 1, px=100)
-        wait_until(lambda: not client.exists("timer"), "the expiry time of the last field")
+        with expiring_together() as expiry_ms:
+            for name in long_names():
+                engine.execute_command("HSETEX", "h", "PXAT", expiry_ms, "FIELDS", 1, name, 1)
+                client.set("acknowledged", 1)
         if trigger == "promotion":
             az = cluster.az_of(old := cluster.primary())
             cluster.kill_az(az)
@@ -189,9 +199,10 @@ def test_a_field_is_deleted_although_the_name_of_its_key_nearly_fills_an_entry(m
 def test_a_script_that_deletes_too_much_leaves_only_the_keys_that_have_not_expired(make_cluster, expire):
     cluster = make_cluster(plain=True)
     with client_of(cluster) as client, engine_of(cluster):
-        for name in long_names():
-            client.set(name, 1, px=1 if expire else None)
-        client.set("other", 1)
+        with expiring_together() if expire else nullcontext() as expiry_ms:
+            for name in long_names():
+                client.set(name, 1, pxat=expiry_ms)
+            client.set("other", 1)
         with pytest.raises(redis.ResponseError, match="undone"):
             client.eval(FOR_EACH_NAME % "redis.call('del', name)" + " redis.call('del', 'other')", 0)
     wait_for_reply(cluster, ["DBSIZE"], 1 if expire else NAMES + 1)
@@ -203,11 +214,10 @@ def test_expiry_beyond_the_limit_of_a_small_budget_is_deleted_in_several_rounds(
         wait_for_active_expiry(cluster)
         with client_of(cluster) as client, engine_of(cluster) as engine:
             client.hset("h", "kept", 1)
-            for name in islice(long_names(), 40):
-                engine.execute_command("HSETEX", "h", "PX", 100, "FIELDS", 1, name, 1)
-                client.set("acknowledged", 1)
-            client.set("timer", 1, px=100)
-            wait_until(lambda: not client.exists("timer"), "the expiry time of the last field")
+            with expiring_together() as expiry_ms:
+                for name in islice(long_names(), 40):
+                    engine.execute_command("HSETEX", "h", "PXAT", expiry_ms, "FIELDS", 1, name, 1)
+                    client.set("acknowledged", 1)
             engine.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 1)
         wait_for_reply(cluster, ["HLEN", "h"], 1)
         assert count_in_logs(cluster, "expiry_cleanup_finished") >= 2
