@@ -5,10 +5,14 @@ would overwrite. But a forwarder sees only the end of the input, and that also f
 client that still expects its replies, as in `echo PING | nc host port`. So the commands count as abandoned if
 the input has ended and the client has had to wait: for a primary, after a lost connection, or for
 `WAIT_US_MAX` without any reply. cluster/native/c/forward.c keeps the same rule.
+
+A former primary cannot know how long the commands of another forwarder have waited. That forwarder ends a
+connection only when it wants no more replies, so its commands are abandoned without any wait.
 """
 
 from typing import Final
 
+from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.session.command_queue import CommandQueue
 from azimuth.cluster.front.session.host import SessionHost
 from azimuth.cluster.front.session.output import Output
@@ -19,7 +23,8 @@ WAIT_US_MAX: Final = 250_000  # longer than a handshake or a commit takes in a h
 class Abandonment:
     """The record of whether one client has had to wait."""
 
-    def __init__(self, host: SessionHost, commands: CommandQueue, output: Output) -> None:
+    def __init__(self, client: Client, host: SessionHost, commands: CommandQueue, output: Output) -> None:
+        self._client = client
         self._host = host
         self._commands = commands
         self._output = output
@@ -31,6 +36,8 @@ class Abandonment:
         """Whether the client's commands that are not sent yet must never be sent."""
         if not self._commands.has_client_ended:
             return False
+        if self._client.farewell and self._host.is_forwarding:
+            return True
         if self._has_waited or self._was_abandoned:
             return True
         if self._progress_us is None or self._output.is_backpressured:

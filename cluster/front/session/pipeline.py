@@ -114,7 +114,7 @@ class Pipeline:
         self.binding: Binding | None = None  # set on a forwarder's connection that numbers its commands
         self.refusal: ClientRefused | None = None  # for every command that is not sent yet (closing.py)
         self.last_input_us = 0  # every command that is not dispatched yet had arrived by then
-        self.abandonment = Abandonment(host, commands, output)
+        self.abandonment = Abandonment(client, host, commands, output)
         self._wait_clock_us = host.server_state.wait_clock_us or host.now_us
         self.outage_wait = OutageWait(
             self._wait_clock_us,
