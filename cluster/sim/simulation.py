@@ -313,7 +313,7 @@ class Simulation(SimCluster):
                 sorted(set(self.serving_nodes) - set(self.first_ack_after)), "took no write", began
             )
         if self.router is not None:
-            self._check_router_serves(began)
+            self._check_router_serves(began, healed)
 
     def _choose_quorums(self) -> list[Machine]:
         """Return the machines of a random majority of zones without damage. If there is none, each shard gets
@@ -339,7 +339,7 @@ class Simulation(SimCluster):
                 return [machine for machine in machines if machine.az in quorum]
         return []
 
-    def _check_router_serves(self, began: int) -> None:
+    def _check_router_serves(self, began: int, healed: Sequence[Machine]) -> None:
         """Check that a new client of the router reaches every shard in time, now that each shard serves."""
         client = SimClient(self, self._reader_number + 2, random.Random(f"router probe {self.config.seed}"))
         client.router, client.timeout_us = self.router, PROBE_TIMEOUT_US
@@ -347,6 +347,10 @@ class Simulation(SimCluster):
         probe.start()
         self.acks_from, self.first_ack_after = self.world.now, {}
         acked = self.go(serve_deadline_us(self.config), self._every_shard_acked)
+        waiting = set(self.serving_nodes) - set(self.first_ack_after)
+        if resend_us := min((self._faulty_leader_us(shard, healed) for shard in waiting), default=0):
+            acked = self.go(resend_us, self._every_shard_acked)
+            Excuse.LOG_BACKLOG.count(self.trace.marks, acked)
         probe.stop()
         if not acked:
             missing = sorted(set(self.serving_nodes) - set(self.first_ack_after))
