@@ -60,9 +60,13 @@ class AdmissionBinding(Guarded):
         self._admission.last_id = reserved = max(at_least, int(self._admission.last_id) + 1)
         return reserved
 
-    @locked
     def repeat_logins_until(self, until_us: int) -> None:
         """Let a router answer logins from the reply cache only before the time `until_us`."""
+        if until_us != self._admission.login_lease_end_us:  # taking the lock would stop the data thread
+            self._set_login_lease_end(until_us)
+
+    @locked
+    def _set_login_lease_end(self, until_us: int) -> None:
         self._admission.login_lease_end_us = until_us
 
     @locked
@@ -174,10 +178,13 @@ class AdmissionBinding(Guarded):
                 logins.append(NewLogin(number, client.record.id, credentials))
         return logins
 
-    @locked
     def take_closed_logins(self) -> list[int]:
         """Remove and return the ids, as CLIENT LIST shows them, of the clients of `take_new_logins` that C
-        has closed."""
+        has closed. It takes the lock only if there are some."""
+        return self._take_closed_logins() if self._admission.closed_logins.end else []
+
+    @locked
+    def _take_closed_logins(self) -> list[int]:
         return list(memoryview(take(self._admission.closed_logins)).cast("Q"))
 
     # -- the listening socket ------------------------------------------------------------------------------

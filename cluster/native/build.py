@@ -1,6 +1,11 @@
 """The cffi build script for the `_native` extension, which exposes the declarations in include/ to Python."""
 
+import os
 import re
+import shlex
+import subprocess
+import sysconfig
+import tempfile
 from pathlib import Path
 
 from cffi import FFI
@@ -10,6 +15,12 @@ HEADERS = ("bytes", "order", "multiplex", "commands", "scripts", "uncommitted", 
            "ledger", "messages", "sharding", "zone_reads", "client_record", "client", "lane", "upstream",
            "reply_cache", "admission", "opening", "front", "forward", "proxy", "log", "disk", "faults",
            "system", "thread", "memory_system", "buffer_limits")  # fmt: skip
+# Each of these is used if the compiler and its linker support it.
+OPTIMIZATIONS = (
+    "-flto=auto",  # each command passes through small functions in a dozen files
+    "-mstringop-strategy=libcall",  # `rep stos` is slow for the record of one command
+    "-fno-tree-slp-vectorize",  # a vector load of fields that were just stored makes the processor wait
+)
 CALLBACKS = 'extern "Python" int64_t call_inline_core(void *, OwnerCall, const char *, size_t, uint64_t);'
 PREAMBLE = """
 #include "faults.h"
@@ -35,7 +46,21 @@ def declarations(header: Path) -> str:
     return re.sub(r"(?m)^ +(pthread_|struct pollfd ).*", "...;", text)
 
 
+def is_supported(flag: str) -> bool:
+    """Return whether the C compiler that setuptools uses can build a shared library with `flag`."""
+    compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
+    with tempfile.TemporaryDirectory() as directory:
+        source = Path(directory, "probe.c")
+        source.write_text("int probe(void) { return 0; }\n", encoding="utf-8")
+        options = [flag, "-Werror", "-shared", "-fPIC", str(source), "-o", str(source.with_suffix(".so"))]
+        try:
+            return subprocess.run([*shlex.split(compiler), *options], capture_output=True).returncode == 0
+        except OSError:
+            return False
+
+
 def builder(sources: Path = Path("cluster/native")) -> FFI:
+    optimizations = ["-O3", *filter(is_supported, OPTIMIZATIONS)]
     ffi = FFI()
     ffi.cdef("".join(declarations(sources / "include" / f"{name}.h") for name in HEADERS) + CALLBACKS)
     ffi.set_source(
@@ -44,8 +69,8 @@ def builder(sources: Path = Path("cluster/native")) -> FFI:
         sources=sorted(map(str, sources.glob("c/*.c"))),
         depends=sorted(map(str, sources.glob("include/*.h"))),
         include_dirs=[str(sources / "include")],
-        # A vector load of two fields that were just stored one by one makes the processor wait.
-        extra_compile_args=["-std=gnu11", "-O2", "-fno-tree-slp-vectorize", "-Wall", "-fvisibility=hidden"],
+        extra_compile_args=["-std=gnu11", *optimizations, "-Wall", "-fvisibility=hidden"],
+        extra_link_args=optimizations,
         optional=True,
         py_limited_api=False,
     )

@@ -44,6 +44,7 @@ class TableCalls(Guarded):
             if table.count >= lib.COMMANDS_MAX // 2:
                 return False
             table.count += 1
+        table.last_found = ffi.NULL
         clear(spec)
         spec[0] = {
             "name": name,

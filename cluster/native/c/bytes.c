@@ -34,6 +34,11 @@ enum { NO_NUMBER = -1, HALF_A_NUMBER = -2 };
 
 /* Parse a length line: `kind`, digits without a leading zero, CRLF. Advances `*line` to the next line. */
 static inline long read_length(char kind, const char **line, const char *end) {
+    const char *text = *line;
+    if (end - text >= 4 && text[0] == kind && text[1] >= '0' && text[1] <= '9' && memcmp(text + 2, "\r\n", 2) == 0) {
+        *line = text + 4; /* most lengths have one digit */
+        return text[1] - '0';
+    }
     if (*line == end || **line != kind)
         return *line == end ? HALF_A_NUMBER : NO_NUMBER;
     const char *digits = *line + 1, *at = digits;

@@ -10,7 +10,7 @@ static uint32_t first_place(const char *name, size_t size) {
     return hash % COMMANDS_MAX;
 }
 
-static bool is_named(const CommandSpec *spec, const char *name, size_t size) {
+static inline bool is_named(const CommandSpec *spec, const char *name, size_t size) {
     if ((size_t)spec->name_size != size)
         return false;
     for (size_t i = 0; i < size; i++)
@@ -42,6 +42,15 @@ const CommandSpec *table_find(const CommandTable *table, const Slice *args, int 
     name[args[0].size] = '|';
     memcpy(name + args[0].size + 1, args[1].data, args[1].size);
     return find_name(table, name, args[0].size + 1 + args[1].size);
+}
+
+const CommandSpec *table_find_cached(CommandTable *table, const Slice *args, int count) {
+    if (table->last_found != NULL && is_named(table->last_found, args[0].data, args[0].size))
+        return table->last_found;
+    const CommandSpec *spec = table_find(table, args, count);
+    bool is_subcommand = spec != NULL && (size_t)spec->name_size != args[0].size;
+    table->last_found = is_subcommand ? NULL : spec;
+    return spec;
 }
 
 /* -- keys ------------------------------------------------------------------------------------------------ */

@@ -30,7 +30,7 @@ static bool has_python_option(const Request *request) {
 
 HandoffReason describe_request(Front *front, const Client *client, Request *request) {
     int count = request->count;
-    const CommandSpec *spec = request->spec = table_find(&front->table, request->args, count);
+    const CommandSpec *spec = request->spec = table_find_cached(&front->table, request->args, count);
     if (spec == NULL || spec->kind == KIND_PYTHON || client->needs_login)
         return REASON_COMMAND;
     if ((spec->arity > 0 ? count != spec->arity : count < -spec->arity) || has_python_option(request))

@@ -91,12 +91,15 @@ typedef struct {
 typedef struct {
     CommandSpec places[COMMANDS_MAX]; /* open addressing, by a hash of the name */
     int count;                        /* at most half of the buckets, so a search always reaches an empty one */
+    const CommandSpec *last_found;    /* by `table_find_cached`; must be set to NULL when the table changes */
 } CommandTable;
 
 /* Return the bucket that holds `name`, or the empty one where it belongs. */
 size_t table_place(const CommandTable *table, const char *name, size_t size);
 /* Return the spec of the command or subcommand in `args`, or NULL if it is unknown. */
 const CommandSpec *table_find(const CommandTable *table, const Slice *args, int count);
+/* Return the same as `table_find`, but faster if the previous call found the same command. */
+const CommandSpec *table_find_cached(CommandTable *table, const Slice *args, int count);
 
 typedef struct {
     int first, last, step; /* argument positions; `last` is included */
