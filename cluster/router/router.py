@@ -42,6 +42,7 @@ from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.host import (
     CrossSlotMode,
     PipelineOrder,
+    ReadFrom,
     RouterHost,
     RouterSettings,
     format_address,
@@ -67,6 +68,8 @@ from azimuth.cluster.types import Log, NodeId, ShardId, Slot
 HOLDS_SHARED_STATE = False
 
 TICK_US: Final = URGENT_POLL_US
+# While nothing waits for the cluster or for a replica. Ticks take most of an idle router's CPU time.
+QUIET_TICK_US: Final = POLL_US // 4
 SWEEP_US: Final = 1_000_000
 READ_AHEAD_SHARE: Final = 2  # waiting clients are read until all clients hold 1/2 of the memory budget
 _ORDER_HINT: Final = (
@@ -333,11 +336,13 @@ class Router:
     # -- following the cluster -------------------------------------------------------------------------------
 
     def _on_tick(self) -> None:
-        self._host.call_later(TICK_US, self._on_tick)
         self._clock.on_tick(may_forward=self.forwarder.pause_detector.may_forward)
         now_us = self._clock.now_us()
-        is_awaited = bool(self.connections_open) and not self.has_all_primaries
-        self.poller.poll(is_urgent=is_awaited or self.now_us() < self._urgent_until_us)
+        lacks_primary, is_urgent = not self.has_all_primaries, self.now_us() < self._urgent_until_us
+        has_work = lacks_primary or is_urgent or self._waiting or self.forwarder.has_clients_to_move
+        is_quiet = not has_work and self._settings.read_from is ReadFrom.PRIMARY
+        self._host.call_later(QUIET_TICK_US if is_quiet else TICK_US, self._on_tick)
+        self.poller.poll(is_urgent=is_urgent or (lacks_primary and bool(self.connections_open)))
         self.login_links.on_tick()
         self.login_checker.on_tick(now_us)
         self.tickets.on_tick()
