@@ -3,6 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.front.engine.identity import NodeIdentity
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.native.native_world import NativeWorld, fallbacks, pipeline, replies
@@ -33,10 +34,16 @@ def test_reads_stay_in_c(world) -> None:
     assert fallbacks(replica) == {"control": 1}
 
 
-def test_first_client_makes_a_replica_fetch_its_commits(world, monkeypatch) -> None:
+@pytest.mark.parametrize("routers", [0, 2])
+def test_first_client_makes_a_replica_fetch_its_commits(world, monkeypatch, routers) -> None:
     """C must know of the client before the fetch, or a commit right after it would wait for a tick."""
     replica = world.followers()[0]
     policy = replica.node.clients.native_path.core._front.policy
+    for _ in range(routers):
+        poller = world.client(replica)
+        poller.call("AZIMUTH.EXPECT", *NodeIdentity("", node=replica.node.node_id).words)
+        poller.call("AZIMUTH.ROUTES", "-")
+    world.run(200_000)
     assert not policy.has_clients
     fetches = []
     monkeypatch.setattr(replica.node, "refresh", lambda: fetches.append(policy.has_clients))

@@ -42,6 +42,7 @@ from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
+from azimuth.cluster.front.session.client_links import is_control_connection
 from azimuth.cluster.front.session.host import (
     Authority,
     EngineHost,
@@ -300,12 +301,18 @@ class Clients(Part):
             self.server_state.client_errors.record(error, session_id, address)
             raise Err("the connection could not be set up; see the node's log") from None
         self.info.totals.sessions_opened += 1
+        is_first_at_replica = not (self.is_primary or self._has_clients)
         self.open_sessions.add(session)
-        if len(self.sessions) == 1 and not self.is_primary:
+        if is_first_at_replica:
             self._context.host.call_soon(self._feed_pending_commits)
         if self._dismisses:
             session.pipeline.dismiss()
         return session
+
+    @property
+    def _has_clients(self) -> bool:
+        """Whether a session may read from the engine. Every router polls every node, which reads no data."""
+        return not all(map(is_control_connection, self.sessions.values()))
 
     def _feed_pending_commits(self) -> None:
         """Bring a replica's engine up to date for its first client. Without clients, it is fed less often."""
@@ -1015,7 +1022,7 @@ class Clients(Part):
             has_memory_limit=self.memory_check() is not None,
             checks_slots=self.cluster_enabled,
             has_other_shards=len(context.topology.shards) > 1,
-            has_clients=bool(self.sessions),
+            has_clients=self._has_clients,
             slow_us=self.lanes.slow_clients.slow_us(),
             cursor_mark=self.engine_mark,
         )
