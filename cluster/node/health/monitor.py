@@ -4,7 +4,8 @@ Each member judges only itself (slowness.py), against the reports in its peers' 
 by the round trip in which it reaches a majority, which is what a commit would take if it were primary.
 
 Packet loss delays only some messages, and one probe a second would mostly miss it. So after a late answer, a
-member sends several probes in each of the next rounds, and counts each peer's slowest answer.
+member sends several probes in each of the next rounds, and counts each peer's slowest answer. It does not if
+late event loops explain that answer, because the probes would slow a busy machine down further.
 
 Load explains latency, because it would move with the primary: a late event loop on either side, the bytes of
 the log, and an announced large operation (grace.py).
@@ -177,7 +178,8 @@ class HealthMonitor(Part):
             round_trip_us = now_us - probe.asked_us
             known.round_trip_us = max(round_trip_us, known.round_trip_us or 0)
             known.clock_ahead_ms = _clock_offset_ms(probe.wall_ms, context.wall_ms(), round_trip_us)
-            if round_trip_us > self._round_trip_us_max:
+            load_us = LAG_TURNS * (max(self._lags_us) + probe.report.lag_us)
+            if round_trip_us - load_us > self._round_trip_us_max:
                 self._extra_probes_until_us = now_us + ROUNDS * ROUND_US
 
     def on_accept_failed(self) -> None:
