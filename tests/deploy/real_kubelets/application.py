@@ -58,6 +58,7 @@ class Application:
     def _pod(self, notes: str) -> dict[str, Any]:
         spec = yaml.safe_load(sidecar_in(notes))["spec"]
         (router,) = spec["initContainers"]
+        router["resources"]["limits"] = {"memory": router["resources"]["requests"]["memory"]}
         if slowness() > 1:
             router["args"].append(f"--primary-wait-ms={round(PRIMARY_WAIT_US / 1000 * slowness())}")
         spec["containers"] = [
@@ -72,7 +73,6 @@ class Application:
             }
         ]
         spec["volumes"].append({"name": "client", "configMap": {"name": "client"}})
-        spec["securityContext"] = {"runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
         spec["nodeSelector"] = dict(self.release.cluster.application_labels)
         metadata = {"name": POD, "namespace": self.release.namespace}
         return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}

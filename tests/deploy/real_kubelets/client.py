@@ -19,6 +19,7 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 from redis.retry import Retry
 
 NODE_PORT = 7001
+SIDECAR_HOST, SIDECAR_PORT = "127.0.0.1", 6379
 AUTHORITY = "/tls/ca.crt"
 COUNTERS = 6  # enough for a key in each of three shards
 COUNT_INTERVAL_S = 0.03
@@ -26,7 +27,7 @@ LARGE_KEY = "app:{large}"
 FILL_VALUE_BYTES, FILL_BYTES_MAX = 100_000, 600_000_000
 
 
-def connect(host: str = "127.0.0.1", port: int = 6379, **options) -> redis.Redis:
+def connect(host: str = SIDECAR_HOST, port: int = SIDECAR_PORT, **options) -> redis.Redis:
     """Return a client, by default of the sidecar."""
     login = {"username": "app", "password": os.environ["PASSWORD"]}
     return redis.Redis(host, port, retry=Retry(NoBackoff(), 0), socket_timeout=120, **(login | options))
@@ -60,10 +61,10 @@ def find_primary(service: str, key: str) -> str:
     return next(primary[0].decode() for first, last, primary, *_ in ranges if first <= slot <= last)
 
 
-def accepts_password(password: str) -> bool:
-    """Return whether a new client can write with `password`."""
+def accepts_password(password: str, user: str = "app") -> bool:
+    """Return whether a new client can write as `user` with `password`."""
     try:
-        return connect(password=password).set("app:login", 1)
+        return connect(username=user, password=password).set("app:login", 1)
     except redis.AuthenticationError:
         return False
 
@@ -95,10 +96,13 @@ def free_memory(values: str) -> int:
 
 
 def read_slowly(host: str, readers: str, seconds: str) -> int:
-    """Request 100 MB on each of several connections to the node `host`, and read only 40 kB a second from
-    each. Returns the number of bytes received. The node may close these connections."""
+    """Request 100 MB on each of several connections to the node or sidecar at `host`, and read only 40 kB a
+    second from each. Returns the number of bytes received. The server may close these connections."""
     connect().set(LARGE_KEY, os.urandom(1_000_000))
-    connections = [_open_tls(host, host) for _ in range(int(readers))]
+    connections = [
+        socket.create_connection((host, SIDECAR_PORT), 10) if host == SIDECAR_HOST else _open_tls(host, host)
+        for _ in range(int(readers))
+    ]
     for connection in connections:
         connection.sendall(f"AUTH app {os.environ['PASSWORD']}\r\n".encode())
         assert connection.recv(100) == b"+OK\r\n"

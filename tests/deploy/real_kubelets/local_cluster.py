@@ -250,6 +250,7 @@ def _kubelet_config() -> dict[str, Any]:
         "resolvConf": "",
         "cgroupDriver": "cgroupfs",
         "volumePluginDir": "/var/lib/kubelet/volume-plugins",
+        "containerLogMaxSize": "1Gi",  # `kubectl logs --follow` can lose the client's lines at a rotation
         # Only the sandboxes can reach the kubelet's port.
         "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
         "authorization": {"mode": "AlwaysAllow"},

@@ -3,6 +3,8 @@
 `Application.fault` makes those checks. Unless a test names errors, the client must see none.
 """
 
+import base64
+import json
 import secrets
 from collections.abc import Callable, Iterator
 from datetime import datetime
@@ -32,6 +34,8 @@ def test_installed_cluster_is_healthy_and_reaps_orphans(application: Application
         assert release.azimuth("status", "--wait")["verdict"] == "ok"
         pods = release.pods()
         assert len({(name[:-2], pod["spec"]["nodeName"]) for name, pod in pods.items()}) == 6
+        password = base64.b64decode(release.get("secrets")[f"{NAME}-auth"]["data"]["password"]).decode()
+        assert application.call(client.accepts_password, password, "admin")
 
         def shell(script: str) -> str:
             return release.kubectl("exec", f"{NAME}-shard-1-0", "--", "sh", "-c", script).strip()
@@ -52,6 +56,10 @@ def test_cluster_serves_again_after_all_pods_were_deleted(application: Applicati
     last_start_s = max(datetime.fromisoformat(it["running"]["startedAt"]).timestamp() for it in states)
     delay_s = application.last_pause.ended_s - last_start_s
     application.report(f"    That pause ended {delay_s:.1f} s after the start of the last container.")
+    lines = (line for pod in release.pods() for line in release.kubectl("logs", pod).splitlines())
+    listening = max(json.loads(line)["timestamp"] for line in lines if '"node_started"' in line)
+    delay_s = application.last_pause.ended_s - datetime.fromisoformat(listening).timestamp()
+    application.report(f"    It ended {delay_s:.1f} s after the last node had opened its ports.")
 
 
 @pytest.mark.usefixtures("machines")
@@ -88,6 +96,8 @@ def test_replaced_certificates_cause_no_error(application: Application, release:
         release.values["tls"] = {"extraHosts": ["db.example.com"]}
         release.helm("upgrade", CURRENT)
         release.cluster.wait_until(have_new_certificates, "all nodes have loaded their new certificates")
+        release.kubectl("create", "job", "renew", f"--from=cronjob/{NAME}-renewal")
+        release.kubectl("wait", "--for=condition=Complete", "--timeout=5m", "job/renew")
         assert release.containers() == containers
         release.delete_pod(application.primary())  # so that the router and the nodes connect again
 
@@ -110,6 +120,7 @@ def test_changed_password_does_not_affect_an_open_connection(
             assert application.call(client.accepts_password, new)
             assert not application.call(client.accepts_password, old)
         finally:
+            release.azimuth("status", "--wait", "120")  # until DNS has the new pod's address
             set_passwords(old)
 
 
@@ -125,7 +136,8 @@ def test_full_memory_refuses_writes_and_kills_no_process(application: Applicatio
 def test_slow_readers_kill_no_process(application: Application, release: Release) -> None:
     with application.fault("slow readers"):
         containers, primary = release.containers(), application.primary()
-        assert application.call(client.read_slowly, release.host(primary), 40, 20) > 1_000_000
+        for host in (release.host(primary), client.SIDECAR_HOST):
+            assert application.call(client.read_slowly, host, 40, 20) > 1_000_000
         assert (release.containers(), release.oom_kills()) == (containers, 0)
 
 
@@ -145,6 +157,8 @@ def test_power_cut_of_a_primary_causes_no_error(
         name = pods[application.primary(keys[power_cut % len(keys)])]["spec"]["nodeName"]
         machines[name].cut_power()
         try:
+            if power_cut == 1:  # the other cuts end before Kubernetes notices them
+                release.kubectl("wait", "--for=condition=Ready=Unknown", "--timeout=5m", f"node/{name}")
             application.wait_for_progress()
         finally:
             machines[name].power_on()

@@ -10,6 +10,9 @@
 initContainers:
   - name: router
     {{- include "azimuth.containerDefaults" . | nindent 4 }}
+      {{- /* These continue the securityContext. The chart's own pods set them for all their containers. */}}
+      runAsNonRoot: true
+      seccompProfile: {type: RuntimeDefault}
     restartPolicy: Always
     args:
       - router
@@ -31,7 +34,7 @@ initContainers:
     startupProbe:  # a readinessProbe would also make your pod unready in an outage
       httpGet: {path: /ready, port: 9122}
       periodSeconds: 1
-      failureThreshold: 120
+      failureThreshold: 3600
     volumeMounts:
       - {name: azimuth-ca, mountPath: /tls, readOnly: true}
 volumes:
