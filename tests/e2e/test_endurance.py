@@ -82,7 +82,7 @@ pytestmark = [
 SAMPLES_PATH = Path(__file__).parents[2] / "build" / "endurance.jsonl"
 MB = 1 << 20
 MEMORY_BYTES = 512 * MB  # which gives a `maxmemory` of 170 MB
-ROUTER_MEMORY_BYTES = 128 * MB  # as for the chart's sidecar
+ROUTER_MEMORY_BYTES = 128 * MB  # what the chart's sidecar requests
 DISK_MB = 96
 LOG_BYTES = 12 * MB  # two segments of this size are reserved for the log
 BATCH_BYTES = MB // 2
@@ -279,9 +279,17 @@ class Filler:
                 assert self.call("EVAL_RO", COUNT_INTACT, len(some), *some, size, "=") == len(some), number
 
     def assert_no_deleted_key_exists(self):
-        cluster, slot = self._cluster, key_slot(FILL_TAG.encode())
-        with cluster.connect(cluster.address(cluster.primary(FILLED_SHARD))) as connection:
-            assert call(connection, "CLUSTER", "COUNTKEYSINSLOT", slot) == self.key_count
+        cluster, tag, replies = self._cluster, FILL_TAG.encode(), []
+
+        def is_listed():
+            address = cluster.address(cluster.primary(FILLED_SHARD))
+            with suppress(OSError, hiredis.ReplyError), cluster.connect(address) as connection:
+                replies.append(call(connection, "CLUSTER", "GETKEYSINSLOT", key_slot(tag), 1_000_000))
+            return bool(replies)
+
+        wait_until(is_listed, "the primary has listed its keys")
+        found = {key.decode() for key in replies[0] if key.startswith(tag)}  # the mixed load uses all slots
+        assert found == {key for _, keys in self.keys.values() for key in keys}
 
     @property
     def key_count(self):
@@ -488,6 +496,7 @@ def fill_during_fault(cluster, filler, number, fault, chance):
     cluster.move_primaries_to([chance.choice([one for one in NODES if shard_of(one) == s]) for s in TAGS])
     filler.lengthen_log_of_steady_shard()
     filler.wait_until_writes_are_accepted(number, size, is_random)
+    cluster.wait_caught_up()  # a replica that misses a snapshot would replace its engine
     with injected(fault, cluster, chance) as description:
         filler.fill(number, size, is_random)
         filler.assert_nothing_is_lost()  # reads go on while writes are refused
@@ -532,6 +541,7 @@ def test_no_write_is_lost_and_no_process_grows_during_hours_of_load_and_faults(t
                 time.sleep(max(0, began + (number + 2 / 3) * ROUND_S - time.monotonic()))
                 samples.append(take_sample(cluster, router, stock, disks))
                 line = {"round": number, "at_s": round(time.monotonic() - began), "load": description}
+                line["errors"] = checked.errors + mixed.errors
                 print(json.dumps(line | {"processes": samples[-1]}), file=samples_file, flush=True)
                 print(f"round {number}: {description}; least free disk: {least_free[0] // MB} MB")
 
