@@ -494,11 +494,6 @@ class Forwarder:
         if self._has_outdated_subscriptions(session) or any(map(self._is_outdated, self.open_links(session))):
             self._to_review[session] = None
 
-    @property
-    def has_clients_to_move(self) -> bool:
-        """Whether `on_tick` still has to look at some clients after a change of the primaries."""
-        return bool(self._to_review)
-
     def on_tick(self) -> None:
         """Move some of the clients that are connected to a former primary."""
         if self._known_primaries != self._view.primaries:

@@ -53,13 +53,14 @@ from azimuth.cluster.router.logins import AcceptedLogins
 from azimuth.cluster.router.monitor import RelayedMonitors
 from azimuth.cluster.router.native_clients import NativeClients
 from azimuth.cluster.router.native_host import RouterNativeHost
-from azimuth.cluster.router.poller import POLL_US, URGENT_POLL_US, Poller
+from azimuth.cluster.router.poller import POLL_US, Poller
 from azimuth.cluster.router.requests import RequestPlanner
 from azimuth.cluster.router.routing_lane import NoConnection, RoutingLane, RoutingServices
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.router.running_clock import RunningClock
 from azimuth.cluster.router.splitting import first_slot
 from azimuth.cluster.router.status import RouterStatus
+from azimuth.cluster.router.tick_timer import TickTimer
 from azimuth.cluster.router.tickets import ClientTickets
 from azimuth.cluster.router.users import ForwardedUsers
 from azimuth.cluster.router.zone_reads import ZoneReads
@@ -67,9 +68,6 @@ from azimuth.cluster.types import Log, NodeId, ShardId, Slot
 
 HOLDS_SHARED_STATE = False
 
-TICK_US: Final = URGENT_POLL_US
-# While nothing waits for the cluster or for a replica. Ticks take most of an idle router's CPU time.
-QUIET_TICK_US: Final = POLL_US // 4
 SWEEP_US: Final = 1_000_000
 READ_AHEAD_SHARE: Final = 2  # waiting clients are read until all clients hold 1/2 of the memory budget
 _ORDER_HINT: Final = (
@@ -194,7 +192,7 @@ class Router:
         self.sessions_opened = self._commands_of_closed = 0
         self._native_layout = 0  # `layouts_seen` when the native path got the slots
         self._served_us = self._swept_us = clock.now_us()  # the first: when a shard last had a primary
-        host.call_soon(self._on_tick)
+        self._ticks = TickTimer(host, self._on_tick)
 
     @property
     def has_contact(self) -> bool:
@@ -339,9 +337,8 @@ class Router:
         self._clock.on_tick(may_forward=self.forwarder.pause_detector.may_forward)
         now_us = self._clock.now_us()
         lacks_primary, is_urgent = not self.has_all_primaries, self.now_us() < self._urgent_until_us
-        has_work = lacks_primary or is_urgent or self._waiting or self.forwarder.has_clients_to_move
-        is_quiet = not has_work and self._settings.read_from is ReadFrom.PRIMARY
-        self._host.call_later(QUIET_TICK_US if is_quiet else TICK_US, self._on_tick)
+        if lacks_primary or is_urgent or self._has_work_for_ticks:
+            self._ticks.hurry()
         self.poller.poll(is_urgent=is_urgent or (lacks_primary and bool(self.connections_open)))
         self.login_links.on_tick()
         self.login_checker.on_tick(now_us)
@@ -366,7 +363,17 @@ class Router:
             if self.native_path is not None:
                 self.native_path.sweep()
 
+    @property
+    def _has_work_for_ticks(self) -> bool:
+        return (
+            bool(self._waiting)
+            or self.forwarder.awaits_tick
+            or self.open_sessions.has_lost_subscriptions
+            or self._settings.read_from is not ReadFrom.PRIMARY  # ticks end the waits for a slow replica
+        )
+
     def _poll_urgently(self) -> None:
+        self._ticks.hurry()
         self._urgent_until_us = self.now_us() + POLL_US
 
     def _on_report(self) -> None:
@@ -468,6 +475,7 @@ class Router:
         for shard in sorted(self._known_primaries.keys() - primaries.keys()):
             self._log.warning("primary_lost", shard=shard)
         self._known_primaries = dict(primaries)
+        self._ticks.hurry()
         self._forget_native_scripts()
         self.forwarder.on_tick()
         for session in list(self.sessions.values()):
@@ -555,6 +563,7 @@ class Router:
 
     def add_waiting(self, session: Client) -> None:
         self._waiting.add(session)
+        self._ticks.hurry()
 
     # -- connections to the primaries ------------------------------------------------------------------------
 
