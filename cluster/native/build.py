@@ -1,5 +1,6 @@
 """The cffi build script for the `_native` extension, which exposes the declarations in include/ to Python."""
 
+import ctypes
 import os
 import re
 import shlex
@@ -47,15 +48,25 @@ def declarations(header: Path) -> str:
 
 
 def is_supported(flag: str) -> bool:
-    """Return whether the C compiler that setuptools uses can build a shared library with `flag`."""
+    """Return whether a shared library can be built with `flag` and the environment's tools and flags."""
     compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
+    linker = os.environ.get("LDSHARED") or f"{compiler} -shared"
+    flags = " ".join(os.environ.get(name, "") for name in ("CFLAGS", "ARCHFLAGS"))
     with tempfile.TemporaryDirectory() as directory:
-        source = Path(directory, "probe.c")
-        source.write_text("int probe(void) { return 0; }\n", encoding="utf-8")
-        options = [flag, "-Werror", "-shared", "-fPIC", str(source), "-o", str(source.with_suffix(".so"))]
+        source, compiled, library = (Path(directory, f"probe.{suffix}") for suffix in ("c", "o", "so"))
+        source.write_text("int exported_function(void) { return 0; }\n", encoding="utf-8")
+        steps = (
+            (f"{compiler} {flags} -Werror -fPIC -c", source, compiled),
+            (f"{linker} {flags} {os.environ.get('LDFLAGS', '')}", compiled, library),
+        )
         try:
-            return subprocess.run([*shlex.split(compiler), *options], capture_output=True).returncode == 0
-        except OSError:
+            for command, given, made in steps:
+                subprocess.run(
+                    [*shlex.split(command), flag, given, "-o", made], capture_output=True, check=True
+                )
+            # A linker that does not know the compiler's format for -flto may succeed, and leave the code out.
+            return hasattr(ctypes.CDLL(str(library)), "exported_function")
+        except (OSError, subprocess.CalledProcessError):
             return False
 
 
