@@ -335,7 +335,7 @@ def test_slow_command_is_attributed_to_its_client_without_a_session():
     world, member = with_users()
     client = sessionless_client(world, LOGIN, "CLIENT SETNAME app", address="test:7")
     clients = member.node.clients
-    clients.native_path.core.set_policy(clients.native_path._policy._replace(slow_us=0))
+    clients.native_path.core.set_policy(clients.native_path.policy._replace(slow_us=0))
     run(client, "SET k v")
     world.run(1_000)
     assert clients.lanes.slow_clients.client_of([b"SET", b"k", b"v"]) == (b"test:7", b"app")

@@ -198,7 +198,7 @@ class NativePath:
         self._engine: OpensLanes | None = None
         self._scheduled = False
         self._boundary = 0
-        self._policy = Policy()
+        self.policy = Policy()
         self._next_try_us = 0
         # A pending ReadIndex round, and the value of `NativeState.stamps` that it covers.
         self._round: tuple[int, int] | None = None
@@ -244,7 +244,7 @@ class NativePath:
 
     @property
     def serves(self) -> bool:
-        return not (self.closed or self._policy.holds_commands)
+        return not (self.closed or self.policy.holds_commands)
 
     @property
     def admits_clients(self) -> bool:
@@ -297,8 +297,8 @@ class NativePath:
         self._engine_host.on_native_path_lost()
 
     def set_policy(self, policy: Policy) -> None:
-        if policy != self._policy:
-            self._policy = policy
+        if policy != self.policy:
+            self.policy = policy
             self.core.set_policy(policy)
 
     def _pass_memory_limits(self) -> None:

@@ -301,18 +301,12 @@ class Clients(Part):
             self.server_state.client_errors.record(error, session_id, address)
             raise Err("the connection could not be set up; see the node's log") from None
         self.info.totals.sessions_opened += 1
-        is_first_at_replica = not (self.is_primary or self._has_clients)
         self.open_sessions.add(session)
-        if is_first_at_replica:
+        if not self.is_primary and self.native_path is not None and not self.native_path.policy.has_clients:
             self._context.host.call_soon(self._feed_pending_commits)
         if self._dismisses:
             session.pipeline.dismiss()
         return session
-
-    @property
-    def _has_clients(self) -> bool:
-        """Whether a session may read from the engine. Every router polls every node, which reads no data."""
-        return not all(map(is_control_connection, self.sessions.values()))
 
     def _feed_pending_commits(self) -> None:
         """Bring a replica's engine up to date for its first client. Without clients, it is fed less often."""
@@ -1022,7 +1016,9 @@ class Clients(Part):
             has_memory_limit=self.memory_check() is not None,
             checks_slots=self.cluster_enabled,
             has_other_shards=len(context.topology.shards) > 1,
-            has_clients=self._has_clients,
+            # The routers' polls read no data, and are usually the oldest sessions.
+            has_clients=self.is_primary
+            or not all(map(is_control_connection, reversed(self.sessions.values()))),
             slow_us=self.lanes.slow_clients.slow_us(),
             cursor_mark=self.engine_mark,
         )
