@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from azimuth.cluster.node import legacy
-from azimuth.cluster.node.health.monitor import ClockAhead
+from azimuth.cluster.node.health.monitor import ClockAhead, HealthMonitor
 from azimuth.cluster.node.health.slowness import Component
 from azimuth.cluster.node.setting_names import AUTO_HANDOVER
 from azimuth.cluster.raft import RaftConfig
@@ -56,6 +56,24 @@ def test_late_event_loop_is_load_and_no_slow_component():
             primary.process.resume()
             stage.go(10)
         assert stage.highest_term() == term and not slow_components(stage)
+
+    raft = RaftConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000, lease_ms=800)
+    play(Stage("list", raft=raft), script)
+
+
+def test_late_event_loop_causes_no_lasting_extra_probes(monkeypatch):
+    extra_probes, run = [], HealthMonitor._run_extra_probe
+    monkeypatch.setattr(HealthMonitor, "_run_extra_probe", lambda *given: extra_probes.append(run(*given)))
+
+    def script(stage, primary):
+        for _ in range(2):  # the first late answers arrive before any report of the lag
+            extra_probes.clear()
+            for _ in range(50):
+                primary.process.pause()
+                stage.go(190 * MS)
+                primary.process.resume()
+                stage.go(10)
+        assert extra_probes == []
 
     raft = RaftConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000, lease_ms=800)
     play(Stage("list", raft=raft), script)
