@@ -2,7 +2,9 @@
 
 from unittest.mock import Mock
 
-from azimuth.cluster.front.clients.memory_budget import MemoryBudget
+import pytest
+
+from azimuth.cluster.front.clients.memory_budget import Connections, MemoryBudget
 from azimuth.cluster.runtime.memory import clients
 from azimuth.cluster.types import NullLog
 
@@ -33,3 +35,21 @@ def test_process_near_its_bound_collects_garbage_although_no_client_has_closed(m
         resident_bytes[0] = BUDGET_BYTES * quarters // 4
         release.check()
     assert events == [BUDGET_BYTES * 7 // 4]
+
+
+@pytest.mark.parametrize(
+    ("budget_bytes", "open_clients", "expected"),
+    [(BUDGET_BYTES, 2, ["collected", "released"]), (BUDGET_BYTES, 1000, ["released"]), (1 << 30, 2, [])],
+)
+def test_slow_growth_is_released_periodically_where_that_is_cheap(
+    monkeypatch, budget_bytes, open_clients, expected
+):
+    events, loop = [], Mock()
+    monkeypatch.setattr(clients.gc, "collect", lambda: events.append("collected"))
+    monkeypatch.setattr(clients, "release_free_memory", lambda: events.append("released"))
+    budget = MemoryBudget(budget_bytes, Mock(), NullLog(), int)
+    budget.closed_clients, budget.measure_connections = 3, lambda: Connections(open_clients)
+    clients.release_client_memory(budget, loop)
+    _, on_timer = loop.call_later.call_args.args
+    on_timer()
+    assert events == expected and loop.call_later.call_count == 2

@@ -21,6 +21,7 @@ from azimuth.cluster.runtime.memory.limits import MemoryPool, process_memory
 from azimuth.cluster.runtime.system.process_setup import keep_little_memory, release_free_memory
 
 DELAY_S: Final = 1.0  # until the buffers of evicted clients have been freed
+PERIOD_S: Final = 20.0  # between two releases that need no reason
 GROWTH_SHARE: Final = 8  # the memory must grow by 1/8 of the budget between two releases
 COLLECTION_SHARE: Final = 20  # garbage collections take at most 1/20 of the time
 URGENT_FRACTION: Final = 3 / 2  # of the budget; after this much growth, a collection needs no closed client
@@ -55,7 +56,11 @@ class MemoryRelease:
     """The decision when to return free memory to the kernel. The allocator would otherwise keep it, and each
     thread would stay at its own peak. A release costs page faults later, so it needs one of two reasons:
     clients hold much less than before, or the process has grown by more than the budget. With a small
-    budget, half of that growth is enough, and the allocator keeps no large block."""
+    budget, half of that growth is enough, and the allocator keeps no large block.
+
+    Garbage and free blocks would still add up to that much over hours, which looks like a leak. So a process
+    with less than the largest budget, whose allocator keeps little anyway, also releases them periodically.
+    """
 
     def __init__(
         self, budget: MemoryBudget, loop: asyncio.AbstractEventLoop, before_collection: Callable[[int], None]
@@ -97,6 +102,15 @@ class MemoryRelease:
             )
             self._release()
 
+    def release_periodically(self) -> None:
+        """Release free memory now and every `PERIOD_S`, unless the budget is large."""
+        budget = self._budget
+        self._loop.call_later(PERIOD_S, self.release_periodically)
+        if budget.bytes_max < CLIENT_MEMORY_BYTES_MAX:
+            if budget.closed_clients > budget.measure_connections().number:  # it visits the open ones too
+                self._collect_garbage(is_urgent=False)
+            self._release()
+
     def _collect_garbage(self, *, is_urgent: bool) -> None:
         """Free the sessions of closed clients. They are reference cycles, which the garbage collector would
         find only after millions of allocations. So are the lost links of open clients, which are collected
@@ -131,3 +145,4 @@ def release_client_memory(
     release = MemoryRelease(budget, loop, before_collection)
     budget.on_measured.add(release.check)
     release.check()
+    loop.call_later(PERIOD_S, release.release_periodically)
