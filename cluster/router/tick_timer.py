@@ -22,9 +22,7 @@ class TickTimer:
     def __init__(self, host: RouterHost, on_tick: Callable[[], None]) -> None:
         self._host, self._on_tick = host, on_tick
         self._ticked_us = 0
-        self._number = (
-            0  # of the next tick; timers cannot be cancelled, so those of earlier ticks do nothing
-        )
+        self._number = 0  # of the next tick; timers cannot be cancelled, so those of earlier ticks do nothing
         self._is_urgent = True
         host.call_soon(partial(self._tick, self._number))
 

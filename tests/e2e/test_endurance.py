@@ -23,6 +23,7 @@ import itertools
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import ssl
@@ -518,6 +519,24 @@ def assert_limits_were_reached(cluster, router, least_free_bytes):
     assert events[FILLED_SHARD, "fragmentation_limit_set"], events
     assert all(events[shard, "snapshot_made"] for shard in TAGS), events
     assert router_samples(router, "reads_total")[cluster.az_of(ZONE_REPLICA)] > ROUNDS
+
+
+def test_engine_stays_within_its_share_while_it_replays_many_writes_and_deletions(tmp_path):
+    with ExitStack() as stack:
+        cluster, _ = start_cluster(stack, tmp_path / "c")
+        filler = Filler(
+            cluster, stack.enter_context(cluster.stock_client(start_router(stack, cluster).address))
+        )
+        for number, values in enumerate(VALUES[1:]):  # these need little log, so no snapshot is taken
+            filler.wait_until_writes_are_accepted(number, *values)
+            filler.fill(number, *values)
+            filler.delete_most(everything=False)
+        cluster.end([ZONE_REPLICA], is_graceful=False)
+        cluster.start(ZONE_REPLICA)
+        cluster.wait_caught_up()
+        status = Path(f"/proc/{cluster.engine_pid(ZONE_REPLICA)}/status").read_text()
+        assert MEMORY_BYTES // 4 < int(re.search(r"VmHWM:\s+(\d+) kB", status)[1]) << 10 < MEMORY_BYTES // 2
+        cluster.assert_no_node_has_failed()
 
 
 def test_no_write_is_lost_and_no_process_grows_during_hours_of_load_and_faults(tmp_path, capsys):

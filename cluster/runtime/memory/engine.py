@@ -12,6 +12,9 @@ Rules:
 6. While the node refuses writes for another reason (`NodeMemory.refuse_writes`), a primary gets the smallest
    `maxmemory` and evicts nothing. Both settings always change in one command, because an evicting policy
    would delete all keys at that limit.
+7. jemalloc returns freed pages only over ten seconds, in which a replica can replay hours of writes and
+   deletions. So the node asks it to release them. A small heap fills faster than the node can react, so a
+   replica with such a heap keeps no freed pages at all.
 
 Clients and operators see the limit for the data and their own policy, and not the temporary values.
 """
@@ -41,6 +44,9 @@ STUCK_MS: Final = 1000  # an engine above its limit this long cannot evict enoug
 HEAP_GROWTH_BYTES_PER_S: Final = 1 << 30  # about the fastest that an engine can fill new pages
 HEAP_CHECK_S_MIN: Final = 0.05
 HEAP_CHECK_S_MAX: Final = 1.0
+SMALL_HEAP_BYTES: Final = HEAP_GROWTH_BYTES_PER_S * HEAP_CHECK_S_MAX
+DECAY_SETTING: Final = "arena.0.dirty_decay_ms"  # how long jemalloc keeps the main thread's freed pages
+DEFAULT_DECAY_MS: Final = 10_000
 REFUSING: Final = (1, NO_EVICTION)  # 0 would mean no limit
 
 
@@ -52,7 +58,14 @@ class EngineMemory:
     """The manager of one engine process's memory limits: `maxmemory`, its policy, and RLIMIT_DATA."""
 
     def __init__(
-        self, node: NodeMemory, pid: int, parameter: Callable[[str], str], call: AdminCall, log: Log
+        self,
+        node: NodeMemory,
+        pid: int,
+        parameter: Callable[[str], str],
+        call: AdminCall,
+        log: Log,
+        *,
+        has_jemalloc: bool,
     ) -> None:
         """Start managing the memory limits of the engine process `pid`, which must not hold data yet.
         `parameter(name)` returns the current value of an engine parameter. `call(on_reply, *words)` sends a
@@ -62,6 +75,8 @@ class EngineMemory:
         self._parameter = parameter
         self._call = call
         self._log = log
+        self._has_jemalloc = has_jemalloc
+        self._decay_ms: int | None = DEFAULT_DECAY_MS  # as it was last sent, unless the engine was busy
         self._data_limit = DataLimit(pid)
         self._empty = process_memory(pid)
         self._has_rlimit = (room := rlimit_room_bytes(pid)) is not None
@@ -122,6 +137,7 @@ class EngineMemory:
             else:
                 self._automatic = budget.maxmemory
         self._send_limits()
+        self._send_decay()
 
     # -- the decision
 
@@ -164,6 +180,19 @@ class EngineMemory:
             self._sent = limits
             self._call(on_reply, "CONFIG", "SET", MAXMEMORY, limits[0], POLICY, limits[1])
 
+    def _send_decay(self) -> None:
+        """Tell jemalloc how long to keep freed pages, if that has changed."""
+
+        def on_reply(reply: object) -> None:
+            if isinstance(reply, hiredis.ReplyError) and str(reply).startswith("BUSY"):
+                self._decay_ms = None
+
+        keeps_pages = self._is_primary or self._heap_bytes_max() >= SMALL_HEAP_BYTES
+        decay_ms = DEFAULT_DECAY_MS if keeps_pages else 0
+        if self._has_jemalloc and decay_ms != self._decay_ms:
+            self._decay_ms = decay_ms
+            self._call(on_reply, "DEBUG", "MALLCTL", DECAY_SETTING, decay_ms)
+
     def _evicts(self) -> bool:
         return self._parameter(POLICY).lower() != NO_EVICTION
 
@@ -172,8 +201,11 @@ class EngineMemory:
     def check_heap(self) -> float:
         """Measure the engine's heap if it is large enough to limit the data. Returns the seconds after which
         to call this again, which are fewer if little room is left."""
-        heap_bytes_max = self._heap_bytes_max()
-        heap_bytes = process_memory(self._pid).data_bytes - self._empty.data_bytes - self._unused_bytes
+        heap_bytes_max, now = self._heap_bytes_max(), process_memory(self._pid)
+        heap_bytes = max(
+            now.data_bytes - self._empty.data_bytes - self._unused_bytes,
+            now.resident_bytes - self._empty.resident_bytes,  # jemalloc may use the unused addresses again
+        )
         if heap_bytes < heap_bytes_max // 2:
             self._fragmentation = FragmentationLimit()
             self._apply_fragmentation()
@@ -197,7 +229,7 @@ class EngineMemory:
         if self._is_primary and self._evicts() and not is_explicit:
             kept = held + BUFFER_BYTES
             self._automatic = max(budget.maxmemory, min(kept, self._automatic or kept))
-        if _has_pages_to_release(info, heap_bytes_max):
+        if self._has_jemalloc and _has_pages_to_release(info, heap_bytes_max):
             self._call(lambda reply: None, "MEMORY", "PURGE")
         if info.get("loading", "0") == "0" and (heap_bytes := self._heap_bytes(info)):
             self._fragmentation.update(
@@ -213,7 +245,7 @@ class EngineMemory:
         """
         now = process_memory(self._pid)
         mapped = size = max(now.data_bytes - self._empty.data_bytes, 0)
-        if info.get("mem_allocator", "").startswith("jemalloc") and not self._has_rlimit:
+        if self._has_jemalloc and not self._has_rlimit:
             size = min(mapped, max(now.resident_bytes - self._empty.resident_bytes, int(info["used_memory"])))
         if abs(mapped - size - self._unused_bytes) >= MB:
             self._unused_bytes = mapped - size
@@ -287,13 +319,9 @@ def _held_bytes(info: dict[str, str]) -> int:
 
 
 def _has_pages_to_release(info: dict[str, str], heap_bytes_max: int) -> bool:
-    """Return whether jemalloc holds much freed memory, given the fields of INFO memory.
-
-    It returns such pages only over ten seconds. An engine that replays minutes of writes and deletions in
-    that time would outgrow its share.
-    """
+    """Return whether jemalloc holds much freed memory, given the fields of INFO memory."""
     unused = int(info.get("allocator_resident", 0)) - int(info.get("allocator_active", 0))
-    return info.get("mem_allocator", "").startswith("jemalloc") and unused > heap_bytes_max // 8
+    return unused > heap_bytes_max // 8
 
 
 def _lowest(*limits: int | None) -> int:

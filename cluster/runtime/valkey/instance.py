@@ -210,7 +210,7 @@ class EngineInstance:
             return
         if self.engine.guard == "pipe":
             self.process.pid = int(info["process_id"])
-        self._manage_memory()
+        self._manage_memory(has_jemalloc=info.get("mem_allocator", "").startswith("jemalloc"))
         self.engine.run_id = info["run_id"]
         self.log.info(
             "engine_booted",
@@ -239,7 +239,7 @@ class EngineInstance:
 
     # -- memory
 
-    def _manage_memory(self) -> None:
+    def _manage_memory(self, *, has_jemalloc: bool) -> None:
         """Apply the node's memory limits to the engine.
 
         For a low-priority engine, such as the one that writes snapshots, also starts a watchdog. The watchdog
@@ -249,7 +249,12 @@ class EngineInstance:
         assert self._admin is not None and pid is not None
         if engine.memory is not None:
             self._memory = EngineMemory(
-                engine.memory, pid, lambda name: engine.parameters[name], self._call_unchecked, self.log
+                engine.memory,
+                pid,
+                lambda name: engine.parameters[name],
+                self._call_unchecked,
+                self.log,
+                has_jemalloc=has_jemalloc,
             )
             self._memory.update()
             self._check_heap()
