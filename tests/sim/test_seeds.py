@@ -98,6 +98,7 @@ def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
         pytest.param(31001836, id="a router's write waits for a leader with lossy links"),
         pytest.param(31000107, id="a follower leaves an unbound connection to a former primary"),
         pytest.param(31000747, id="a former primary gets a write and the end of its link together"),
+        pytest.param(32000098, id="a pipeline times out while its follower's engine starts"),
         pytest.param(29000340, id="a primary refuses a write and runs the next", marks=pytest.mark.extended),
         pytest.param(29000656, id="a long pipeline outlasts the faults", marks=pytest.mark.extended),
     ],

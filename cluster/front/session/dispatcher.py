@@ -201,7 +201,8 @@ class Dispatcher:
         if self._record.commands == 1 and self._maybe_greet_forwarder(command):
             return
         if host.table is None:  # the engine has not reported its commands yet
-            self._pipeline.wait_for_primary(command)
+            self._pipeline.on_outage()
+            self._pipeline.wait_for_connection(command, is_local=host.engine_host is not None)
             return
         if not self._client.user:  # checked first, so that no error reveals which commands exist
             name = host.table.name_of(command.args)
