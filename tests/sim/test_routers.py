@@ -120,7 +120,7 @@ def test_watch_holds_across_failovers(forwarder) -> None:
 
 @through("sharded")
 def test_each_part_of_a_split_command_runs_once(forwarder) -> None:
-    marks = marks_of(forwarder, *moves_and_lost_connections(), forwarder_checks=("split",) * 3)
+    marks = marks_of(forwarder, *moves_and_lost_connections(), forwarder_checks=("split",) * 8)
     assert marks["split_checked"] > 5 and marks["settlement_recorded"] and marks["move_over"] > 1
 
 
