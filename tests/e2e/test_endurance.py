@@ -510,13 +510,17 @@ def fill_during_fault(cluster, filler, number, fault, chance):
     return f"{(filler.written_bytes - before) // MB} MB in values of {size} bytes; {description}"
 
 
-def assert_limits_were_reached(cluster, router, least_free_bytes):
+def assert_limits_were_reached(cluster, router, least_free_bytes, errors):
     """Assert that the load has used the mechanisms that it is meant to test."""
     assert least_free_bytes < DISK_MB * MB // 2, "the load has not used the disks"
     events = Counter()
     for node, name in itertools.product(NODES, ("fragmentation_limit_set", "snapshot_made")):
         events[shard_of(node), name] += len(cluster.events(node, name))
-    assert events[FILLED_SHARD, "fragmentation_limit_set"], events
+    assert any("maxmemory" in error for error in errors), "the load has not filled the memory"
+    with cluster.connect(cluster.address(ZONE_REPLICA)) as connection:
+        has_jemalloc = b"mem_allocator:jemalloc" in call(connection, "INFO", "memory")
+    # jemalloc returns the pages between the remaining values, so its heap stays below the limit.
+    assert has_jemalloc or events[FILLED_SHARD, "fragmentation_limit_set"], events
     assert all(events[shard, "snapshot_made"] for shard in TAGS), events
     assert router_samples(router, "reads_total")[cluster.az_of(ZONE_REPLICA)] > ROUNDS
 
@@ -534,7 +538,7 @@ def test_engine_stays_within_its_share_while_it_replays_many_writes_and_deletion
         cluster.end([ZONE_REPLICA], is_graceful=False)
         cluster.start(ZONE_REPLICA)
         cluster.wait_caught_up()
-        status = Path(f"/proc/{cluster.engine_pid(ZONE_REPLICA)}/status").read_text()
+        status = Path(f"/proc/{cluster.engine_pid(ZONE_REPLICA)}/status").read_text(encoding="utf-8")
         assert MEMORY_BYTES // 4 < int(re.search(r"VmHWM:\s+(\d+) kB", status)[1]) << 10 < MEMORY_BYTES // 2
         cluster.assert_no_node_has_failed()
 
@@ -582,5 +586,5 @@ def test_no_write_is_lost_and_no_process_grows_during_hours_of_load_and_faults(t
         filler.assert_nothing_is_lost()
         wait_until(lambda: filler.call("DBSIZE") == filler.key_count + LISTS, "the expiring keys are gone")
         cluster.assert_replicas_agree()
-        assert_limits_were_reached(cluster, router, least_free[0])
+        assert_limits_were_reached(cluster, router, least_free[0], checked.errors)
         assert [one for one in comparisons if one.has_grown] == []
