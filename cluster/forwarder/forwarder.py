@@ -479,7 +479,7 @@ class Forwarder:
             return
         for session in list(self._sessions.values()):
             commands = session.input
-            if (commands.held is not None or commands.buffered) and (commands.has_ended or session.farewell):
+            if (commands.held is not None or commands.buffered) and (session.has_ended or session.farewell):
                 session.give_up(CloseReason.ABANDONED)
 
     # -- leaving former primaries --------------------------------------------------------------------------

@@ -20,7 +20,7 @@ MUTANTS = (
     Mutant(
         why="a router disconnects live clients whose commands have waited during its pause",
         file="cluster/forwarder/forwarder.py",
-        old="(commands.has_ended or session.farewell)",
+        old="(session.has_ended or session.farewell)",
         new="True",
         test=ROUTER_TESTS + "test_starved_router_does_not_blame_a_healthy_cluster[plain]",
     ),

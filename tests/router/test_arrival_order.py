@@ -3,6 +3,7 @@ a new connection to its primary."""
 
 import pytest
 
+from azimuth.cluster.forwarder.resumption import Resumption
 from azimuth.cluster.front.engine.arrival_order import OTHER_SHARD_US
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 from azimuth.cluster.front.session.node_commands import NodeCommands
@@ -111,7 +112,11 @@ def test_first_watch_sees_a_write_that_arrives_after_it(cluster):
     assert watcher.pipeline(("MULTI",), ("GET", "k"), ("EXEC",))[-1] is None
 
 
-@pytest.mark.parametrize("commands", ["SET k late", "ECHO e; SET k late"], ids=["native", "python"])
+@pytest.mark.parametrize(
+    "commands",
+    ["SET k late", "ECHO e; SET k late", "SET k late" + f"; SET k {'x' * 10_000}" * 30],
+    ids=["native", "python", "large"],
+)
 def test_wait_for_another_client_counts_toward_the_abandonment_of_a_write(cluster, commands, monkeypatch):
     world = cluster.world
     *clients, observer = connect(cluster, 3, is_new=True)
@@ -139,6 +144,25 @@ def test_end_of_input_is_noticed_behind_a_command_that_waits_for_another_client(
     send_at_once(cluster, [reader, writer, writer], steps, ending=writer)
     world.run(3 * WAIT_US_MAX)
     assert reader.replies == [None] and observer.call("GET", "k") is None
+
+
+@pytest.mark.parametrize("large_writes", [0, 4])
+def test_write_is_not_resent_if_the_end_of_input_waits_behind_another_client(
+    cluster, large_writes, monkeypatch
+):
+    world, key, postponed = cluster.world, cluster.key, []
+    reader, writer, observer = connect(cluster, 3, is_new=True)
+    world.pause(world.primary().id)
+    writer.connection.receive(f"SET {key} late\r\n".encode())  # C leaves an inline command to Python
+    with monkeypatch.context() as slow:
+        slow.setattr(Resumption, "_on_outcomes", lambda *args: postponed.append(args))
+        world.run_until(lambda: bool(postponed))  # the next primary has no record of the write
+        ignore_handshakes(slow)
+        writes = f"SET {key}read late" + f"; SET {key}large {'x' * 50_000}" * large_writes
+        send_at_once(cluster, [reader, writer], [Step(f"GET {key}read", []), Step(writes, [])], ending=writer)
+    Resumption._on_outcomes(*postponed[0])
+    world.run(WAIT_US_MAX)
+    assert observer.call("GET", key) is None
 
 
 def test_wait_for_another_client_counts_although_the_end_of_input_ends_it(cluster, monkeypatch):

@@ -569,7 +569,7 @@ class Session:
 
     @property
     def has_ended(self) -> bool:
-        return self.closed or self.input.has_ended
+        return self.closed or self.input.has_client_ended
 
     @property
     def is_abandoned(self) -> bool:

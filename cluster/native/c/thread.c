@@ -88,11 +88,15 @@ static bool may_read(const DataThread *thread, const Client *client) {
         return false;
     bool is_short = memory_is_short(&thread->front), waits = client->inflight > 0 || client->backpressured;
     size_t bytes_max = is_short && waits ? READ_BYTES_MAX : UNTAKEN_BYTES_MAX;
-    bytes_max = forward_is_in_flight(client) && !memory_is_nearly_full(&thread->front) ? FORWARDED_BYTES_MAX : bytes_max;
+    bool may_be_abandoned = forward_is_in_flight(client) || (is_forwarder(&thread->front) && order_is_waiting(client));
+    bytes_max = may_be_abandoned && !memory_is_nearly_full(&thread->front) ? FORWARDED_BYTES_MAX : bytes_max;
     bytes_max = client->blocking.waits ? BLOCKED_BYTES_MAX : bytes_max;
     bytes_max = thread->front.policy.reads_ahead && !is_short ? SIZE_MAX : bytes_max;
     if (client->python_notified) /* a little more, so that the next commands keep their place in the order */
         return !is_short && buffer_size(&client->input) < READ_BYTES_MAX;
+    if (client->holder == HANDED_OFF && is_forwarder(&thread->front) && !memory_is_nearly_full(&thread->front) &&
+        order_admitted_size(client) < buffer_size(&client->input))
+        return unannounced_size(client) < FORWARDED_BYTES_MAX;
     if (client->holder == HANDED_OFF)
         return unannounced_size(client) < (is_short ? READ_BYTES_MAX : UNTAKEN_BYTES_MAX);
     size_t size = buffer_size(&client->input), scanned = client->large.input_bytes; /* of a large incomplete command */
