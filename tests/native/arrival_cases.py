@@ -62,6 +62,10 @@ CASES = {
         Step("MULTI; PUBLISH c m; EXEC", [b"OK", b"QUEUED", [1]]),
     ],
     "borrowed write": [Step("ECHO e; SET k v", [b"e", b"OK"]), Step("GET k", [b"v"])],
+    "write behind a transaction that RESET ends": [
+        Step("ECHO e; SET k 0; RESET; INCR k", [b"e", b"OK", b"RESET", 1]),
+        Step("ECHO e; MULTI; RESET; INCR k", [b"e", b"OK", b"RESET", 2]),
+    ],
     "SUBSCRIBE behind a long pipeline": [
         Step("ECHO e; " + "GET k; " * 200 + "SUBSCRIBE c", [b"e", *[None] * 200, SUBSCRIBED, MESSAGE]),
         Step("PUBLISH c m", [1]),

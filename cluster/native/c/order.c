@@ -271,6 +271,10 @@ static void add_unsent(Front *front, Client *client, const Accesses *accesses, i
     own->newest = arrival;
 }
 
+static bool ends_transaction(Slice name) {
+    return slice_is(name, "exec") || slice_is(name, "discard") || slice_is(name, "reset");
+}
+
 /* Return the size of the whole commands and transactions that begin in the first `limit` bytes of `text`.
    Sets `is_cut` if an incomplete or invalid one follows there. */
 static size_t complete_size(Slice text, size_t limit, bool *is_cut) {
@@ -281,8 +285,7 @@ static size_t complete_size(Slice text, size_t limit, bool *is_cut) {
     for (long size;
          complete < limit && (size = command_length(text.data + at, text.size - at, &name, 1, &count)) > 0;) {
         at += (size_t)size;
-        is_queued =
-            is_queued ? !slice_is(name, "exec") && !slice_is(name, "discard") : slice_is(name, "multi");
+        is_queued = is_queued ? !ends_transaction(name) : slice_is(name, "multi");
         complete = is_queued ? complete : at;
     }
     *is_cut = complete < limit;
