@@ -67,3 +67,19 @@ def test_client_that_stays_in_python_waits_for_an_earlier_command(make_world):
     assert publisher.call("CLIENT", "TRACKING", "ON") == b"OK"
     send_at_once(world, clients, [Step("SET k v; SUBSCRIBE c", []), Step("PUBLISH c m", [])])
     assert replies(publisher, 1) == [1] and replies(subscriber, 3)[-1] == MESSAGE
+
+
+@pytest.mark.parametrize("make_world", WORLDS)
+def test_pipeline_of_watched_transactions_reaches_the_engine_without_waiting_for_a_commit(make_world):
+    world = make_world()
+    writer, reader = clients = connect(world, 2)
+    part = "WATCH k; INCR k; MULTI; INCR k; EXEC; WATCH k; MULTI; INCR k; EXEC; MULTI; INCR k; EXEC"
+    first_index = world.primary().node.raft.last_index
+    send_at_once(world, clients, [Step("; ".join(["ECHO python", *[part] * 10]), []), Step("GET k", [])])
+    assert replies(writer, 121)[-12:] == [
+        *(b"OK", 28, b"OK", b"QUEUED", None),
+        *(b"OK", b"OK", b"QUEUED", [29]),
+        *(b"OK", b"QUEUED", [30]),
+    ]
+    assert replies(reader, 1) == [b"30"]
+    assert world.primary().node.raft.last_index - first_index < 10

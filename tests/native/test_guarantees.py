@@ -1,9 +1,11 @@
 """Scripts, transactions, WATCH, blocking commands, databases and users run in C, and keep the guarantees
 there. Each test uses whole nodes in virtual time; tests/mutants/native_front.py names them."""
 
+import hiredis
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.sim.model.lane import ModelLane
 from azimuth.cluster.sim.model.scripts import NUMBERED, NUMBERED_DIGEST
 from azimuth.cluster.sim.workloads.users import ACCESS, PASSWORD, READER, WRITER
 from tests.native.client_streams import encode
@@ -317,6 +319,21 @@ def test_script_that_writes_a_key_of_another_shard_is_not_acknowledged_and_the_k
     assert text_code(client.call("EXEC") if in_transaction else reply) == "INDOUBT"
     assert node.native_commands() > before
     node.world.run_until(lambda: b"a" not in set(node.member.engine.keys()))
+
+
+@pytest.mark.usefixtures("undeclared_write")
+@pytest.mark.parametrize("first", [("GET", "b"), ("ECHO", "e")], ids=["native", "python"])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_script_on_a_dedicated_lane_is_checked_after_its_client_has_gone(first, in_transaction, monkeypatch):
+    node = Node(NativeWorld(1, shards=2))
+    world, client, say, script = node.world, node.client(), ModelLane.say, ("EVAL", STRAY, 1, "b", "a")
+    monkeypatch.setattr(ModelLane, "say", lambda *args: world.at(world.now + 1_000, lambda: say(*args)))
+    commands = [first, ("WATCH", "b"), *([("MULTI",), script, ("EXEC",)] if in_transaction else [script])]
+    client.connection.receive(b"".join(map(hiredis.pack_command, commands)))
+    world.run_until(lambda: b"a" in set(node.member.engine.keys()))
+    client.hang_up()
+    world.run_until(lambda: b"a" not in set(node.member.engine.keys()))
+    assert all(lane.closed for lane in node.member.node.clients.lanes._abandoned)
 
 
 @pytest.mark.parametrize(

@@ -294,9 +294,9 @@ class ClientLane:
         self._roles_out = 0  # the number of ROLE commands in `_out`
         self._roles_pending = 0  # sent and not answered
         self._unselected = False  # the engine rejected SELECT, which must be sent again
-        self.closed = False
+        self.closed = self._is_abandoned = False
         self._on_lost = on_lost
-        self._lane = engine.open_lane(self.on_data, on_lost)
+        self._lane = engine.open_lane(self.on_data, self._on_disconnected)
         self.client_id = 0  # 0 until the engine has reported it
         self._database = database
         self._greeting: list[tuple[_Marker, bytes]] = []
@@ -471,7 +471,7 @@ class ClientLane:
         """Send the queued commands to the engine as one batch. On a primary, the batch ends with ROLE, which
         fetches the replication offset. Does nothing while the previous batch is unanswered; the commands then
         stay queued."""
-        if self.closed:
+        if self.closed or self._is_abandoned:
             return
         if self._unselected:
             self._select()
@@ -552,6 +552,21 @@ class ClientLane:
                 self._pending[at] = _SKIP
                 refused.append((item, refusal, 1))
         _deliver(refused)
+
+    def abandon(self) -> None:
+        """Close the lane once the scripts that it has sent have their offsets, so that their writes are still
+        checked. It sends no further command."""
+        receivers = [*self._pending, *(receiver for receiver, _, _ in self._replies)]
+        if not (self._roles_pending and any(isinstance(one, ScriptReply) for one in receivers)):
+            self.close()
+            return
+        self._is_abandoned, self._on_lost = True, self.close
+        completions, self.completions = self.completions, None
+        if completions:
+            completions.close()
+
+    def _on_disconnected(self) -> None:
+        self._on_lost()
 
     def close(self) -> None:
         self.closed = True
@@ -734,6 +749,8 @@ class ClientLane:
             self._on_select(reply)
         elif reply[:1] == b":":
             self.client_id = int(reply[1:-2])
+        if self._is_abandoned and not self._roles_pending:
+            self.close()
 
     def _greet(self) -> None:
         """Send the commands that set up this engine connection (CLIENT ID, AUTH, HELLO), ahead of any client

@@ -342,7 +342,7 @@ class Dispatcher:
             self._search.execute(command, spec)
         elif name not in FLUSHES or not self._search.maybe_drop_indexes(command, spec):
             self._send(
-                command, spec, dedicated=self._lanes.has_settings or name in command_sets.NEED_OWN_LANE
+                command, spec, dedicated=self._lanes.prefers_dedicated or name in command_sets.NEED_OWN_LANE
             )
 
     def _change_settings(self, command: Command, spec: CommandSpec) -> None:

@@ -123,6 +123,10 @@ class EngineLanePool(LanePool, Protocol):
     @property
     def slow_clients(self) -> SlowClients: ...
 
+    def abandon(self, lane: ClientLane) -> None:
+        """Close a closed session's dedicated lane to the primary engine, after its scripts are checked."""
+        ...
+
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
         """Open a RESP3 connection to the engine for CLIENT TRACKING … REDIRECT. Its push messages go to
         `relay`. Raises Err if there are too many connections."""

@@ -72,6 +72,18 @@ class LaneSelector:
         return self._tracking.is_on or self._client.record.no_touch
 
     @property
+    def prefers_dedicated(self) -> bool:
+        """Whether a command that could use a shared lane uses the dedicated one.
+
+        It follows the commands in flight there, because each switch would wait for a commit. A forwarder's
+        command does not, because its reply must still be recorded if its connection breaks.
+        """
+        if self.has_settings:
+            return True
+        is_in_use = self.is_at_primary and self._replies.lane is self.dedicated and bool(self._replies)
+        return is_in_use and not self._client.farewell and self._client.subscriptions is None
+
+    @property
     def has_engine_state(self) -> bool:
         """Whether closing the dedicated lane would lose a setting or a WATCH."""
         return self.has_settings or self._watch.is_active
@@ -467,6 +479,9 @@ class LaneSelector:
         self._lacks_settings = False
         if self.dedicated is not None:
             self._watch.on_lane_closed()
-            self.dedicated.close()
+            if self._client.closed and self.awaits_primary:
+                engine_of(self._host).lanes.abandon(self.dedicated)
+            else:
+                self.dedicated.close()
             self.dedicated = self._route = self._copy = None
             self._tracking.on_lane_closed()

@@ -387,11 +387,12 @@ class TransactionCommands:
         if self._watch.is_active:
             lane = lanes.dedicated
             assert lane is not None, "a WATCH that is not lost has its lane"
-        elif route is Route.LEADER:
+            return lane if lanes.switch_to(lane, command) else None
+        if route is Route.LEADER:
             return lanes.select_leader(command)
-        else:
-            lane = lanes.open(route, dedicated=lanes.has_settings or transaction.needs_dedicated_lane)
-        return lane if lanes.switch_to(lane, command) else None
+        return lanes.select(
+            command, route, dedicated=lanes.prefers_dedicated or transaction.needs_dedicated_lane
+        )
 
     def _submit_with_deferred(
         self,

@@ -45,6 +45,7 @@ class Lanes:
         self._on_lost = on_lost
         self._shared: dict[tuple[Route, int, str | None, int], ClientLane] = {}
         self._role_refused: list[ClientLane] = []  # shared or dedicated lanes that must retry a refused ROLE
+        self._abandoned: list[ClientLane] = []  # dedicated lanes that outlast their sessions
         self.forwarder = forwarder
         self.numbered = numbered
         self.slow_clients = slow_clients
@@ -102,6 +103,13 @@ class Lanes:
         return self._open(
             route, session.protocol, user, on_lost, pushes_to, engine, database=session.database
         )
+
+    def abandon(self, lane: ClientLane) -> None:
+        if self._context.is_primary:
+            lane.abandon()
+            self._abandoned = [one for one in (*self._abandoned, lane) if not one.closed]
+        else:
+            lane.close()
 
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
         """Open an engine connection for CLIENT TRACKING with REDIRECT. The invalidation messages that arrive
@@ -278,8 +286,9 @@ class Lanes:
 
     def close(self) -> None:
         keys = sorted(self._shared, key=lambda key: (key[0].value, key[1], key[2] or "", key[3]))
-        lanes = [self._shared[key] for key in keys]
+        lanes = [self._shared[key] for key in keys] + [one for one in self._abandoned if not one.closed]
         self._shared.clear()
+        self._abandoned.clear()
         self.large_own_commands = 0
         for lane in lanes:
             lane.close()
