@@ -215,11 +215,11 @@ def router(
         raise click.UsageError(f"--read-from {read_from} needs --zone, or AZIMUTH_ZONE in the environment")
     if not is_loopback(host) and certificate is None:
         raise ConfigError(f"--host {host}: other machines could reach it; give --certificate and --key")
-    limits, why_outdated = Limits(), None
+    limits, read_seeds = Limits(), None
     if not nodes:
         config = _routable_config(directory)
         nodes, cluster_id, limits = _seeds(config), config.topology.cluster_id, config.limits
-        why_outdated = partial(_why_outdated, directory, config)
+        read_seeds = partial(_read_seeds, directory, cluster_id)
         zone = zone and _known_zone(zone, config)
         if config.tls and ca is None:
             ca = config.tls_in(directory) / f"{AUTHORITY}.crt"
@@ -247,7 +247,7 @@ def router(
         monitoring=None if metrics_port is None else (metrics_host or METRICS_HOST, metrics_port),
     )
     show = partial(_show_addresses, ports.unix_socket, has_tls=certificate is not None, as_json=as_json)
-    run_router(settings, RouterTls(ca, certificate, key), ports, show, why_outdated)
+    run_router(settings, RouterTls(ca, certificate, key), ports, show, read_seeds)
 
 
 def _show_addresses(unix_socket: Path | None, listening: Listening, *, has_tls: bool, as_json: bool) -> None:
@@ -283,18 +283,16 @@ def _seeds(config: ClusterConfig) -> list[Address]:
     return [node.client_address for node in config.topology.nodes if not node.journal_only]
 
 
-def _why_outdated(directory: Path, at_start: ClusterConfig) -> str:
-    """Return why a router that has read `at_start` cannot find the cluster that is now in `directory`, or ""
-    if it can."""
+def _read_seeds(directory: Path, cluster_id: str) -> list[Address]:
+    """Return the addresses of the nodes in `directory`, or [] if it cannot be read. Raises ConfigError if it
+    now holds another cluster than `cluster_id`."""
     try:
         config = Launcher(directory).config
     except (ConfigError, OSError):  # the cluster is being replaced
-        return ""
-    if config.topology.cluster_id != at_start.topology.cluster_id:
-        return f"{directory} now holds another cluster; start the router again to serve that one"
-    if set(_seeds(config)).isdisjoint(_seeds(at_start)):
-        return f"the nodes of the cluster in {directory} have new addresses; start the router again"
-    return ""
+        return []
+    if config.topology.cluster_id != cluster_id:
+        raise ConfigError(f"{directory} now holds another cluster; start the router again to serve that one")
+    return _seeds(config)
 
 
 def _routable_config(directory: Path) -> ClusterConfig:

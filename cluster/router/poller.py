@@ -109,6 +109,7 @@ class Poller:
         """Prepare to poll the seeds. `on_report` is called whenever the router's knowledge may have
         changed. `ticket_command` returns the command that replaces a login, or [] if there is none."""
         self.cluster_id = settings.cluster_id  # empty until it is known
+        self.seeds = settings.seeds
         self.latest: NodeReport | None = None  # of any node
         self.table: CommandTable | None = None
         self.login_requirement = LoginRequirement()
@@ -116,7 +117,6 @@ class Poller:
         self.failure = ""  # why the router must be restarted, if it must
         self.login_checker = LoginChecker(host, settings.primary_wait_us, self._login_candidates)
         self._host = host
-        self._seeds = settings.seeds
         self._routes = routes
         self._logins = logins
         self._log = log
@@ -135,6 +135,11 @@ class Poller:
         """Whether a node cannot be polled until a client logs in."""
         waiting = [] if self._logins else [poll for poll in self._polls.values() if poll.needs_login]
         return any(poll.refuses_tickets for poll in waiting) or bool(waiting and not self._ticket_command())
+
+    @property
+    def may_lack_addresses(self) -> bool:
+        """Whether a primary is unknown, and so may be at an address that the router has not learned."""
+        return not self._reporting or self._routes.lacks_primary
 
     def explain_outage(self) -> str:
         """Return why the router may not know a primary, or "" if the cause lies in the cluster."""
@@ -200,7 +205,7 @@ class Poller:
         targets = [_Target(address, node) for node, addresses in announced.items() for address in addresses]
         if not (announced and all(node in self._reporting for node in announced)):
             known = {target.address for target in targets}
-            targets += [_Target(seed) for seed in self._seeds if seed not in known]
+            targets += [_Target(seed) for seed in self.seeds if seed not in known]
             moved = [one for one, poll in self._polls.items() if poll.problem == OTHER_NODE]
             targets += [_Target(target.address) for target in moved]
         return dict.fromkeys([*targets, *(poll.target for poll in self._reporting.values())])
@@ -285,7 +290,7 @@ class Poller:
 
     def _on_wrong_node(self, poll: _Poll, mismatch: str) -> None:
         self._fail(poll, mismatch)
-        if mismatch != OTHER_CLUSTER or poll.target.address not in self._seeds:
+        if mismatch != OTHER_CLUSTER or poll.target.address not in self.seeds:
             return
         now_us = self._host.now_us()
         if self._reporting or any(one.is_confirmed for one in self._polls.values()):

@@ -30,7 +30,6 @@ from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
 from azimuth.cluster.sim.faults.maintenance import finish_upgrades, upgrade_outdated
-from azimuth.cluster.sim.faults.router_process import restart_when_outdated
 from azimuth.cluster.sim.final_operations import FinalOperations
 from azimuth.cluster.sim.forwarder_checks import start_forwarder_checks
 from azimuth.cluster.sim.forwarder_checks.caches import CacheCheck
@@ -52,7 +51,7 @@ from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.limits import lowered
 from azimuth.cluster.sim.machine.process import Machine, Subject
-from azimuth.cluster.sim.machine.router import ROUTER
+from azimuth.cluster.sim.machine.router import ROUTER, keep_seeds_current
 from azimuth.cluster.sim.migration.driver import MigrationDriver
 from azimuth.cluster.sim.observe import observe, random_faults
 from azimuth.cluster.sim.outcome import Outcome
@@ -176,7 +175,7 @@ class Simulation(SimCluster):
         if self.config.staleness_us:
             self.owners.on_given.add(partial(check_no_read_lease, self))
         if self.config.spare_azs and not self.config.load_balancer:
-            restart_when_outdated(self, self.router)
+            keep_seeds_current(self, self.router)
         is_routed = (
             at >= work.direct_clients for work in self.config.workloads for at in range(work.clients)
         )

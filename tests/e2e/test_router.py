@@ -16,6 +16,7 @@ import pytest
 import redis
 
 from azimuth.cluster.control.operations.move_slots import move_slots
+from azimuth.cluster.control.operations.replace_node import replace_node
 from azimuth.cluster.control.operations.users import change_access
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.router import TemporaryRouter
@@ -109,6 +110,24 @@ def test_router_exits_if_only_another_cluster_answers(cluster: RunningCluster) -
     seed = "{}:{}".format(*cluster.addresses[0])
     with pytest.raises(AzimuthError, match="start the router again"):
         TemporaryRouter(cluster.launcher, seed, "--cluster-id", "5d41402a")
+
+
+@pytest.mark.extended
+def test_router_finds_nodes_that_were_added_while_it_was_paused(make_cluster) -> None:
+    cluster = make_cluster(plain=True)
+    *replaced, last = (node.id for node in cluster.launcher.topology.nodes)
+    with (
+        TemporaryRouter(cluster.launcher, *PATIENT) as router,
+        plain_client(cluster, router.address, socket_timeout=DEADLINE_S) as client,
+    ):
+        assert client.incr("k") == 1
+        process = psutil.Process(router.program.pid)
+        process.suspend()
+        for node in replaced:
+            replace_node(cluster.launcher, node, lambda *_: None)
+        cluster.launcher.kill([last])
+        process.resume()
+        assert client.incr("k") == 2
 
 
 def test_commands_of_a_real_engine_work_across_shards(cluster: RunningCluster) -> None:

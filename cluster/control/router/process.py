@@ -71,6 +71,10 @@ class RouterPorts:
     monitoring: Address | None  # for metrics and the readiness check
 
 
+# Returns the current seed addresses, or [] if they are unknown. Raises ConfigError if the cluster is gone.
+ReadSeeds = Callable[[], list[Address]]
+
+
 class Listening(NamedTuple):
     """The TCP addresses of a running router, with the ports that the system has chosen."""
 
@@ -204,7 +208,7 @@ async def _serve(
     tls: RouterTls,
     ports: RouterPorts,
     on_listening: Callable[[Listening], None],
-    why_outdated: Callable[[], str] | None,
+    read_seeds: ReadSeeds | None,
 ) -> None:
     loop, log = asyncio.get_running_loop(), JsonLog()
     context = (
@@ -232,7 +236,7 @@ async def _serve(
         router = Router(host, settings, random.SystemRandom(), log)
         host.on_connect_error.add(router.poller.on_connect_error)
         adopt = _attach_data_thread(router, host, settings, tls, log)
-        _stop_if_failed(router, stopped, why_outdated)
+        _check_periodically(router, stopped, read_seeds)
         listeners: list[Listener] = []
         if ports.monitoring is not None:
             bound = stack.enter_context(bind(*ports.monitoring))
@@ -281,15 +285,19 @@ def _status(router: Router, listeners: list[Listener]) -> RouterStatus:
     return status if status.problem or listeners else status._replace(problem="the router's port is not open")
 
 
-def _stop_if_failed(
-    router: Router, stopped: "asyncio.Future[None]", why_outdated: Callable[[], str] | None
+def _check_periodically(
+    router: Router, stopped: "asyncio.Future[None]", read_seeds: ReadSeeds | None
 ) -> None:
-    """End the router with a ConfigError as soon as it is in a state that only a restart ends."""
+    """End the router with a ConfigError as soon as it is in a state that only a restart ends. Until then,
+    read its seed addresses again whenever they may be outdated."""
     failure = router.poller.failure or router.zone_reads.failure
-    if not failure and why_outdated is not None and not router.routes.reports:
-        failure = why_outdated()
+    if not failure and read_seeds is not None and router.poller.may_lack_addresses:
+        try:
+            router.poller.seeds = tuple(read_seeds()) or router.poller.seeds
+        except ConfigError as error:
+            failure = "" if router.routes.reports else str(error)
     if not failure:
-        stopped.get_loop().call_later(FAILURE_CHECK_S, _stop_if_failed, router, stopped, why_outdated)
+        stopped.get_loop().call_later(FAILURE_CHECK_S, _check_periodically, router, stopped, read_seeds)
     elif not stopped.done():
         stopped.set_exception(ConfigError(failure))
 
@@ -363,14 +371,14 @@ def run_router(
     tls: RouterTls,
     ports: RouterPorts,
     on_listening: Callable[[Listening], None],
-    why_outdated: Callable[[], str] | None = None,
+    read_seeds: ReadSeeds | None = None,
 ) -> None:
     """Run a router until SIGTERM or SIGINT.
 
-    `on_listening` is called once a node has answered and the ports are open. `why_outdated` is called while
-    no node answers, and returns why the settings no longer describe the cluster, or "". Raises ConfigError if
-    a port or the TLS files cannot be used, or if the router must be restarted.
+    `on_listening` is called once a node has answered and the ports are open. `read_seeds` is called while
+    a primary is unknown. Raises ConfigError if a port or the TLS files cannot be used, or if the router must
+    be restarted.
     """
     leave_no_core()  # a dump would hold clients' passwords
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_serve(settings, tls, ports, on_listening, why_outdated))
+        runner.run(_serve(settings, tls, ports, on_listening, read_seeds))

@@ -2,7 +2,6 @@
 
 import random
 from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
 from azimuth.cluster.sim.cluster import SimCluster
@@ -10,11 +9,9 @@ from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.kernel.config import PlannedFault
 from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.machine.router import RouterProcess
 
 STOPS_US: Final = (20_000, 80_000, 300_000)  # of a starved router; it detects the last as a pause
 RUN_US_MAX: Final = 30_000  # between two stops
-OUTDATED_CHECK_US: Final = 100_000
 
 
 def pause(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
@@ -49,20 +46,3 @@ def restart(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -
             if link.process is killed:
                 link.close()
     return nothing
-
-
-def restart_when_outdated(sim: SimCluster, machine: Machine) -> None:
-    """Restart the router whenever it reaches no node, and all nodes of its seeds have been replaced.
-
-    A real router with `--dir` exits in that state, and its supervisor starts it with the new addresses.
-    """
-    process = machine.process
-    addresses = {node.client_address for node in sim.topology.nodes}
-    if (
-        isinstance(process, RouterProcess)
-        and addresses.isdisjoint(process.seeds)
-        and not (process.paused or process.router.routes.reports)
-    ):
-        sim.trace.fault("restart_router with new addresses")
-        restart(sim, [machine], PlannedFault(0, "restart_router", 0.0, 0, amount=1.0))
-    sim.world.after(OUTDATED_CHECK_US, partial(restart_when_outdated, sim, machine))

@@ -11,6 +11,7 @@ from azimuth.cluster.front.engine.native_io import Dial, Dialed
 from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.router.host import PipelineOrder, ReadFrom, RouterSettings
 from azimuth.cluster.router.router import Router
+from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.front_links import FrontLink
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
@@ -18,6 +19,7 @@ from azimuth.cluster.sim.subjects.azimuth import make_data_loop
 from azimuth.cluster.types import NodeId
 
 ROUTER = NodeId("router")
+SEEDS_CHECK_US = 100_000
 LOAD_BALANCER: Address = ("load-balancer", 6379)
 
 
@@ -59,9 +61,8 @@ class RouterProcess(SimProcess):
         super().__init__(machine)
         config = self.sim.config
         addresses = tuple(node.client_address for node in self.sim.topology.nodes)
-        seeds = self.seeds = (LOAD_BALANCER,) if config.load_balancer else addresses
         settings = RouterSettings(
-            seeds,
+            (LOAD_BALANCER,) if config.load_balancer else addresses,
             primary_wait_us=config.primary_wait_us,
             pipeline_order=PipelineOrder(config.pipeline_order),
             zone=config.router_zone,
@@ -110,3 +111,11 @@ class RouterProcess(SimProcess):
     def disconnect(self, session: ClientSession) -> None:
         self.sessions = [pair for pair in self.sessions if pair[1] is not session]
         self._clients.close_session(session)
+
+
+def keep_seeds_current(sim: Environment, machine: Machine) -> None:
+    """Give the router on `machine` the current addresses whenever it may lack them, as `--dir` does."""
+    process = machine.process
+    if isinstance(process, RouterProcess) and not process.paused and process.router.poller.may_lack_addresses:
+        process.router.poller.seeds = tuple(node.client_address for node in sim.topology.nodes)
+    sim.world.after(SEEDS_CHECK_US, partial(keep_seeds_current, sim, machine))
