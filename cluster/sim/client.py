@@ -47,6 +47,7 @@ from azimuth.cluster.types import NodeId, ShardId
 LOGIN = pack([b"AUTH", WRITER.encode(), PASSWORD.encode()])
 # As by Valkey, a large argument is refused with this error instead of NOAUTH if the login has failed.
 TOO_LARGE_BEFORE_LOGIN = "ERR Protocol error: invalid bulk length"
+_REFUSALS_OF_CONNECTIONS = ("CLUSTERDOWN This node was removed", "ERR max number of clients")
 _ERRORS_WITHOUT_LOGIN = ("NOAUTH", "WRONGPASS", TOO_LARGE_BEFORE_LOGIN)
 READING_DELAY_US_MAX = 150_000
 
@@ -123,6 +124,7 @@ class Connection:
         if self._settlement is not None and self.process is not None:
             self._wait = self._settlement.waits[machine.id, self._address] = PipelineWait(self.process)
         self.open = True
+        self._has_sent = False
         self.login_failed = False  # the client then closes it after the first operation
         self._is_login_denied = False  # not only for an outage
         self.dead = False  # data was lost; a TCP stream has no gaps, so nothing more is delivered
@@ -164,7 +166,7 @@ class Connection:
         for _ in range(pending.replies - 1):
             self.expected.append(pending if pending.op.command == PIPELINE else None)
         self.expected.append(pending)
-        pending.sent = self.process is not None
+        pending.sent = self._has_sent = self.process is not None
         pending.came_us = 0
         data, self._unsent_login = self._unsent_login + pending.data, b""
         when = self._sim.world.now
@@ -236,6 +238,8 @@ class Connection:
             return
         replies: list[tuple[Pending, object]] = []
         for reply in self._read_replies(data):
+            if not self._has_sent and str(reply).startswith(_REFUSALS_OF_CONNECTIONS):
+                return  # like Valkey, a node refuses a connection without waiting for a command
             assert self.expected, f"a reply too many: {reply!r}"
             self._check_error(reply)
             pending = self.expected.popleft()
@@ -725,7 +729,7 @@ class Driver:
         """Send the workload's next operation, and return True, unless the depth or the run forbids that."""
         may_issue = self.client.outstanding < self._depth and (self._probe or self.client.sim.may_begin())
         if may_issue:
-            self.issue(self._workload.draw())
+            self.issue(self._workload.draw_probe() if self._probe else self._workload.draw())
         return may_issue
 
     def issue(self, request: Request, *, final: bool = False) -> Op:

@@ -124,6 +124,10 @@ class Workload:
     def draw(self) -> Request:
         raise NotImplementedError
 
+    def draw_probe(self) -> Request:
+        """Return a request for an availability probe, which sends many without waiting for the replies."""
+        return self.draw()
+
     def final_reads(self) -> list[Request]:
         """Return the requests that read every key once at the end of the run."""
         return []

@@ -46,6 +46,11 @@ class Pipeline(Workload):
         steps = [step for _ in range(self.rng.randint(1, 3)) for step in self.rng.choice(self._parts)()]
         return self.request(shard, key, steps)
 
+    def draw_probe(self) -> Request:
+        """Return a write or a transaction. The other parts can each wait for a commit, so that a probe would
+        send faster than a slow disk can serve, and then measure its own backlog."""
+        return self.request(*self.pick(), self.rng.choice((self._write, self._transaction))())
+
     def final_reads(self) -> list[Request]:
         reads: list[list[Step]] = [[("LRANGE", "")]]
         if self._setup.plain:
