@@ -16,6 +16,7 @@ from azimuth.cluster.sim.machine.router import RouterProcess
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.sim.workloads.users import PASSWORD, access_of, temporary_password
 
+UNCOMMITTED_MAX: Final = 8  # entries; repeated proposals must not fill the log faster than it is replicated
 STEP_US: Final = 20_000
 OFFERED_US: Final = 100_000  # how long new connections use each temporary password
 
@@ -69,7 +70,9 @@ class _Changes:
         if self._version not in versions and primary and primary.process and not primary.process.paused:
             assert isinstance(primary.node, AzimuthNode)
             access = access_of(self._version, changes_permission="permission" in sim.config.forwarder_checks)
-            primary.process.guarded(partial(primary.node.propose_access, access))
+            raft = primary.node.raft
+            if raft.last_index - raft.commit_index < UNCOMMITTED_MAX:
+                primary.process.guarded(partial(primary.node.propose_access, access))
         sim.world.after(STEP_US, self._replace)
 
     def _nodes(self) -> list[AzimuthNode]:
