@@ -450,17 +450,17 @@ class Forwarder:
         ):
             by_session.pop(session, None)
 
-    def close_unbound_lanes(self) -> None:
-        """Close the idle lanes that were opened before all members could settle writes."""
-        for session in list(self._links):
-            lane = session.lanes.dedicated
-            is_unbound = isinstance(lane, ForwardingLane) and lane.connection.state is State.UNBOUND
-            if (
-                is_unbound
-                and session.is_ordinary
-                and not (session.replies or self.has_commands_in_c(session))
-            ):
-                session.lanes.close_dedicated()
+    def replace_unbound_links(self, can_bind: Callable[[NodeId], bool]) -> None:
+        """Begin to replace the links that cannot settle writes, if their node `can_bind` new ones by now.
+
+        A primary binds none until it has heard from all members, as after a restart of the whole shard.
+        """
+        for session, links in self._links.items():
+            for link in links:
+                connection = link.lane.connection
+                if connection.state is State.UNBOUND and can_bind(link.primary.node) and session.is_ordinary:
+                    connection.on_event(Event.PRIMARY_REPLACED)
+                    self._to_review[session] = None
 
     def _read_stalled_input(self) -> None:
         """Resume reading from clients with much unparsed input, because their disconnect may be behind it."""
@@ -539,7 +539,12 @@ class Forwarder:
             link.unconfirmed_since_us = None
             return False
         view, session, lane, now_us = self._view, link.session, link.lane, self._host.now_us()
-        if lane.connection.bound is None and lane.has_client_ended:
+        is_unbound = lane.connection.bound is None
+        if is_unbound and lane.connection.was_accepted and view.primaries.get(link.shard) == link.primary:
+            # The primary will answer. C could send a further command at any time, unless it is recalled.
+            may_leave = session.is_ordinary and not (lane.busy or lane.has_client_ended)
+            return may_leave and not session.native.recall(has_input=True)
+        if is_unbound and lane.has_client_ended:
             return True  # or the node would pass the abandoned commands on to its successor
         since_us = link.unconfirmed_since_us = link.unconfirmed_since_us or now_us
         has_successor = link.shard in view.primaries

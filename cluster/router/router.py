@@ -358,6 +358,7 @@ class Router:
             if self.poller.awaits_login and self.routes.lacks_primary:
                 self._dismiss_sessions(only_logged_in=True)  # clients log in again only when they reconnect
             self._use_limits()
+            self.forwarder.replace_unbound_links(self.routes.can_bind)
             self.sessionless.sweep(needs_direct=self._idle_timeout_s > 0)
             open_sessions.sweep(self._connect_for_broadcasts, self._idle_timeout_s)
             if self.native_path is not None:

@@ -67,6 +67,10 @@ class RoutingTable:
         """Whether each known primary accepts an MGET with keys in several of its slots."""
         return all(self.reports[primary.node].reads_several_slots for primary in self.primaries.values())
 
+    def can_bind(self, node: NodeId) -> bool:
+        """Return whether `node` has reported that it binds new connections, so that they can be settled."""
+        return node in self.reports and self.reports[node].opening_epoch is not None
+
     def owner(self, slot: Slot | None) -> ShardId:
         """Return the shard of `slot`, or the first shard for None. A node must have reported."""
         return self.shards[0] if slot is None else self.owners[slot]

@@ -58,7 +58,7 @@ class NodeReport(NamedTuple):
     zones: Sequence[str] = ()  # of all members
     reads_several_slots: bool = False  # its native path runs a bound connection's MGET for several slots now
     serves_reads: bool = False  # it is a replica that runs AZIMUTH.READ now (replica_read.py)
-    opening_epoch: int | None = None  # for a pipelined opening; None if the node accepts none
+    opening_epoch: int | None = None  # for a pipelined opening; None if the node cannot bind one now
     users_version: int | None = None  # changes with the users, their passwords and their permissions
     # For this long after it has sent the request, a router may repeat the logins of `users_version`.
     login_lease_us: int = 0

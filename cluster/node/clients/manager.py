@@ -779,7 +779,7 @@ class Clients(Part):
     def on_slow_tick(self, now_us: int) -> None:
         if self.forwarder is not None and self._settlement.can_bind and now_us >= self._next_unbound_check_us:
             self._next_unbound_check_us = now_us + UNBOUND_US
-            self.forwarder.close_unbound_lanes()
+            self.forwarder.replace_unbound_links(lambda node: True)
 
     def on_tick(self, now_us: int) -> None:
         if self.open_sessions.has_lost_subscriptions and self._takes_subscriptions:
@@ -1054,7 +1054,7 @@ class Clients(Part):
             known_layout_id,
             idle_timeout_s=self._idle_timeout_s,
             revocations_version=self._tickets.revocations_version,
-            opening_epoch=self._settlement.opening_epoch,
+            opening_epoch=self._settlement.opening_epoch if self._settlement.can_bind else None,
             serves_reads=self._serves_zone_reads,
             serves_in_c=self.native_path is not None and self.native_path.serves,
         )

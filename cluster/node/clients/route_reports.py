@@ -24,7 +24,7 @@ class RouteReports:
         *,
         idle_timeout_s: int,
         revocations_version: int,
-        opening_epoch: int,
+        opening_epoch: int | None,
         serves_reads: bool,
         serves_in_c: bool,
     ) -> NodeReport:
