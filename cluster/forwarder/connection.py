@@ -99,7 +99,7 @@ class Connection:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the connection will never take a new command again."""
+        """Whether the connection has ended, or takes no new command because it is to be replaced."""
         return self.state is State.OUTDATED or self.has_ended
 
     @property

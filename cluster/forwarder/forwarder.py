@@ -541,9 +541,7 @@ class Forwarder:
         view, session, lane, now_us = self._view, link.session, link.lane, self._host.now_us()
         is_unbound = lane.connection.bound is None
         if is_unbound and lane.connection.was_accepted and view.primaries.get(link.shard) == link.primary:
-            # The primary will answer. C could send a further command at any time, unless it is recalled.
-            may_leave = session.is_ordinary and not (lane.busy or lane.has_client_ended)
-            return may_leave and not session.native.recall(has_input=True)
+            return self._continue_replacement(link)
         if is_unbound and lane.has_client_ended:
             return True  # or the node would pass the abandoned commands on to its successor
         since_us = link.unconfirmed_since_us = link.unconfirmed_since_us or now_us
@@ -563,6 +561,17 @@ class Forwarder:
         if view.is_alive(node, since_us):
             return waited_us >= LIVE_PRIMARY_US
         return waited_us >= SILENT_PRIMARY_US and not (session.only_blocks or session.native.status.blocked)
+
+    def _continue_replacement(self, link: Link) -> bool:
+        """Return whether an outdated, unbound link to the current primary is idle, and stays so. If its
+        client has come to need the link, make it usable again instead."""
+        session, lane = link.session, link.lane
+        if session.is_ordinary and not lane.has_client_ended:
+            # C could send a further command at any time, unless the client is recalled.
+            return not (lane.busy or session.native.recall(has_input=True))
+        if lane.connection.state is State.OUTDATED:
+            lane.connection.on_event(Event.REPLACEMENT_CANCELLED)
+        return False
 
     def _have_reads_waited(self, link: Link) -> bool:
         """Return whether a router's link has only reads in flight, and their wait for a primary is over. That

@@ -12,7 +12,7 @@ class State(Enum):
     CONNECTING = auto()  # the handshake is not answered yet, so no command of the client is sent
     UNBOUND = auto()  # the primary records no replies, so a write in flight cannot be settled
     BOUND = auto()  # the primary records the replies to writes, and serves only in its current term
-    OUTDATED = auto()  # the node no longer leads; it gets no new command, but may still reply
+    OUTDATED = auto()  # it must be replaced; the node gets no new command, but may still reply
     SETTLING = auto()  # the connection is lost, and a `Resumption` answers its requests
     LOST = auto()  # nothing more can be settled, and the owner is about to close the connection
     CLOSED = auto()
@@ -23,7 +23,8 @@ class Event(Enum):
 
     ACCEPTED_UNBOUND = auto()
     ACCEPTED_BOUND = auto()
-    PRIMARY_REPLACED = auto()
+    PRIMARY_REPLACED = auto()  # also if the same primary could now bind a new connection
+    REPLACEMENT_CANCELLED = auto()  # of an unbound connection to the current primary
     SETTLEMENT_BEGUN = auto()
     LOSS_REPORTED = auto()
     CLOSED = auto()
@@ -44,6 +45,7 @@ TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
     State.OUTDATED: {
         Event.ACCEPTED_UNBOUND: State.OUTDATED,  # the primary was replaced during the handshake
         Event.ACCEPTED_BOUND: State.OUTDATED,
+        Event.REPLACEMENT_CANCELLED: State.UNBOUND,
         **_WHILE_OPEN,
     },
     State.SETTLING: {Event.PRIMARY_REPLACED: State.SETTLING, **_ENDS},

@@ -5,6 +5,7 @@ import pytest
 from azimuth.cluster.node.settlement.service import SettlementService
 from tests.node.sharded_world import SECOND
 from tests.router.forwarders import FOLLOWERS, PATHS, Forwarding, with_one_quick
+from tests.router.router_world import WorldRouter
 
 ROUTERS = [f"{kind}_router-{path}" for kind in ("plain", "sharded") for path in PATHS]
 
@@ -45,3 +46,19 @@ def test_replacement_waits_for_a_watched_transaction(unbound):
     assert client.call("WATCH", cluster.key) == b"OK"
     cluster.world.run(2 * SECOND)
     assert client.pipeline(("MULTI",), ("INCR", cluster.key), ("EXEC",))[-1] == [1]
+
+
+@pytest.mark.parametrize("command", ["WATCH KEY", "CLIENT TRACKING ON", "BLPOP KEYlist 0.1"])
+@pytest.mark.parametrize("is_in_flight", [False, True])
+def test_client_is_served_if_it_comes_to_need_a_link_that_is_being_replaced(unbound, command, is_in_flight):
+    cluster, client = unbound
+    acceptor = cluster.acceptor
+    owner = acceptor.router if isinstance(acceptor, WorldRouter) else acceptor.node.clients
+    cluster.delay_replies(30_000)
+    client.send(*command.replace("KEY", cluster.key).split())
+    if is_in_flight:
+        cluster.world.run(1_000)
+    owner.forwarder.replace_unbound_links(lambda node: True)
+    client.send_all(("DBSIZE",), ("INCR", cluster.key))
+    cluster.world.run(SECOND // 2)
+    assert client.replies == [None if "BLPOP" in command else b"OK", 0, 1]
