@@ -110,6 +110,7 @@ from azimuth.cluster.runtime.system.process_setup import (
     EXIT_USAGE,
     JsonLog,
     keep_memory,
+    limit_heaps,
     leave_no_core,
     log_dropped_lines,
     now_us,
@@ -196,6 +197,7 @@ class NodeProcess:
         )
         self._next_sync_marker_us = 0
         self._client_memory_bytes_max = _client_memory_bytes_max(config, self.spec, self.topology)
+        limit_heaps(kept_bytes(self._client_memory_bytes_max))
         self._log_cache_bytes = min(config.raft.cache_bytes_max, spare_bytes(self._client_memory_bytes_max))
         self._identity = caller(config, config_path.parent, node_id)
         self._binary = find_engine(config.engine_path)  # a journal-only node needs it too, for its snapshots

@@ -31,7 +31,7 @@ EXIT_DISK = 74
 EXIT_SERVICE = 75
 LOG_NAME = "node.log"  # the file to which `azimuth up` redirects a node's stderr
 LOG_BYTES_MAX = 32 << 20
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from malloc.h
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
 MEMORY_KEPT_BYTES = 256 << 20
 LARGEST_BLOCK_BYTES = 4 << 20  # not more than BLOCK_BYTES in shard/batcher.py
 MAPPED_BYTES_MIN = 320 << 10  # more than the 256 kB that the event loop allocates for each read
@@ -86,6 +86,17 @@ def keep_memory(kept_bytes: int) -> None:
         libc = ctypes.CDLL(None)
         libc.mallopt(M_MMAP_THRESHOLD, 1 << 30 if kept_bytes >= MEMORY_KEPT_BYTES else LARGEST_BLOCK_BYTES)
         libc.mallopt(M_TRIM_THRESHOLD, min(kept_bytes, MEMORY_KEPT_BYTES))
+
+
+def limit_heaps(kept_bytes: int) -> None:
+    """Make all threads that start from now on share one heap, if `kept_bytes` is below `MEMORY_KEPT_BYTES`.
+
+    Each would otherwise keep up to `kept_bytes` at the end of its own heap, which `release_free_memory`
+    cannot return. Does nothing without glibc.
+    """
+    if kept_bytes < MEMORY_KEPT_BYTES:
+        with suppress(OSError, AttributeError):
+            ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
 def keep_little_memory() -> None:
