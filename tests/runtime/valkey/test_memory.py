@@ -299,6 +299,14 @@ async def test_snapshot_engine_is_killed_first_under_memory_pressure(
 
 
 @on_linux
+async def test_snapshot_engine_keeps_no_freed_pages(make_valkey: Maker) -> None:
+    _, _, client = await new_primary(make_valkey, nice=10)
+    if b"mem_allocator:jemalloc" not in await client.call("INFO", "memory"):
+        pytest.skip("only jemalloc delays their release")
+    assert await client.call("DEBUG", "MALLCTL", "arena.0.dirty_decay_ms") == 0
+
+
+@on_linux
 async def test_only_an_engine_without_jemalloc_gets_small_stream_nodes(make: Maker, kind: str) -> None:
     if kind == "model":
         pytest.skip("the model has no allocator")
