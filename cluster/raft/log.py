@@ -244,6 +244,11 @@ class RaftLog:
         self.handed_index = min(self.handed_index, keep)
         self._slice_key = (Index(0), Index(0), Index(0))
 
+    def stop_caching(self) -> None:
+        """Evict all durable entries from memory, now and from now on."""
+        self._cache_bytes_max = 0
+        self._trim()
+
     def _trim(self) -> None:
         """Evict the oldest durable entries from memory until the cache is three quarters full. Evicting many
         at once avoids shifting the list on every append."""
