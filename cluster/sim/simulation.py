@@ -357,13 +357,15 @@ class Simulation(SimCluster):
         self.trace.marks["router_served_again"] += 1
 
     def _shards_backing_off(self, healed: Sequence[Machine]) -> set[ShardId]:
-        """Return the shards in which the engine of every healed node waits for its restart."""
-        return {shard.id for shard in self.topology.shards} - {
-            machine.shard
-            for machine in healed
-            if not machine.spec.journal_only
-            and not (isinstance(machine.node, AzimuthNode) and machine.node.replica.is_backing_off)
-        }
+        """Return the shards in which the engine of every healed node waits for its restart. An engine that
+        was stopped for its older version does not count, because it cannot serve."""
+        waiting, others = set[ShardId](), set[ShardId]()
+        for machine in healed:
+            node = machine.node if isinstance(machine.node, AzimuthNode) else None
+            is_too_old = node is not None and node.outdated and machine.engine_version != self.newest_engine
+            if not (machine.spec.journal_only or is_too_old):
+                (waiting if node is not None and node.replica.is_backing_off else others).add(machine.shard)
+        return waiting - others
 
     def _shards_installed_since(self, healed: Sequence[Machine], since_us: int) -> set[ShardId]:
         """Return the shards in which a healed node has installed a snapshot since the time `since_us`."""

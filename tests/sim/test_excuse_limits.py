@@ -12,9 +12,12 @@ from azimuth.cluster.front.session.outage_wait import OutageWait
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, Query
 from azimuth.cluster.node.features import PeerFeatures
-from azimuth.cluster.raft.messages import RequestVote
+from azimuth.cluster.raft.messages import Entry, EntryKind, RequestVote
 from azimuth.cluster.router import routing_table
+from azimuth.cluster.shard.envelope import Envelope
+from azimuth.cluster.shard.ledger import TAG, CommandId, Marker, encode_record
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.stream import encode_effects
 from azimuth.cluster.sim.archive.checker import RestoreChecker
 from azimuth.cluster.sim.archive.history import Execution, Write
 from azimuth.cluster.sim.forwarder_checks.caches import BroadcastCacheCheck
@@ -82,6 +85,43 @@ def test_outage_excuses_an_error_only_after_the_whole_wait(has_router, has_reaso
         stage.done(stage.incr(follower, client))
 
     assert ["answered LOADING" in line for line in stage.play(script)] == [True] * (not has_reason)
+
+
+@pytest.mark.parametrize(
+    ("command", "outage_ms", "is_excused"),
+    [("TAKE", 1_700, True), ("TAKE", 1_000, False), ("PUSH", 1_700, False)],
+)
+def test_lasting_outage_excuses_an_early_disconnect_only_of_a_blocked_client(command, outage_ms, is_excused):
+    stage = booted(plain_stage())
+    stage.go(2 * SECOND)
+    follower = stage.others(stage.primary())[0]
+    stage.isolate(follower)
+    stage.go(outage_ms * MS)
+    op = Op(-1, 9, "queue", command, "k", None, stage.sim.world.now - 100 * MS)
+    follower.process.log.debug(closing.EVENT, address="client-9", reason="no_primary")
+    stage.sim.settlement.on_disconnected(follower.id, "client-9", op)
+    assert kinds(stage) == [UNSETTLED] * (not is_excused)
+
+
+@pytest.mark.parametrize("difference", [None, "other offset", "other command", "no failover"])
+def test_snapshot_excuses_only_a_command_in_doubt_at_its_offset_after_a_failover(difference):
+    stage = booted(plain_stage())
+    check, primary, effects = stage.sim.settlement, stage.primary(), pack([b"INCR", b"k"])
+    follower, term = stage.others(primary)[0], stage.raft(primary).term - (difference != "no failover")
+    observed_link(stage, follower, b"bound %d 1" % term).on_closed()
+    check.records.on_forked(SHARD, term, len(effects) + (difference == "other offset"))
+    record = encode_record(CommandId(KEY, 2 if difference == "other command" else 1), Marker.IN_DOUBT)
+    for index, kind, payload in (
+        (2, EntryKind.RECORD, Envelope(TAG, record).encode()),
+        (3, EntryKind.EFFECTS, encode_effects(0, 0, effects)),
+    ):
+        check.records.on_committed(SHARD, Entry(index=index, term=term, kind=kind, payload=payload))
+    temporary = check.observe_link(follower.process, primary.id)
+    temporary.on_request(pack([SESSION, b"other"]) + Query(KEY, term, 1, [1]).encode())
+    temporary.on_reply(b"+bound 1 1\r\n*1\r\n:1\r\n")
+    follower.process.log.debug(closing.EVENT, address="client-9", reason="outcome_unknown")
+    check.on_disconnected(follower.id, "client-9", None)
+    assert kinds(stage) == [UNSETTLED] * (difference is not None)
 
 
 @both
@@ -358,6 +398,21 @@ def test_shard_with_an_undamaged_quorum_must_serve_whatever_other_shards_have_lo
     with pytest.raises(Broken):
         sim._liveness_phase()
     assert sim.violations[0].text.startswith(f"{OTHER_SHARD} had no primary")
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+@pytest.mark.parametrize("is_older", [False, True])
+def test_backoff_of_one_engine_excuses_a_delay_only_if_the_other_is_too_old(is_older, is_stopped):
+    stage = booted(Stage("counter"))
+    primary = stage.primary()
+    follower = stage.others(primary)[0]
+    stage.node(primary).replica.is_backing_off = True
+    if is_older:
+        follower.engine_version = "model 9.0"
+    if is_stopped:
+        stage.node(follower).replica.outdated = "is too old"
+    assert (SHARD in stage.sim._shards_backing_off([primary, follower])) == (is_older and is_stopped)
+    assert not stage.sim._shards_backing_off([follower])
 
 
 @both

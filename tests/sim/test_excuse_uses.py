@@ -16,9 +16,10 @@ from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults.timeouts import scaled_timing
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.sweep import run_config, run_seed
+from azimuth.cluster.sim.workloads.base import Request
 from azimuth.cluster.sim.workloads.users import PASSWORD, access_of, temporary_password
 from azimuth.cluster.sim.workloads.values import ValueSizes
-from tests.sim.regressions.stage import MS, SECOND, Stage
+from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 
 pytestmark = [pytest.mark.nightly, pytest.mark.skipif(native.core is None, reason="some excuses are for C")]
 
@@ -82,6 +83,36 @@ def log_in_at_a_node_that_is_behind(seed):
     return SimpleNamespace(violations=stage.play(script), marks=stage.sim.trace.marks)
 
 
+def lose_primary_after_its_snapshot_starts(seed):
+    """Run a write, a fork and a forwarded write in one turn of the primary's engine, and kill the primary."""
+    stage = Stage(
+        "list", "transaction", seed=seed, plain=True, op_timeout_us=8 * SECOND, snapshot_bytes=1 << 20
+    )
+
+    def script():
+        primary, client = stage.primary(), stage.client()
+        follower = stage.others(primary)[0]
+        stage.go(100 * MS)
+        stage.acked(stage.rpush(follower, client))
+        local, key, value = stage.client(), stage.key("list"), stage.sim.unique()
+        commands = ("WATCH", f"{key}.other"), ("RPUSH", key, value)  # the next transaction gets its own lane
+        stage.acked(stage.begin("list", Request(SHARD, "RPUSH", key, value, commands), primary, local))
+        primary.process.hang_engine(60 * MS)
+        stage.transaction(primary, local)
+        stage.go(10 * MS)
+        snapshots = stage.node(primary).inner.snapshots
+        primary.process.guarded(lambda: snapshots.take(lambda *_: None, needs_digest=False))
+        stage.go(30 * MS)
+        push = stage.rpush(follower, client)
+        stage.until(
+            lambda: bool(stage.sim.settlement.records.in_doubt_at_fork), "the push is in doubt", SECOND
+        )
+        stage.kill(primary)
+        stage.done(push)
+
+    return SimpleNamespace(violations=stage.play(script), marks=stage.sim.trace.marks)
+
+
 DIRECTED_RUNS = {
     Excuse.LIMIT_PAUSED: directed(
         *at("pause_in_handshake", 1_200, lasts_ms=500),
@@ -112,6 +143,7 @@ DIRECTED_RUNS = {
         sync_max_us=20 * MS,
         **FOLLOWERS,
     ),
+    Excuse.LIMIT_SNAPSHOT: lose_primary_after_its_snapshot_starts,
     Excuse.LIMIT_BROKEN_LINK: directed(
         *at("reset_links", 200, 400, 600), workloads=work("queue", 6, 100.0), **FOLLOWERS
     ),

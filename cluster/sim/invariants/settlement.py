@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import dropwhile
 from string import digits
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, cast
 
 import hiredis
 
@@ -38,6 +38,7 @@ from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
 from azimuth.cluster.sim.invariants.subscription_requests import SubscriptionRequest
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess
+from azimuth.cluster.sim.machine.process_forks import FORKED_EVENT
 from azimuth.cluster.sim.machine.router import ROUTER
 from azimuth.cluster.sim.model.parser import CommandReader
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
@@ -71,6 +72,7 @@ _EVIDENCE: Final = {
         Excuse.LIMIT_BROKEN_LINK,
         Excuse.LIMIT_COMPACTED,
         Excuse.LIMIT_LARGE_REPLY,
+        Excuse.LIMIT_SNAPSHOT,
     ),
     CloseReason.CANNOT_SETTLE: (Excuse.LIMIT_UNBOUND, Excuse.LIMIT_UNBOUND_BUFFER),
     CloseReason.OWN_ENGINE_LOST: (Excuse.LIMIT_OWN_PRIMARY, Excuse.LIMIT_OWN_ENGINE),
@@ -163,11 +165,15 @@ class SettlementCheck:
             self.subscriptions[node, address] = request
 
     def _on_log_event(self, node: NodeId, event: str, fields: dict[str, object]) -> None:
-        """Record the reason for which `node` has given up on a client."""
+        """Record the reason for which `node` has given up on a client, or the start of its snapshot."""
         if event == closing.EVENT:
             address, reason = str(fields["address"]), CloseReason[str(fields["reason"]).upper()]
             self._stated.setdefault((node, address), []).append((self.sim.world.now, reason))
             self._sample_own_state(node, address)
+        elif event == FORKED_EVENT:
+            machine = self._machines[node]
+            if isinstance(machine.node, AzimuthNode) and machine.node.serves:
+                self.records.on_forked(machine.shard, machine.node.raft.term, cast(int, fields["offset"]))
 
     def may_be_large(self, key: str) -> bool:
         """Return whether the values that clients have sent for `key` exceed the size of a recorded reply."""
@@ -245,6 +251,7 @@ class SettlementCheck:
         now_us = self.sim.world.now
         self._sample_own_state(node, address)
         self._sample_wait(node, address, op)
+        self._sample_blocked(node, address, op)
         stated = self._stated.pop((node, address), [])
         error_us, code = self._errors.pop((node, address), (0, ""))
         unstated = [(now_us, reason) for reason in _UNSTATED] if not stated or code == "NOAUTH" else []
@@ -345,6 +352,13 @@ class SettlementCheck:
             or self._was_unreachable(node, IN_TRANSIT_US_MAX)
             or self._was_paused(node, IN_TRANSIT_US_MAX)
         ):
+            self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
+
+    def _sample_blocked(self, node: NodeId, address: str, op: Op | None) -> None:
+        """Record LIMIT_NO_PRIMARY if `op` is a blocking pop at a node that cannot serve clients. That node's
+        wait begins with the outage, even if the pop came later (docs/reference/plain.md)."""
+        is_blocked = node != ROUTER and op is not None and op.command == "TAKE"
+        if is_blocked and self._was_unreachable(node, 0) and self._has_lasting_outage(node):
             self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
 
     def _sample_outage(self, node: NodeId, address: str, op: Op, pipeline: _Pipeline) -> None:
@@ -680,6 +694,9 @@ class _ObservedLink(LinkObserver):
             return Excuse.LIMIT_COMPACTED
         if any(self._check.may_be_large(key.decode()) for key in lost._keys_read):
             return Excuse.LIMIT_LARGE_REPLY
+        has_failed_over = node.raft.term > query.term
+        if has_failed_over and CommandId(query.key, number) in self._check.records.in_doubt_at_fork:
+            return Excuse.LIMIT_SNAPSHOT
         return None
 
     def _apply(self, limit: Excuse, until_us: int = 0) -> None:

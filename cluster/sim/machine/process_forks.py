@@ -11,6 +11,7 @@ from azimuth.cluster.sim.model import snapshot as model_snapshot
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.types import Offset
 
+FORKED_EVENT = "engine_forked"
 LATE_US = 1_200_000  # longer than the node pauses for a fork
 FAULTS = ("late", "refused", "abandoned", "truncated", "flipped")
 
@@ -64,6 +65,7 @@ class SimForks:
             self._process.after(delay_us, lambda: step() if attempt == self._attempt else None)
 
         def report(offset: Offset, data: bytes) -> None:
+            self._process.log.debug(FORKED_EVENT, offset=offset)
             on_forked(offset)
             later(self._config.dump_us, partial(write, data))
 
