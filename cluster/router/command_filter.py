@@ -133,6 +133,7 @@ class CommandFilter:
     def _on_login(self, reply: bytes) -> None:
         if self._pipeline.stall is Stall.DRAIN and not self._session.closed:
             self._login_reply = reply
+            self._pipeline.abandonment.on_login_checked()
             self._pipeline.on_drained()
 
     def _maybe_handle(self, command: Command, spec: CommandSpec) -> bool:

@@ -46,8 +46,8 @@ MUTANTS = (
     Mutant(
         why="a follower does not see the end of a connection behind a long pipeline",
         file="cluster/native/c/thread.c",
-        old="forward_is_in_flight(client) &&",
-        new="false &&",
+        old="forward_is_in_flight(client) ||",
+        new="false ||",
         test=ABANDONED + "test_end_is_noticed_behind_a_long_pipeline",
     ),
     Mutant(

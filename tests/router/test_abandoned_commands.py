@@ -395,3 +395,27 @@ def test_idle_time_is_no_wait_for_a_half_closed_client_whose_commands_change_pat
     end_input(client)
     world.run_until(lambda: client.closed)
     assert client.replies[-4:] == [b"1", 2, b"2", 3]
+
+
+@every_router
+@pytest.mark.parametrize(
+    ("login_us", "is_pipelined", "expected"),
+    [(WAIT_US_MAX, True, None), (WAIT_US_MAX, False, b"v"), (WAIT_US_MAX // 2, True, b"v")],
+    ids=["behind a slow login", "after a slow login", "behind a quick login"],
+)
+def test_write_is_dropped_only_if_it_has_waited_for_a_slow_login(
+    kind, login_us, is_pipelined, expected, monkeypatch
+):
+    setup = Forwarding(kind, monkeypatch)
+    world, observer, checks = setup.world, setup.client(), []
+    client, write = RouterClient(world, setup.acceptor), ("SET", setup.key, "v")
+    monkeypatch.setattr(setup.acceptor.router.tickets, "check", lambda *args, **_: checks.append(args[-1]))
+    client.send_all(("AUTH", "default", "any"), *[write] * is_pipelined)
+    world.run(login_us + 1_000)
+    (on_checked,) = checks
+    on_checked(b"+OK\r\n")
+    if not is_pipelined:
+        client.send(*write)
+    end_input(client)
+    world.run(SECOND)
+    assert observer.call("GET", setup.key) == expected

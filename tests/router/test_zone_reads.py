@@ -8,6 +8,8 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_zone import READ_LEASE_US, Traffic
+from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
+from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.router.host import ReadFrom
@@ -355,6 +357,33 @@ def test_half_closed_client_gets_all_replies_in_order(world, mode, is_paused):
     client.connection.end_of_input()
     world.run_until(lambda: client.closed)
     assert client.replies == [b"old", b"old", b"OK", b"new"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "wait_us"),
+    [(ReadFrom.ZONE, WAIT_US_MAX), (ReadFrom.ZONE_SESSION, READ_LEASE_US)],
+    ids=["replica first", "other client first"],
+)
+def test_waits_for_another_client_and_a_replica_add_up_to_abandonment(world, mode, wait_us, monkeypatch):
+    router = ZoneRouter(world, mode)
+    observer, earlier = router.reader("k"), router.client()
+    client = router.client() if mode is ReadFrom.ZONE else router.reader("k")
+    assert client.call("DEL", "other") == 0
+    assert earlier.call("ECHO", "e") == b"e"  # with a session, its first command waits for the handshake
+    if mode is ReadFrom.ZONE_SESSION:
+        router.stop_refreshing()  # the read lease then ends during the wait for the other client
+    with monkeypatch.context() as stalled:
+        stalled.setattr(NodeCommands, "open", lambda *args: None)
+        earlier.send("DEL", "other")
+        world.run(1_000)
+        client.send_all(("GET", "other"), ("SET", "k", "late"))
+        world.run(wait_us)
+    assert b"OK" not in client.replies
+    if not client.connection.end_of_input():
+        client.hang_up()
+    earlier.hang_up()
+    world.run(SECOND)
+    assert observer.call("GET", "k") == b"old"
 
 
 # -- several shards ------------------------------------------------------------------------------------------

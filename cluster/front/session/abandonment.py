@@ -30,6 +30,7 @@ class Abandonment:
         self._output = output
         self._has_waited = self._has_requeued = self._was_abandoned = False
         self._progress_us: int | None = None  # None while the client's commands are not forwarded
+        self.follows_slow_login = False  # whether the current input has had to wait for the check of a login
 
     @property
     def is_abandoned(self) -> bool:
@@ -40,13 +41,27 @@ class Abandonment:
             return True
         if self._has_waited or self._was_abandoned:
             return True
+        return self._is_wait_long
+
+    @property
+    def _is_wait_long(self) -> bool:
         if self._progress_us is None or self._output.is_backpressured:
             return False  # a client that does not read its replies causes its own wait
         return self._host.now_us() - self._progress_us >= WAIT_US_MAX
 
+    def on_login_checked(self) -> None:
+        """Keep a long wait for a login for the commands behind it. Their client may have gone during that
+        wait, although the end of its input has not been read yet."""
+        self.follows_slow_login = self._is_wait_long
+
+    def on_new_input(self) -> None:
+        """Begin the wait of a client whose earlier commands are all answered."""
+        self.follows_slow_login = False
+        self.on_new_command()
+
     def on_new_command(self) -> None:
         """Begin the wait of a client that has nothing in flight, unless the command has already waited."""
-        if not self._has_requeued:
+        if not (self._has_requeued or self.follows_slow_login):
             self._restart_wait()
 
     def add_wait(self, waited_us: int) -> None:
@@ -65,7 +80,7 @@ class Abandonment:
         self._restart_wait()
 
     def _restart_wait(self) -> None:
-        self._has_waited = self._has_requeued = False
+        self._has_waited = self._has_requeued = self.follows_slow_login = False
         self._progress_us = self._host.now_us() if self._host.is_forwarding else None
 
     def on_outage(self) -> None:

@@ -149,7 +149,7 @@ class Pipeline:
         self._has_input_timed_out &= bool(self.commands.buffered) or self.outage_wait.is_still_sending
         self.outage_wait.on_input()
         if not (self.replies or self.stall):
-            self.abandonment.on_new_command()
+            self.abandonment.on_new_input()
             self._has_outage = False
         self.commands.feed(data, waiting_bytes)
         if self.stall in (None, Stall.BORROWED):
@@ -385,9 +385,9 @@ class Pipeline:
         commands = self.commands
         while (command := commands.parse_next()) is None and commands.waiting_bytes:
             # The rest of a pipeline that has timed out must not wait again, and a dismissed client is
-            # disconnected after its input.
+            # disconnected after its input. C does not know that commands have waited for a login.
             has_timed_out = self._has_input_timed_out or self.outage_wait.has_timed_out
-            may_leave_to_c = not (has_timed_out or self._is_dismissed)
+            may_leave_to_c = not (has_timed_out or self._is_dismissed or self.abandonment.follows_slow_login)
             if commands.has_more_to_parse or not commands.maybe_borrow(may_leave_to_c=may_leave_to_c):
                 break
         return command

@@ -492,16 +492,20 @@ void order_end_dispatch(Front *front, Client *client) {
 }
 
 /* Continue with the commands of an arrival whose wait is over. A forwarder counts that wait toward the time
-   after which the end of the client's input abandons the commands. */
+   after which the end of the client's input abandons the commands, together with a read's wait for a replica
+   before or after it. */
 static void resume(Front *front, Client *client, const Arrival *arrival) {
     bool begins_wait = is_forwarder(front) && client->inflight == 0;
     int64_t since_us = client->progress_us > arrival->since_us ? client->progress_us : arrival->since_us;
     since_us = arrival->was_paused ? 0 : since_us;
     front_take_commands(front, client);
     if (begins_wait && client->inflight > 0)
-        client->progress_us = since_us;
+        client->progress_us = since_us < client->progress_us ? since_us : client->progress_us;
     else if (begins_wait && client->holder != HERE)
         client->order.waited_us = turn_us() - since_us;
+    else if (begins_wait && is_router(front) && client->zone.is_waiting &&
+             since_us < client->zone.delayed_since_us)
+        client->zone.delayed_since_us = since_us; /* the read now waits for a replica; see `zone_on_sent` */
     client_has_events(front, client);
 }
 
