@@ -213,6 +213,9 @@ class AsyncFront:
         assert self._node.engine is not None
         return self._node.engine, None
 
+    def abandon(self, lane: ClientLane) -> None:
+        lane.close()
+
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
         raise Err("no workload redirects invalidations")
 
