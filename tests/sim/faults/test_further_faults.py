@@ -88,10 +88,10 @@ def test_restarted_router_finds_the_cluster_again(amount):
     assert outcome.marks["router_served_again"] == 1
 
 
-def test_router_that_has_missed_the_replacement_of_all_nodes_is_restarted_with_their_addresses():
+def test_router_that_has_missed_the_replacement_of_all_nodes_finds_them_without_a_restart():
     faults = PlannedFault(0, "pause_router", 0.0, 900 * MS), PlannedFault(MS, "replace_several", 0.0, MS, 1.0)
     outcome = run(*faults, router=True, spare_azs=SimConfig(1).azs)
-    assert outcome.marks["cluster_found"] == 2
+    assert outcome.marks["cluster_found"] == 1
     assert outcome.marks["router_served_again"] == 1
 
 
