@@ -459,7 +459,7 @@ class Forwarder:
             for link in links:
                 connection = link.lane.connection
                 if connection.state is State.UNBOUND and can_bind(link.primary.node) and session.is_ordinary:
-                    connection.on_event(Event.PRIMARY_REPLACED)
+                    connection.on_event(Event.REPLACEMENT_DUE)
                     self._to_review[session] = None
 
     def _read_stalled_input(self) -> None:
@@ -548,7 +548,7 @@ class Forwarder:
         has_successor = link.shard in view.primaries
         if not has_successor and now_us - since_us < view.primary_wait_us:
             return self._have_reads_waited(link)  # otherwise the same node may be elected again
-        lane.connection.on_event(Event.PRIMARY_REPLACED)
+        lane.connection.on_event(Event.REPLACEMENT_DUE)
         is_idle = not (lane.busy or self.has_commands_in_c(session))
         if is_idle or (has_successor and lane.connection.can_settle_all):
             return True

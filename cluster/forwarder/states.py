@@ -23,7 +23,7 @@ class Event(Enum):
 
     ACCEPTED_UNBOUND = auto()
     ACCEPTED_BOUND = auto()
-    PRIMARY_REPLACED = auto()  # also if the same primary could now bind a new connection
+    REPLACEMENT_DUE = auto()  # the primary has changed, or could now bind a new connection
     REPLACEMENT_CANCELLED = auto()  # of an unbound connection to the current primary
     SETTLEMENT_BEGUN = auto()
     LOSS_REPORTED = auto()
@@ -31,13 +31,13 @@ class Event(Enum):
 
 
 _ENDS: Final = {Event.LOSS_REPORTED: State.LOST, Event.CLOSED: State.CLOSED}
-_WHILE_OPEN: Final = {Event.PRIMARY_REPLACED: State.OUTDATED, Event.SETTLEMENT_BEGUN: State.SETTLING, **_ENDS}
+_WHILE_OPEN: Final = {Event.REPLACEMENT_DUE: State.OUTDATED, Event.SETTLEMENT_BEGUN: State.SETTLING, **_ENDS}
 
 TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
     State.CONNECTING: {
         Event.ACCEPTED_UNBOUND: State.UNBOUND,
         Event.ACCEPTED_BOUND: State.BOUND,
-        Event.PRIMARY_REPLACED: State.OUTDATED,
+        Event.REPLACEMENT_DUE: State.OUTDATED,
         **_ENDS,
     },
     State.UNBOUND: _WHILE_OPEN,  # only requests that were never sent are settled
@@ -48,7 +48,7 @@ TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
         Event.REPLACEMENT_CANCELLED: State.UNBOUND,
         **_WHILE_OPEN,
     },
-    State.SETTLING: {Event.PRIMARY_REPLACED: State.SETTLING, **_ENDS},
-    State.LOST: {Event.PRIMARY_REPLACED: State.LOST, **_ENDS},
+    State.SETTLING: {Event.REPLACEMENT_DUE: State.SETTLING, **_ENDS},
+    State.LOST: {Event.REPLACEMENT_DUE: State.LOST, **_ENDS},
     State.CLOSED: dict.fromkeys(Event, State.CLOSED),  # events may already have been on their way
 }
