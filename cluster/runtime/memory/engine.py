@@ -14,7 +14,7 @@ Rules:
    would delete all keys at that limit.
 7. jemalloc returns freed pages only over ten seconds, in which a replica can replay hours of writes and
    deletions. So the node asks it to release them. A small heap fills faster than the node can react, so a
-   replica with such a heap keeps no freed pages at all.
+   replica with such a heap keeps no freed pages at all. Neither does the engine that writes snapshots.
 
 Clients and operators see the limit for the data and their own policy, and not the temporary values.
 """
@@ -45,7 +45,6 @@ HEAP_GROWTH_BYTES_PER_S: Final = 1 << 30  # about the fastest that an engine can
 HEAP_CHECK_S_MIN: Final = 0.05
 HEAP_CHECK_S_MAX: Final = 1.0
 SMALL_HEAP_BYTES: Final = HEAP_GROWTH_BYTES_PER_S * HEAP_CHECK_S_MAX
-DECAY_SETTING: Final = "arena.0.dirty_decay_ms"  # how long jemalloc keeps the main thread's freed pages
 DEFAULT_DECAY_MS: Final = 10_000
 REFUSING: Final = (1, NO_EVICTION)  # 0 would mean no limit
 
@@ -191,7 +190,7 @@ class EngineMemory:
         decay_ms = DEFAULT_DECAY_MS if keeps_pages else 0
         if self._has_jemalloc and decay_ms != self._decay_ms:
             self._decay_ms = decay_ms
-            self._call(on_reply, "DEBUG", "MALLCTL", DECAY_SETTING, decay_ms)
+            self._call(on_reply, *decay_command(decay_ms))
 
     def _evicts(self) -> bool:
         return self._parameter(POLICY).lower() != NO_EVICTION
@@ -311,6 +310,11 @@ class EngineMemory:
         uncounted = self._empty.data_bytes + self._unused_bytes
         held = process_memory(self._pid).data_bytes - uncounted
         self._data_limit.lower(uncounted + max(self._ceiling, held + min(COMMAND_BYTES, held // 8)))
+
+
+def decay_command(decay_ms: int) -> tuple[str | int, ...]:
+    """Return the command that makes jemalloc keep the main thread's freed pages for `decay_ms`."""
+    return "DEBUG", "MALLCTL", "arena.0.dirty_decay_ms", decay_ms
 
 
 def _held_bytes(info: dict[str, str]) -> int:

@@ -37,7 +37,7 @@ from azimuth.cluster.front.commands.config import (
 from azimuth.cluster.front.commands.info import with_fields
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.front.search.rescan import COMMANDS_TO_RESCAN
-from azimuth.cluster.runtime.memory.engine import DECAY_SETTING, EngineMemory
+from azimuth.cluster.runtime.memory.engine import EngineMemory, decay_command
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.binary import (
     EMPTY_RDB,
@@ -259,8 +259,8 @@ class EngineInstance:
             self._memory.update()
             self._check_heap()
         if engine.nice:
-            if has_jemalloc:  # it replays the log, so freed pages would add up (memory/engine.py)
-                self._call_unchecked(lambda reply: None, "DEBUG", "MALLCTL", DECAY_SETTING, 0)
+            if has_jemalloc:  # see rule 7 in memory/engine.py
+                self._call_unchecked(lambda reply: None, *decay_command(0))
             self._later(PRESSURE_CHECK_S, self._end_under_pressure)
 
     def _check_heap(self) -> None:
