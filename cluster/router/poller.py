@@ -48,6 +48,7 @@ POLL_US: Final = 100_000
 URGENT_POLL_US: Final = 10_000  # while commands wait for a primary
 RECONNECT_US: Final = 100_000
 SEED_RECONNECT_US: Final = 1_000_000  # after a seed has led to a node that is polled already
+SEEDS_CHECK_US: Final = 1_000_000  # how often a router that may lack addresses gets new seeds
 SILENCE_US: Final = 3_000_000  # a node that has not answered for this long is unreachable
 PROBE_US: Final = 500_000  # between two probes; longer than a round trip between regions
 REPORT_GRACE_US: Final = 250_000  # how much later than a probe a request for a report may be answered

@@ -24,6 +24,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.routes import Address
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.router.host import RouterSettings, format_address
+from azimuth.cluster.router.poller import SEEDS_CHECK_US
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.runtime.memory.clients import (
@@ -44,7 +45,6 @@ from azimuth.cluster.types import Log, NodeId, Subscribers
 
 DRAIN_S: Final = 5.0  # after SIGTERM, for the commands in flight
 POLL_S: Final = 0.01
-FAILURE_CHECK_S: Final = 1.0
 _NAME_MISMATCHES: Final = (62, 64)  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and IP_ADDRESS_MISMATCH
 HANDSHAKE_S: Final = 5.0
 TLS_PROBE_S: Final = 2.0  # between the checks for TLS, while no node has answered
@@ -297,7 +297,7 @@ def _check_periodically(
         except ConfigError as error:
             failure = "" if router.routes.reports else str(error)
     if not failure:
-        stopped.get_loop().call_later(FAILURE_CHECK_S, _check_periodically, router, stopped, read_seeds)
+        stopped.get_loop().call_later(SEEDS_CHECK_US / 1e6, _check_periodically, router, stopped, read_seeds)
     elif not stopped.done():
         stopped.set_exception(ConfigError(failure))
 

@@ -10,6 +10,7 @@ from azimuth.cluster.front.commands.routes import Address
 from azimuth.cluster.front.engine.native_io import Dial, Dialed
 from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.router.host import PipelineOrder, ReadFrom, RouterSettings
+from azimuth.cluster.router.poller import SEEDS_CHECK_US
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.front_links import FrontLink
@@ -19,7 +20,6 @@ from azimuth.cluster.sim.subjects.azimuth import make_data_loop
 from azimuth.cluster.types import NodeId
 
 ROUTER = NodeId("router")
-SEEDS_CHECK_US = 100_000
 LOAD_BALANCER: Address = ("load-balancer", 6379)
 
 
