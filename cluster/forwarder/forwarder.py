@@ -311,6 +311,7 @@ class Forwarder:
             outage_error=ClusterDown if session.routes_to_shards else Loading,
             has_other_shards=lambda: len(self._shards_used.get(session, ())) > 1,
             on_read=partial(self.reads.update, [primary.node]),
+            maybe_delay=self.pause_detector.maybe_delay,
             key=None if opened is None else opened.key,
             bound=None if opened is None else Bound(opened.term, commit_index=0),
         )

@@ -81,6 +81,7 @@ class ForwardingLane(PushingLane):
     * `has_other_shards` returns whether the client has used another shard too.
     * `resends` is how often the requests have been sent again before they came to this lane.
     * `on_read` is called for each read that is queued.
+    * `maybe_delay` returns whether output must wait after a pause, and then calls its argument later.
     * `bound` is given, with the `key`, if C has opened the connection with the client's `protocol`.
     """
 
@@ -101,6 +102,7 @@ class ForwardingLane(PushingLane):
         key: bytes | None = None,
         resends: int = 0,
         on_read: Callable[[], None] = lambda: None,
+        maybe_delay: Callable[[Callable[[], None]], bool] = lambda retry: False,
         bound: Bound | None = None,
     ) -> None:
         self.front = front
@@ -121,6 +123,7 @@ class ForwardingLane(PushingLane):
         )
         self._settler = settler
         self._on_read = on_read
+        self._maybe_delay = maybe_delay
         self._notify_owner = on_lost
         self._settlement: Cancellable | None = None  # the one that is running
         super().__init__(
@@ -187,6 +190,15 @@ class ForwardingLane(PushingLane):
     def set_protocol(self, protocol: int) -> None:
         self.protocol = protocol
         super().set_protocol(protocol)
+
+    def flush(self) -> None:
+        """Send the queued requests, unless the process has just been paused. Their client may have gone
+        during the pause. C delays the output of an upstream itself."""
+        connection = self.connection
+        if connection.upstream is None and connection.has_unsent and self._maybe_delay(self.flush):
+            self.client.on_outage()
+        else:
+            super().flush()
 
     def on_data(self, data: bytes) -> None:
         if not (self.connection.has_ended and data):

@@ -55,6 +55,7 @@ class PauseDetector:
         self._alive_us = host.now_us()
         self._is_delaying = self._is_permitted = False
         self._polls = self._last_poll = self._quiet_polls = self._halvings = 0
+        self._delayed: dict[Callable[[], None], None] = {}  # an ordered set
         host.call_later(RENEW_US, self._on_timer)
 
     @property
@@ -62,6 +63,13 @@ class PauseDetector:
         if self._is_permitted:
             return True
         return not self._is_delaying and self._host.now_us() - self._alive_us < PAUSE_US
+
+    def maybe_delay(self, retry: Callable[[], None]) -> bool:
+        """Return whether forwarding is delayed. If it is, call `retry` when the delay is over."""
+        if self.may_forward:
+            return False
+        self._delayed[retry] = None
+        return True
 
     @contextmanager
     def checked_once(self) -> Iterator[None]:
@@ -113,3 +121,6 @@ class PauseDetector:
             self._polls = self._halvings = 0
         self._on_deadline(self._alive_us + PAUSE_US)
         self._host.call_later(RENEW_US, self._on_timer)
+        delayed, self._delayed = self._delayed, {}
+        for retry in delayed:
+            retry()

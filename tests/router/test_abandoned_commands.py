@@ -419,3 +419,22 @@ def test_write_is_dropped_only_if_it_has_waited_for_a_slow_login(
     end_input(client)
     world.run(SECOND)
     assert observer.call("GET", setup.key) == expected
+
+
+@every_forwarder
+@pytest.mark.parametrize("has_gone", [True, False])
+def test_reply_after_a_pause_releases_the_next_write_only_if_its_client_is_still_there(
+    kind, has_gone, monkeypatch
+):
+    setup = Forwarding(kind, monkeypatch)
+    world, key, client = setup.world, setup.key, setup.client()
+    setup.delay_replies(SECOND + 10_000)
+    client.send_all(("GET", key), ("INCR", key))
+    world.run(10_000)
+    setup.pause_forwarder(SECOND)
+    world.run(5_000)
+    assert client.replies == [None]
+    if has_gone:  # the forwarder reads the end of the input after the primary's reply
+        end_input(client)
+    world.run(SECOND // 2)
+    assert setup.client().call("GET", key) == (None if has_gone else b"1")
