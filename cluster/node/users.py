@@ -136,7 +136,11 @@ class Admission(Part):
         """
         if self.is_open:
             return True
-        return self.engine.may(user, spec) if self.engine is not None and self.lanes_open else None
+        if self.engine is None:
+            return None
+        if self.lanes_open:
+            return self.engine.may(user, spec)
+        return self.engine.prefetched_right(self.rules_of(user), spec)
 
     # -- the engine ------------------------------------------------------------------------------------
 

@@ -273,3 +273,14 @@ def test_login_at_a_node_that_has_not_caught_up_gets_a_retryable_error() -> None
     assert pipeline(world.client(follower), "AUTH nobody secret") == ["WRONGPASS"]
     follower.node.replica.restart_engine()
     assert pipeline(world.client(follower), "AUTH nobody secret") == ["LOADING"]
+
+
+@pytest.mark.parametrize(("rules", "expected"), [("~* +@all", b"OK"), ("~* +@all -select", "LOADING")])
+def test_select_waits_for_a_followers_engine_only_if_the_users_own_rules_have_changed(rules, expected):
+    world, primary, follower = started(PlainWorld, "~* +@all")
+    client = world.client(follower)
+    follower.node.users.sync_engine = lambda: None
+    users = {"default": User("default", rules), "other": User("other", "+get")}
+    primary.node.propose_access(Access(2, users))
+    world.run_until(lambda: follower.node.users.access.version == 2)
+    assert pipeline(client, "SELECT 1") == [expected]

@@ -215,6 +215,12 @@ class EngineUsers:
             self._fetch_right(user, spec.full_name, spec.arity, self._on_right)
         return allowed
 
+    def prefetched_right(self, access: str, spec: CommandSpec) -> bool | None:
+        """Return whether the rules in `access` allow a command whose permission is fetched with the users, or
+        None if that is unknown. The answer also holds while the engine lacks the current users."""
+        is_prefetched = spec.full_name in PREFETCHED or spec.full_name in TRANSACTING
+        return self._rights.get(access, {}).get(spec.full_name) if is_prefetched else None
+
     def _fetch_right(self, user: str, command: str, arity: int, on_reply: OnReply) -> None:
         """Ask the engine with ACL DRYRUN whether `user` may run `command`. The answer is cached, and the
         reply is passed to `on_reply`. Does nothing if the answer is already cached or requested."""
