@@ -4,6 +4,7 @@ import pytest
 
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
+from tests.router.forwarders import Forwarding, every_forwarder
 from tests.router.router_world import FAULTS, SECOND, WorldRouter, fail_primary
 from tests.support.node_world import text_code, transport_of
 
@@ -103,3 +104,19 @@ def test_command_is_sent_again_in_the_protocol_that_was_chosen_after_a_watch(wor
     world.pause(world.primary().id)
     client.pipeline(("INCR", key), ("GET", f"{{{key}}}none"))
     assert client.raw == b":1\r\n_\r\n"
+
+
+@every_forwarder
+def test_commands_at_the_primary_wait_for_the_end_of_a_slow_planned_failover(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, client, primary = setup.world, setup.client(), setup.world.primary().node
+    with monkeypatch.context() as slow:
+        slow.setattr(primary, "lanes_busy", lambda: True)
+        primary.transfer(setup.successor.id)
+        client.send_all(("INCR", setup.key), ("GET", setup.key))
+        for _ in range(3):
+            primary.replica.extend_drain()
+            world.run(primary.settings.unavailable_wait_us // 2)
+        assert primary.replica.draining_to == setup.successor.id
+    world.run_until(lambda: len(client.replies) == 2)
+    assert client.replies == [1, b"1"]

@@ -294,6 +294,11 @@ class EngineHost(SessionHost, Protocol):
         ...
 
     @property
+    def is_failing_over(self) -> bool:
+        """Whether this primary has begun a planned failover."""
+        ...
+
+    @property
     def holds_all(self) -> bool:
         """Whether CLIENT PAUSE ALL is in effect, which also holds back commands that need no engine."""
         ...

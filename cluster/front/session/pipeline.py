@@ -514,6 +514,11 @@ class Pipeline:
         """Hold `command` like `wait_for_primary`, although a primary is known. `is_local` means that it
         waits for the node's own engine, so that its timeout does not shorten the next pipeline's wait."""
         host, now_us, shard = self._host, self._wait_clock_us(), self.outage_wait.shard_of(slot)
+        is_forwarded_in_plain = self.binding is not None and not host.cluster_enabled
+        if is_forwarded_in_plain and host.engine_host is not None and host.engine_host.is_failing_over:
+            # The forwarder would pass LOADING on before its own wait is over. The failover has a time limit,
+            # and then the command runs or returns to the forwarder.
+            self.restart_wait()
         if (so_far_us := self._wait_until_us) is None:
             so_far_us = now_us + self.outage_wait.time_left_us(shard, host.wait_deadline_us(None) - now_us)
         self._wait_until_us = host.wait_deadline_us(so_far_us)

@@ -624,7 +624,11 @@ class Clients(Part):
     def is_unblocking(self) -> bool:
         """Return whether a planned failover is still interrupting the blocking commands of many clients.
         Until that is done, new blocking commands wait, but other commands still run."""
-        return self._unblock_queue.is_busy and self._context.replica.draining_to not in (None, self.node_id)
+        return self._unblock_queue.is_busy and self.is_failing_over
+
+    @property
+    def is_failing_over(self) -> bool:
+        return self._context.replica.draining_to not in (None, self.node_id)
 
     def _holds_back(self, *, write: bool) -> bool:
         """Return whether a client command must be delayed by CLIENT PAUSE or by backpressure from uncommitted
