@@ -202,3 +202,20 @@ def test_pipeline_that_arrives_in_pieces_waits_once_in_a_plain_cluster(kind, mon
         sent += 2 * (not client.closed)  # a forwarder that is long without a leader sends its clients away
         world.run(wait_us // 20)
     assert [text_code(reply) for reply in client.replies[:sent]] == ["LOADING"] * sent and sent > 38
+
+
+@pytest.mark.parametrize("kind", FOLLOWERS)
+def test_wait_of_an_exec_that_fails_for_its_watch_does_not_shorten_a_later_wait(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, old = setup.world, setup.world.primary()
+    client = RouterClient(world, old)
+    client.pipeline(("WATCH", setup.key), ("MULTI",), ("INCR", setup.key))
+    old.node.transfer(setup.successor.id)
+    assert client.call("EXEC") is None
+    world.primary(but=old.id)
+    for member in setup.successor, setup.follower:
+        world.crash(member.id)
+    world.run(WAIT_US)
+    began_us = world.now
+    assert text_code(client.call("GET", setup.key)) == "LOADING"
+    assert world.now - began_us >= WAIT_US

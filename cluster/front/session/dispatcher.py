@@ -391,7 +391,6 @@ class Dispatcher:
         Returns True if the command has been answered, and False if the caller must still send the error.
         """
         name = command_name(command.args)
-        self._pipeline.end_wait()
         if _takes_effect_anyway(command, transaction):
             if name == "multi":
                 self._transactions.begin()

@@ -108,7 +108,6 @@ class NodeCommands:
             return
         if spec.name == "ping" and self._maybe_ping_engine(command, spec):
             return
-        pipeline.end_wait()
         record_before = self._client.record
         reply = self.reply_to(command, spec)
         if spec.full_name in CACHED_COMMANDS and reply[:1] != b"-" and not self._subscriber.is_restricted:
@@ -135,7 +134,6 @@ class NodeCommands:
         def run(args: list[bytes]) -> bytes:
             return self._answer(table.lookup(args), args)
 
-        self._pipeline.end_wait()
         record_before = self._client.record
         ticket = b""
         if opening.login[:1] == [LOGIN]:

@@ -290,6 +290,8 @@ class Pipeline:
             repeats_pipeline = is_plain or self.binding is not None
             self._has_input_timed_out |= repeats_pipeline and isinstance(error, ClusterDown | Loading)
             self.handler.reject(error, command)
+        if self.commands.held is None:
+            self.end_wait()
         # A measurement before the dispatch would find the command neither in the input nor in flight.
         self._output.memory.add(command.parsed_bytes)
 

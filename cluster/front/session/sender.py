@@ -194,7 +194,6 @@ class Sender:
         """
         client = self._client
         if client.accepts_returns and _may_block(spec):
-            self._pipeline.end_wait()
             self._lanes.has_returned_command = True
             self._replies.add_reply(returned_reply(client.farewell))
             return False

@@ -206,7 +206,6 @@ class Subscriber:
             return
         if route is not Route.PRIMARY:
             raise TryAgain("This node is not the shard's primary")
-        self._pipeline.end_wait()
         engine, user = self._host.engine_for_link(self._client)
         self._is_forwarder, self._forwarder_waited_us = True, resumption.waited_us
         self._replies.add_reply(OK)

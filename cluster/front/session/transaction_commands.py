@@ -147,7 +147,6 @@ class TransactionCommands:
         """Open a transaction, and reply to MULTI."""
         if self.current is not None:
             raise _not_in_transaction("multi")
-        self._pipeline.end_wait()
         self.current = Transaction(self.bytes_max)
         self._replies.add_reply(OK)
 
