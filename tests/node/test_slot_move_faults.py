@@ -166,3 +166,67 @@ def test_impossible_moves_are_refused_with_the_reason(monkeypatch):
     moves.start(range(manager.SLOTS_MAX), SECOND_SHARD)
     with pytest.raises(ValueError, match="is under way"):
         moves.start(move.slots, SECOND_SHARD)
+
+
+def move_there_and_back(move):
+    world, target = move.world, move.world.primary(SECOND_SHARD).node.moves
+    move.moves.start(move.slots, SECOND_SHARD)
+    world.run_until(lambda: move.moves.export is None)
+    target.start(move.slots, FIRST)
+    world.run_until(lambda: target.export is None)
+    assert not (move.moves.last.trouble or target.last.trouble)
+
+
+def delay_replies(move, monkeypatch, must_wait):
+    """Hold the source's engine replies to the commands that `must_wait`. Returns a function that releases
+    them."""
+    execute, held = move.moves.host.execute, []
+
+    def execute_and_hold(words, on_reply):
+        execute(
+            words, (lambda reply: held.append(partial(on_reply, reply))) if must_wait(words) else on_reply
+        )
+
+    def release():
+        monkeypatch.setattr(move.moves.host, "execute", execute)
+        for deliver in held:
+            deliver()
+        move.world.run(SECOND)
+
+    monkeypatch.setattr(move.moves.host, "execute", execute_and_hold)
+    return release
+
+
+def test_tick_before_the_commit_of_a_cleanup_does_not_delete_slots_that_return(monkeypatch):
+    move, is_ticking = Move(monkeypatch), False
+    world, moves, change = move.world, move.moves, move.moves.change
+    client = world.client(world.primary(FIRST))
+    for number in range(20):  # so that a SCAN pass has several steps
+        client.call("SET", move.keys[-1] + b"-%d" % number, 1)
+
+    def tick():
+        nonlocal is_ticking
+        is_ticking = True
+        moves.on_tick()
+        is_ticking = False
+
+    def change_and_tick(**fields):
+        if fields == {"leftovers": frozenset()}:
+            world.at(world.now, tick)
+        return change(**fields)
+
+    monkeypatch.setattr(moves, "change", change_and_tick)
+    release = delay_replies(move, monkeypatch, lambda words: is_ticking)
+    move_there_and_back(move)
+    release()
+    move.finish(5 * SECOND)
+
+
+def test_early_deletion_that_outlasts_the_cleanup_does_not_delete_slots_that_return(monkeypatch):
+    move = Move(monkeypatch)
+    monkeypatch.setattr(source, "SCAN_KEYS", 1)
+    monkeypatch.setattr(move.moves.host, "deletes_early", lambda: True)
+    release = delay_replies(move, monkeypatch, lambda words: words[0] == b"UNLINK" and move.moves.export)
+    move_there_and_back(move)
+    release()
+    move.finish(5 * SECOND)

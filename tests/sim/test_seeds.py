@@ -100,6 +100,7 @@ def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
         pytest.param(31000747, id="a former primary gets a write and the end of its link together"),
         pytest.param(32000098, id="a pipeline times out while its follower's engine starts"),
         pytest.param(32000934, id="a client's end waits in C while its write is settled"),
+        pytest.param(37000443, id="slots return to a shard that has just deleted them"),
         pytest.param(32000442, id="a router misses the replacement of two nodes", marks=pytest.mark.extended),
         pytest.param(32000639, id="a removed node refuses an unused connection", marks=pytest.mark.extended),
         pytest.param(32000441, id="probes send pipelines to slow disks", marks=pytest.mark.extended),

@@ -12,6 +12,7 @@ from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
     SlotRecord,
 )
+from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.slot_moves.messages import (
     SlotMessage,
     SlotUpdate,
@@ -120,6 +121,12 @@ class SlotLedger:
         self.emptied: frozenset[Slot] = frozenset()  # leftover slots whose keys are known to be deleted
         self._proposed = (Term(0), 0)  # term and version of the last proposed change
 
+    @property
+    def is_changing(self) -> bool:
+        """Whether this primary has proposed a change of the record that is not committed yet."""
+        term, version = self._proposed
+        return term == self.host.served_term() and version > self.record.version
+
     def change(self, **fields: Any) -> bool:
         """Propose a Raft entry that updates the shard's slot ownership and migration state. The keyword
         arguments are the `SlotRecord` fields to change.
@@ -128,7 +135,7 @@ class SlotLedger:
         should then retry later.
         """
         term = self.host.served_term()
-        if term is None or (self._proposed[0] == term and self._proposed[1] > self.record.version):
+        if term is None or self.is_changing:
             return False
         record = replace(self.record, version=self.record.version + 1, **fields)
         try:
@@ -143,6 +150,17 @@ class SlotLedger:
         Return whether the entry was proposed."""
         given = self.record.ownership.merged(self.shard_map.ownership).given(slots, to)
         return self.change(ownership=given, leftovers=self.record.leftovers | slots)
+
+    def delete_leftovers(self, keys: Iterable[bytes], on_done: Callable[[bool], None]) -> None:
+        """Delete those of `keys` whose slots are leftovers now, and tell `on_done` whether that succeeded.
+
+        A slot may have returned to this shard since the caller found its keys. If it returns later, its keys
+        follow this deletion on the same connection to the engine.
+        """
+        if found := [key for key in keys if key_slot(key) in self.record.leftovers]:
+            self.host.execute((b"UNLINK", *found), lambda reply: on_done(reply[:1] != b"-"))
+        else:
+            on_done(True)
 
     def owned(self) -> Iterable[str]:
         """Return the slot ranges that this shard owns according to its own log, formatted for a manifest."""

@@ -12,6 +12,7 @@ routing/slot_ownership.py and context.py. This module drives both sides and owns
 """
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -283,7 +284,8 @@ class SlotMoves(SlotLedger):
         self.incoming.on_tick()
         # An offer must not delay the cleanup: its target may in turn be offering us the leftover slots.
         is_exporting = self.export is not None and self.export.phase is not Phase.OFFER
-        if self.record.leftovers and self._sweeping is None and not is_exporting:
+        # The uncommitted change may end the last cleanup, after which its slots can return.
+        if self.record.leftovers and self._sweeping is None and not (is_exporting or self.is_changing):
             self._sweep(self.record.leftovers)
 
     # -- leftovers -------------------------------------------------------------------------------------
@@ -306,22 +308,14 @@ class SlotMoves(SlotLedger):
                 self._sweeping = None  # a script keeps the engine busy; retry on the next tick
                 return
             cursor, keys = parsed(reply)
-            found = [key for key in keys if key_slot(key) in slots]
-            if found:
-                self.host.execute((b"UNLINK", *found), lambda reply: on_deleted(reply, cursor))
-            else:
-                go_on(cursor)
+            self.delete_leftovers((key for key in keys if key_slot(key) in slots), partial(go_on, cursor))
 
-        def on_deleted(reply: bytes, cursor: bytes) -> None:
-            if reply[:1] != b"-":
-                go_on(cursor)
-            elif self._sweeping is sweep:
-                self._sweeping = None  # the keys were not deleted; retry on the next tick
-
-        def go_on(cursor: bytes) -> None:
+        def go_on(cursor: bytes, are_deleted: bool) -> None:
             if self._sweeping is not sweep:
                 return
-            if self.host.served_term() is None:
+            if not are_deleted:
+                self._sweeping = None  # retry on the next tick
+            elif self.host.served_term() is None:
                 self._sweeping = None  # stop, because a planned failover waits for an idle engine
             elif cursor != b"0":
                 scan(cursor)

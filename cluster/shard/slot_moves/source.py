@@ -393,12 +393,12 @@ class Export:
             ledger.host.on_step_finished()
             return
 
-        def on_deleted(reply: bytes) -> None:
-            if reply[:1] != b"-":
+        def on_deleted(are_deleted: bool) -> None:
+            if are_deleted and slots <= ledger.record.leftovers:  # otherwise the cleanup was faster
                 del keys[-SCAN_KEYS:]
                 self._delete(slots, keys)
 
-        self._host.execute((b"UNLINK", *keys[-SCAN_KEYS:]), on_deleted)
+        ledger.delete_leftovers(keys[-SCAN_KEYS:], on_deleted)
 
     def _on_target_committed(self) -> None:
         self._release()
