@@ -235,6 +235,21 @@ def test_login_outlasts_a_change_of_the_password_and_a_failover_of_a_plain_clust
     assert client.call("SET", "k", "v") == b"OK"
 
 
+def test_login_outlasts_a_change_of_the_password_that_the_next_primary_commits():
+    world, member = with_users(NativePlainWorld)
+    world.run(3 * SECOND)  # for the tickets' keys
+    client = sessionless_client(world, f"AUTH {WRITER} {temporary_password(1)}")
+    member.node.propose_access(access_of(2))
+    others = [other for other in world.members.values() if other is not member]
+    world.run_until(lambda: any(one.node.raft.last_index == member.node.raft.last_index for one in others))
+    world.isolate(member.id)
+    assert world.primary(but=member.id).node.users.access.version == 2
+    assert member.node.users.access.version == 1
+    world.heal()
+    world.run(2 * SECOND)
+    assert client.call("SET", "k", "v") == b"OK"
+
+
 def test_client_gets_its_ticket_as_soon_as_its_primary_steps_down():
     world, member = with_users(NativePlainWorld)
     world.run(3 * SECOND)  # for the tickets' keys

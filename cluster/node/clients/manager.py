@@ -340,9 +340,12 @@ class Clients(Part):
             session.give_up(CloseReason.ACCESS_ENDED)
 
     def before_users_change(self) -> None:
-        """End the logins that C repeats, and let the clients that C has admitted get their tickets while
-        their passwords are still valid."""
+        """End the logins that C repeats, and grant their tickets while the passwords are still valid."""
         self.sessionless.forget_decisions()
+        self.grant_missing_tickets()
+
+    def grant_missing_tickets(self) -> None:
+        """Let the clients that C has admitted get their tickets, if this node may have to forward them."""
         if self._tickets.forwards_logins:
             self.sessionless.open_direct()
 
