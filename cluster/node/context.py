@@ -109,6 +109,12 @@ class NodeContext(ABC):
     def is_primary(self) -> bool:
         return self.replica.serving is Serving.PRIMARY
 
+    def has_applied_entry_of_term(self) -> bool:
+        """Return whether this node has applied an entry of the current term. Until then, an entry that only a
+        former leader has may still commit, even if this node is already the primary."""
+        raft, applied = self.raft, self.replica.stream.index
+        return applied >= raft.first_index - 1 and raft.term_at(applied) == raft.term
+
     def has_applied_log(self) -> bool:
         """Return whether this node has applied every entry that its leader is known to have committed."""
         raft = self.raft

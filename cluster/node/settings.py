@@ -186,11 +186,7 @@ class ClusterSettings(Part):
     def _can_append(self) -> bool:
         context, raft = self._context, self._context.raft
         is_settled = raft.transferring_to is None and not context.installing
-        return raft.is_leader and is_settled and self._has_applied_log_of_term()
-
-    def _has_applied_log_of_term(self) -> bool:
-        raft, applied = self._context.raft, self._context.replica.stream.index
-        return applied >= raft.first_index - 1 and raft.term_at(applied) == raft.term
+        return raft.is_leader and is_settled and context.has_applied_entry_of_term()
 
     def _append_missing(self) -> None:
         """On a leader, append the changes that the shard's log lacks. This happens once for each term and

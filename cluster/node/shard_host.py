@@ -23,6 +23,7 @@ class ShardHost:
         self.now_us, self.call_later = context.host.now_us, context.call_later
         self.round_trip_us = context.settings.raft.round_trip_us
         self.primary_of, self.served_term = context.primary_of, context.served_term
+        self.has_applied_entry_of_term = context.has_applied_entry_of_term
         self.execute, self.keys_of = clients.lanes.execute, clients.keys_of
         self.library_editor = clients.server_state.scripts.library_editor
         self.deletes_early, self.on_step_finished = search.is_enabled, search.run_held_queries

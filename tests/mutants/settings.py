@@ -30,7 +30,7 @@ MUTANTS = (
     Mutant(
         why="a new leader accepts commands before it has applied the earlier ones",
         file="cluster/node/settings.py",
-        old=" and self._has_applied_log_of_term()",
+        old=" and context.has_applied_entry_of_term()",
         new="",
         test=NODE + "test_new_leader_accepts_commands_only_after_it_has_applied_the_earlier_ones",
     ),

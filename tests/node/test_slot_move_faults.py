@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.slot_moves import manager, source
-from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveRequest
+from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveOver, MovePiece, MoveRequest
 from azimuth.cluster.types import ShardId
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, key_of, with_shards
 
@@ -230,3 +230,49 @@ def test_early_deletion_that_outlasts_the_cleanup_does_not_delete_slots_that_ret
     move_there_and_back(move)
     release()
     move.finish(5 * SECOND)
+
+
+def test_primary_without_a_commit_in_its_term_does_not_report_the_end_of_a_move(monkeypatch):
+    move = Move(monkeypatch)
+    world, old = move.world, move.world.primary(FIRST)
+    others = [one for one in world.members.values() if one.id.startswith(FIRST) and one is not old]
+    their_link = frozenset(one.id for one in others)
+    world.run(SECOND)
+    export = move.moves.start(move.slots, SECOND_SHARD)
+    world.run_until(lambda: not export.can_stop)
+    world.isolate(old.id)  # only its log has the decision
+    world.cut.add(their_link)
+    world.run(SECOND)  # the target begins to ask
+    world.cut.discard(their_link)
+    world.run_until(lambda: any(one.node.raft.is_leader for one in others))
+    (new,) = (one for one in others if one.node.raft.is_leader)
+    world.cut.add(their_link)  # so that its no-op reaches no follower
+    world.run(SECOND)
+    world.crash(new.id)
+    world.heal()
+    assert world.primary(FIRST) is old
+    world.run(SECOND)
+    move.finish(5 * SECOND)
+    assert move.arrived
+
+
+def test_delayed_piece_is_refused_after_its_slot_has_moved_on(monkeypatch):
+    move = Move(monkeypatch)
+    world, first, second = move.world, move.world.primary(FIRST), move.world.primary(SECOND_SHARD)
+    deliver, pieces, target = world.deliver, [], second.node.moves
+
+    def keep_pieces_and_lose_the_end(sender, to, message):
+        body = message.body if isinstance(message, MoveRequest) and sender is first else None
+        pieces.extend([message] * isinstance(body, MovePiece))
+        if not isinstance(body, MoveOver):
+            deliver(sender, to, message)
+
+    world.deliver = keep_pieces_and_lose_the_end
+    export = move.moves.start(move.slots, SECOND_SHARD)
+    world.run_until(lambda: export.phase is source.Phase.END)
+    export.stop("")  # as after its timeout
+    second.node.lose_lanes()  # it forgets which pieces it has taken
+    target.start(move.slots, FIRST)
+    world.run_until(lambda: target.record.leftovers == move.slots)
+    target.on_message(first.id, pieces[0])
+    assert not target.incoming.executing  # the cleanup might have passed these keys

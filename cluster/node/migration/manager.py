@@ -542,7 +542,7 @@ class Migration(Part):
             context.raft.reclaim_log()  # the applier needs the engine's effects in Python
         if not context.is_primary or context.installing:
             return
-        if context.raft.term_at(context.replica.stream.index) == context.raft.term:
+        if context.has_applied_entry_of_term():
             self._open_or_close()
             self._poll_readers()
             self._poll_requests()

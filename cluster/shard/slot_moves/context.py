@@ -59,6 +59,11 @@ class SlotsHost(Protocol):
         transferring leadership."""
         ...
 
+    def has_applied_entry_of_term(self) -> bool:
+        """Return whether this node has applied an entry of its term, so that no earlier one can still
+        commit."""
+        ...
+
     def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
         """Execute a command on the local engine with all permissions. `on_reply` gets the reply after the
         command commits, and may never be called if the node stops serving."""

@@ -259,12 +259,14 @@ class SlotMoves(SlotLedger):
     def _on_question(self, sender: NodeId, move: MoveId) -> None:
         """Answer the target shard's question whether the slot migration `move` has ended.
 
-        Sends `MoveOver` if it has ended, and nothing otherwise. This node answers only if it is primary and
-        its term is at least the migration's term. Only then is its log certain to contain the migration's
-        outcome.
+        Sends `MoveOver` if it has ended, and nothing otherwise. This node answers only if it is primary, and
+        has applied an entry of a term that is at least the migration's. Before that, a former primary could
+        be elected again and commit its decision, after the target has deleted its copy.
         """
         term = self.host.served_term()
-        if term is None or term < move.term or (self.export is not None and self.export.move == move):
+        if term is None or term < move.term or not self.host.has_applied_entry_of_term():
+            return
+        if self.export is not None and self.export.move == move:
             return
         over = MoveOver(self.shard_map.ownership.encode())
         self.host.send_slots(sender, MoveRequest(move, 0, over))

@@ -8,7 +8,7 @@
    also waits while keys of the move are still being written to the engine, because they could overwrite a
    client's write.
 4. If the source is silent for a while, the target asks the source's primary. A primary whose term is at least
-   the move's knows the outcome, because every decision is in its log.
+   the move's knows the outcome, once an entry of its own term has committed.
 5. Keys of slots that were not given in the end are deleted (manager.py) before those slots are accepted
    again.
 6. A command that may change any key (FLUSHALL, a script without keys) waits from the first key until the
@@ -154,8 +154,9 @@ class Import:
             self.on_request(*self._last)
 
     def _may_take(self, incoming: Incoming, item: Item) -> bool:
-        slot = key_slot(item.key)
-        return slot in incoming.slots and self._ledger.shard_map.owner(slot) != self._ledger.own
+        ledger, slot = self._ledger, key_slot(item.key)
+        was_received = ledger.shard_map.owner(slot) == ledger.own or slot in ledger.record.leftovers
+        return slot in incoming.slots and not was_received
 
     def _take(self, sender: NodeId, request: MoveRequest, piece: MovePiece) -> None:
         self.executing = len(piece.items)
