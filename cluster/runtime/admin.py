@@ -408,6 +408,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             over=0 if last is None else last.move.number,
             trouble="" if last is None else last.trouble,
             refused=last is not None and last.gave_up,
+            incoming_from=node.moves.incoming.source,
         )
 
     async def Access(self, request: admin_pb2.AccessRequest, context: Context) -> admin_pb2.AccessReply:

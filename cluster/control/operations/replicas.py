@@ -13,6 +13,7 @@ from typing import Final, Literal
 
 from azimuth.cluster.az.replicas import Plan, check_plan, on_hosts, plan_replicas
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, voters_needed
+from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.operations.failover import check_shard
 from azimuth.cluster.control.operations.find_primary import find_primary
@@ -194,17 +195,20 @@ def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:
             raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
         status = answers.get(primary)
         if status is not None and status.voters:
-            _catch_up(launcher, launcher.topology.shard(shard), [NodeId(node) for node in status.voters])
+            _catch_up(launcher, admin, launcher.topology.shard(shard), status.voters)
     return primary
 
 
-def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) -> None:
-    """Update cluster.toml if the shard's members there differ from its committed `voters`. That happens when
-    an earlier command was interrupted after its membership change had committed."""
-    came = [(node, None) for node in shard.nodes if node.joining and node.id in voters]
-    gone = [(None, node) for node in shard.nodes if not node.joining and node.id not in voters]
+def _catch_up(launcher: Launcher, admin: AdminClient, shard: ShardSpec, voters: Sequence[str]) -> None:
+    """Update cluster.toml if the shard's members there differ from its newest `voters`, as after an
+    interrupted command. Waits until that change has committed, because it deletes the former members."""
+    came = [node for node in shard.nodes if node.joining and node.id in voters]
+    gone = [node for node in shard.nodes if not node.joining and node.id not in voters]
     if came or gone:
-        write_down(launcher, shard.id, *came, *gone)
+        change_members(
+            launcher, admin, shard.id, came, [node.id for node in gone], lambda _: None, ours=False
+        )
+        write_down(launcher, shard.id, *((node, None) for node in came), *((None, node) for node in gone))
 
 
 def place_members(

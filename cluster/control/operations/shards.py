@@ -50,11 +50,13 @@ from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import FIRST_VERSION, GONE_VERSION, Members, members_of
 from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slot_ownership import Ownership, decode_ownership
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId, ShardId
 
 ADD, REMOVE = "shard add", "shard remove"  # as recorded in state.json while they are unfinished
 NUMBER_MAX = 9999
 USERS_S = 30.0
+MOVE_END_S = 10.0
 POLL_S = 0.1
 CANNOT_STORE = "remember a change of shards without a new cluster.toml"
 
@@ -454,15 +456,27 @@ def _owners_without(
     reachable primary, because that shard may just have given slots to `gone`.
     """
     others = [shard.id for shard in launcher.topology.shards if shard.id != gone]
-    for other in others:
+    of_primaries = [_settled_ownership(launcher, admin, other, gone) for other in others]
+    owners = read_owners(launcher, admin, asked)
+    for ownership in of_primaries:  # only stale nodes may have answered the last request
+        owners.learn_slots(ownership)
+    owned = SLOT_COUNT - sum(last - first + 1 for other in others for first, last in owners.slots_of(other))
+    if owned:
+        raise ConfigError(f"shard {gone} owns {owned:,} slots: `azimuth slots rebalance --without` it first")
+    return owners
+
+
+def _settled_ownership(launcher: Launcher, admin: AdminClient, other: ShardId, gone: ShardId) -> Ownership:
+    """Return the owners of slots as the primary of `other` knows them, once it has learned the end of its
+    last move from `gone`. No other shard could report that later. Raises ConfigError."""
+    waiter = Waiter(MOVE_END_S * slowness(), error=ConfigError, advice=f"try again while shard {gone} serves")
+    while True:
         primary = find_primary(admin, launcher, other)
         answer = None if primary is None else admin.slots([primary]).get(primary)
         if answer is None:
             raise ConfigError(f"shard {other} has no primary to say whether it gave slots to shard {gone}")
         if answer.moving:
             raise ConfigError(f"slots of shard {other} are moving to another: wait until they have arrived")
-    owners = read_owners(launcher, admin, asked)
-    owned = SLOT_COUNT - sum(last - first + 1 for other in others for first, last in owners.slots_of(other))
-    if owned:
-        raise ConfigError(f"shard {gone} owns {owned:,} slots: `azimuth slots rebalance --without` it first")
-    return owners
+        if answer.incoming_from != gone:
+            return decode_ownership(answer.ownership)
+        waiter.sleep_or_raise(f"shard {gone} to end its move of slots", f"shard {other} still expects slots")

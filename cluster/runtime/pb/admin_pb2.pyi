@@ -315,20 +315,22 @@ class SlotsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class SlotsReply(_message.Message):
-    __slots__ = ("ownership", "moving", "left", "over", "trouble", "refused")
+    __slots__ = ("ownership", "moving", "left", "over", "trouble", "refused", "incoming_from")
     OWNERSHIP_FIELD_NUMBER: _ClassVar[int]
     MOVING_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
     OVER_FIELD_NUMBER: _ClassVar[int]
     TROUBLE_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
+    INCOMING_FROM_FIELD_NUMBER: _ClassVar[int]
     ownership: bytes
     moving: int
     left: int
     over: int
     trouble: str
     refused: bool
-    def __init__(self, ownership: _Optional[bytes] = ..., moving: _Optional[int] = ..., left: _Optional[int] = ..., over: _Optional[int] = ..., trouble: _Optional[str] = ..., refused: _Optional[bool] = ...) -> None: ...
+    incoming_from: str
+    def __init__(self, ownership: _Optional[bytes] = ..., moving: _Optional[int] = ..., left: _Optional[int] = ..., over: _Optional[int] = ..., trouble: _Optional[str] = ..., refused: _Optional[bool] = ..., incoming_from: _Optional[str] = ...) -> None: ...
 
 class IntroduceRequest(_message.Message):
     __slots__ = ("shard", "version", "members")

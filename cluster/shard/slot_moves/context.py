@@ -12,7 +12,7 @@ from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
     SlotRecord,
 )
-from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
 from azimuth.cluster.shard.slot_moves.messages import (
     SlotMessage,
     SlotUpdate,
@@ -171,4 +171,8 @@ class SlotLedger:
         """Return the slot ranges that this shard owns according to its own log, formatted for a manifest."""
         logged = ShardMap(self.shard_map.topology)
         logged.learn_slots(self.record.ownership)
-        return [f"{first}-{last}" for first, last in logged.slots_of(self.own)]
+        ranges: Sequence[tuple[int, int]] = logged.slots_of(self.own)
+        # The first shard's configuration also lists the slots of removed shards.
+        if foreign := {slot for slot in self.host.orphans if self.record.ownership.since(slot) is None}:
+            ranges = ranges_of({slot for first, last in ranges for slot in range(first, last + 1)} - foreign)
+        return [f"{first}-{last}" for first, last in ranges]

@@ -64,6 +64,12 @@ class Import:
         self._saw_offer = False  # this primary accepted the offer, so it has seen every piece
 
     @property
+    def source(self) -> str:
+        """The shard that has yet to report the end of its move to this one, or "" if there is none."""
+        incoming = self._ledger.record.incoming
+        return "" if incoming is None else incoming.move.source
+
+    @property
     def blocks_writes_to_any_key(self) -> bool:
         """Whether an incoming slot migration blocks commands that can change any key, such as FLUSHALL. They
         are blocked while the engine may hold migrated keys whose ownership is still undecided."""

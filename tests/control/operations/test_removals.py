@@ -1,0 +1,144 @@
+"""Removing a shard or a replica deletes only nodes that are no longer needed. The nodes run in memory."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import pytest
+
+from azimuth.cluster.control import waiting
+from azimuth.cluster.control.operations import replicas, shards
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.shard.slot_moves import manager, source
+from azimuth.cluster.types import SLOT_COUNT
+from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, with_shards
+from tests.support.node_world import World
+
+pytestmark = pytest.mark.nightly
+
+
+class WorldAdmin:
+    """An admin client that reads the nodes of a world. The `late` ones miss requests to several nodes."""
+
+    def __init__(self, world):
+        self.world, self.late = world, set()
+
+    def running(self, names):
+        return {name: self.world.members[name].node for name in names if self.world.members[name].alive}
+
+    def statuses(self, names):
+        return {
+            name: SimpleNamespace(
+                node=name,
+                cluster_id=node.topology.cluster_id,
+                is_primary=node.is_primary,
+                is_leader=node.raft.is_leader,
+                term=node.raft.term,
+                confirmed=node.raft.lease_valid(self.world.now),
+                serving=node.replica.serving.value,
+                version="1",
+                archive_enabled=False,
+                slots=node.shard_map.slots_of(node.shard.id),
+                voters=sorted(node.raft.membership.voters),
+            )
+            for name, node in self.running(names).items()
+        }
+
+    def slots(self, names):
+        return {
+            name: SimpleNamespace(
+                ownership=node.shard_map.ownership.encode(),
+                moving=node.moves.export is not None,
+                incoming_from=node.moves.incoming.source,
+            )
+            for name, node in self.running(names).items()
+            if len(names) == 1 or name not in self.late
+        }
+
+    def change_members(self, name, comes, goes, *, can_serve):
+        waits_for = self.world.members[name].node.change_members(comes, goes, can_serve=can_serve)
+        return SimpleNamespace(accepted=True, reason="", waits_for=waits_for)
+
+
+def control(world, monkeypatch):
+    """Return a launcher and an admin client for `world`, which runs while a command waits."""
+    admin, launcher = WorldAdmin(world), MagicMock(topology=world.topology)
+    launcher.config.plain = False
+    launcher.admin, launcher.locked = lambda: nullcontext(admin), lambda *_: nullcontext()
+    launcher.node_ids = lambda: list(world.members)
+    launcher.supervised = launcher.answering_elsewhere = lambda *_: []
+    launcher.stop = launcher.kill = lambda names: [world.crash(name) for name in names]
+
+    def introduce(admin, others, record, on_progress):
+        for node in admin.running(world.members).values():
+            node.on_members_record(record)
+
+    monkeypatch.setattr(shards, "introduce", introduce)
+    monkeypatch.setattr(waiting.Waiter, "sleep_or_raise", lambda *_, **__: world.run(SECOND // 10))
+    monkeypatch.setattr(manager, "SLOTS_MAX", SLOT_COUNT)
+    return launcher, admin
+
+
+def give_all(world, shard, to):
+    node = world.primary(shard).node
+    ranges = node.shard_map.slots_of(shard)
+    return node.moves.start([slot for first, last in ranges for slot in range(first, last + 1)], to)
+
+
+def test_shard_that_has_just_received_a_slot_stays_although_a_stale_node_reports_none(monkeypatch):
+    world = with_shards()
+    launcher, admin = control(world, monkeypatch)
+    give_all(world, SECOND_SHARD, FIRST)
+    world.run(SECOND)
+    stale = next(name for name in world.members if name.startswith(FIRST) and name != world.primary().id)
+    world.isolate(stale)
+    stop = launcher.stop
+
+    def move_and_stop(names):
+        move(world, key_of(world, FIRST), FIRST, SECOND_SHARD)
+        admin.late = set(world.members) - {stale}
+        return stop(names)
+
+    launcher.stop = move_and_stop
+    with pytest.raises(ConfigError, match="owns 1 slots"):
+        shards.remove_shard(launcher, SECOND_SHARD, print)
+    launcher.delete_node.assert_not_called()
+
+
+def test_shard_is_removed_only_after_it_has_reported_the_end_of_its_last_move(monkeypatch):
+    world = with_shards()
+    launcher, _ = control(world, monkeypatch)
+    old, export = world.primary(SECOND_SHARD), give_all(world, SECOND_SHARD, FIRST)
+    world.run_until(lambda: export.phase is source.Phase.TELL)
+    world.crash(old.id)
+    world.run(SECOND // 2)
+    moves = world.primary(FIRST).node.moves
+    assert moves.record.incoming is not None
+    shards.remove_shard(launcher, SECOND_SHARD, print)
+    assert moves.record.incoming is None
+
+
+def test_first_shard_does_not_claim_the_slots_that_a_removed_shard_has_given_to_another(monkeypatch):
+    world = with_shards(3)
+    launcher, _ = control(world, monkeypatch)
+    give_all(world, THIRD, SECOND_SHARD)
+    world.run(SECOND)
+    remaining = [world.primary(shard).node.moves for shard in (FIRST, SECOND_SHARD)]
+    before = [moves.owned() for moves in remaining]
+    shards.remove_shard(launcher, THIRD, print)
+    world.run(SECOND)
+    assert [moves.owned() for moves in remaining] == before
+
+
+def test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit(monkeypatch):
+    world = World(seed=3, replicas=3)
+    primary, were_committed = world.primary(), []
+    world.run(SECOND)
+    launcher, _ = control(world, monkeypatch)
+    raft, plan = primary.node.raft, replicas.plan_change(launcher, FIRST, -1, None)
+    launcher.delete_node = lambda name: were_committed.append(
+        raft.membership_index <= raft.commit_index and not raft.membership.outgoing
+    )
+    primary.node.change_members([], [node.id for node in plan.goes])
+    replicas.plan_change(launcher, FIRST, -1, None)
+    assert were_committed == [True, True]
