@@ -10,6 +10,7 @@ runs that agree on it have drawn equally many numbers.
 """
 
 import random
+import sys
 import zlib
 from array import array
 from collections.abc import Callable
@@ -36,6 +37,11 @@ class World:
     def after(self, delay_us: int, callback: Callback) -> None:
         self._sequence += 1
         heappush(self._queue, (self.now + delay_us, self._sequence, callback))
+
+    def before_due(self, callback: Callback) -> None:
+        """Schedule `callback` now, ahead of the events of `at` and `after` that are due now too."""
+        self._sequence += 1
+        heappush(self._queue, (self.now, self._sequence - sys.maxsize, callback))
 
     def run_until(self, end: int, stop: Callable[[], bool] | None = None) -> bool:
         """Run the scheduled events up to the simulation time `end`, in microseconds.

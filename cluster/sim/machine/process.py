@@ -343,8 +343,8 @@ class SimProcess:
         if self.paused:
             self.paused = False
             held, self._held = self._held, []
-            for callback in held:
-                self.world.after(0, partial(self.guarded, callback))
+            for callback in held:  # data that arrive at this moment must not overtake earlier data
+                self.world.before_due(partial(self.guarded, callback))
 
     # -- running callbacks -----------------------------------------------------------------------------
 
