@@ -1,8 +1,8 @@
 """The event queue and virtual clock that order everything in a simulated run.
 
 Time is *true* time in integer microseconds; `clock.py` has the nodes' own clocks. Events of the same instant
-run in the order in which they were scheduled. Nothing may depend on threads, real clocks, set order or
-`id()`.
+run in the order in which they were scheduled, except for those of `before_due`. Nothing may depend on
+threads, real clocks, set order or `id()`.
 
 Two runs of one seed are identical. `trace_hash` verifies that with a checksum over the time of every event
 and all noted values. `unseed` is one more random number drawn at the end (an idea from FoundationDB): two
