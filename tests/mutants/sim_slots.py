@@ -63,8 +63,8 @@ MUTANTS = (
     Mutant(
         why="what a move that was given up has left behind is not deleted",
         file="cluster/shard/slot_moves/manager.py",
-        old="            found = [key for key in keys if key_slot(key) in slots]",
-        new="            found = [key for key in keys if key_slot(key) not in range(16384)]",
+        old="(key for key in keys if key_slot(key) in slots)",
+        new="[]",
         test=regression(37),
     ),
     Mutant(
