@@ -147,7 +147,7 @@ def test_every_command_in_the_chart_is_valid(everything) -> None:
 
 @needs_helm
 def test_manual_shows_the_sidecar_that_the_chart_prints() -> None:
-    image = {"repository": "example.com/azimuth", "tag": "0.6.0"}
+    image = {"repository": "example.com/azimuth", "tag": "0.7.0"}
     printed = printed_sidecar(image=image, sidecar={"readFrom": "zone"})
     assert f"```yaml\n{printed}```" in (ROOT / "docs" / "reference" / "router.md").read_text()
 

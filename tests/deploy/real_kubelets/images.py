@@ -15,7 +15,7 @@ from tests.deploy.kubernetes.tools import ROOT, program
 from tests.support.releases import COMMITS
 
 REPOSITORY = "localhost/azimuth"
-CURRENT, PREVIOUS = "current", "0.5.0"  # the tags of this checkout and of the release before it
+CURRENT, PREVIOUS = "current", "0.6.0"  # the tags of this checkout and of the release before it
 PAUSE_IMAGE = "localhost/pause:1"
 DEBIAN = "bookworm"  # has Python 3.11, as does the Containerfile's base image
 AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
