@@ -42,6 +42,7 @@ class Feature(StrEnum):
     OPENING = "opening"  # front/engine/opening.py
     ZONE_READS = "zone-reads"  # front/commands/replica_read.py
     ENVELOPES = "envelopes"  # shard/envelope.py
+    OPERATIONS = "operations"  # the records of storage format 5, which guard operator commands
 
 
 ALL_FEATURES: Final = frozenset(Feature)
