@@ -40,6 +40,10 @@ def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType
     if migration := overview.get("replication"):
         refusal = "" if migration["state"] in ("none", *ENDED) else "writes are refused; "
         lines.append(Text(refusal + summary(migration), style="yellow"))
+    for operation in overview.get("unfinished", ()):
+        undo = f"\n  to cancel: {operation['undo']}" if operation["undo"] else ""
+        text = f"unfinished: {operation['description']}\n  to finish: {operation['finish']}{undo}"
+        lines.append(Text(text, style="yellow"))
     return Group(verdict, *lines, table)
 
 

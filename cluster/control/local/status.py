@@ -3,6 +3,7 @@
 The result has the form of `azimuth status --json`:
 
     {"name", "cluster_id", "verdict": "ok" | "degraded" | "down", "reason", "stopped", "isolated": [az],
+     "unfinished": [{"shard", "description", "finish": command, "undo": command or null}],
      "shards": [
         {"id", "slots": ["0-5460"], "term", "primary": node id or null, "problem": text or null, "nodes": [
             {"id", "az", "address", "alive", "state", "role", "term", "leader", "commit_offset",
@@ -12,6 +13,7 @@ The result has the form of `azimuth status --json`:
             "installing", "path", "problems", "blocked", "modules", "modules_not_loaded"}]}]}
 
 * `stopped`: whether `azimuth down` has stopped the cluster. The verdict is then `down`, and nodes are `dead`.
+* `unfinished`: the operations that are running or were interrupted. They do not change the verdict.
 * `version`: the node's release of Azimuth, or null if the node does not report it.
 * `alive`: whether the process exists. Either the launcher started it, or it answers at its address as this
   node of this cluster. In the second case a supervisor started it, and `pid` is null.
@@ -38,7 +40,7 @@ A cluster with regions has further fields, which region_status.py describes.
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, SlotRange, Topology
@@ -52,6 +54,7 @@ from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.migration.report import migration_for_status
 from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
+from azimuth.cluster.control.unfinished import Unfinished
 from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
 from azimuth.cluster.runtime.delayed_start import describe_delay
 from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus, ServingState
@@ -133,6 +136,7 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         "isolated": isolated,
         "half_restored": bool(launcher.half_restored),
         "plain": launcher.config.plain,
+        "unfinished": [asdict(operation) for operation in unfinished_operations(launcher, seen)],
         "shards": shards,
     }
     if migration:
@@ -146,6 +150,12 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         if node["role"] in SERVING_ROLES and not node["recovering"] and node["az"] not in isolated
     }
     return with_regions(overview, topology, working, launcher.config.raft.round_trip_ms)
+
+
+def unfinished_operations(launcher: Launcher, seen: PolledStatus) -> list[Unfinished]:
+    """Return the operations that have begun and not ended, ordered by shard."""
+    found: list[Unfinished] = []
+    return sorted(found, key=lambda operation: operation.shard)
 
 
 def _was_stopped(launcher: Launcher, shards: Sequence[Mapping[str, Any]]) -> bool:
