@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
+from azimuth.cluster.raft.config import LeaseTiming
 from azimuth.cluster.types import NodeId
 
 
@@ -54,6 +55,7 @@ class Handshake:
 
     features: tuple[str, ...] = ()
     node_token: bytes = field(default=b"", repr=False)
+    timing: LeaseTiming | None = None  # None before 0.7.0; the receiver then assumes its own
 
 
 class PeerFeatures:

@@ -6,9 +6,13 @@ clock (6.4.1). So the lease must be shorter than that timeout by more than two c
 time. `DRIFT_PERCENT_MAX` is this margin: real quartz differs by 0.02 %, so a fifth allows for a bad
 hypervisor. The other constraints affect only liveness. For links with long round trips,
 `RaftConfig.for_round_trip` derives the heartbeat, lease and election timeouts.
+
+Members may have different settings. A leader then uses the shortest lease of all members (`LeaseTiming`), and
+the caller delays a restart with a shorter election timeout (cluster/runtime/storage/timeout_marker.py).
 """
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.strict_toml import Table
@@ -18,6 +22,13 @@ ROUND_TRIP_MS_MAX = 400  # enough for any two places on earth; the fixed timeout
 FAILOVER_ROUND_TRIPS = 20  # added to the time for which a command waits for a primary: two elections
 _PIPELINED_FROM_MS = 12  # on shorter round trips, waiting for a commit costs less than further syncs
 _ENTRIES_PER_ROUND_TRIP = 6  # below the limit of 8 entries in flight, which leaves time for the syncs
+
+
+class LeaseTiming(NamedTuple):
+    """The longest lease and heartbeat interval that a member's election timeout allows its leader to use."""
+
+    lease_ms: int
+    heartbeat_ms: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +60,7 @@ class RaftConfig:
         A lease is renewed one heartbeat interval plus one round trip after it began, so three round trips
         leave more than one for jitter. An election needs two round trips, and gets at least four.
 
-        Nodes of different versions must derive the same lease and election timeout, or reads could be stale.
+        The formula must not change, because releases before 0.7.0 assume that all members derive the same.
         """
         if not 0 <= round_trip_ms <= ROUND_TRIP_MS_MAX:
             raise ConfigError(f"raft: round_trip_ms must be between 0 and {ROUND_TRIP_MS_MAX}")
@@ -61,6 +72,10 @@ class RaftConfig:
             lease_ms=near.lease_ms + 3 * round_trip_ms,
             round_trip_ms=round_trip_ms,
         )
+
+    @property
+    def lease_timing(self) -> LeaseTiming:
+        return LeaseTiming(self.lease_ms, self.heartbeat_ms)
 
     @property
     def round_trip_us(self) -> int:

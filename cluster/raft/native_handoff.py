@@ -90,7 +90,8 @@ def hand_off(
     if not is_quiescent:
         return None
     leader_contact_us = node.clock.sticky_until_us - node.clock.stickiness_us
-    heartbeat_us = node.config.heartbeat_ms * 1000
+    timing = node.config.lease_timing if node._leadership is None else node._leadership.timing
+    heartbeat_us = timing.heartbeat_ms * 1000
     if node.role is Role.LEADER:
         peers = _followers(node, present)
     elif node.clock.now_us - leader_contact_us > 2 * heartbeat_us:
@@ -109,7 +110,7 @@ def hand_off(
         round=0 if node._leadership is None else node._leadership.lease.round,
         leader_contact_us=leader_contact_us,
         heartbeat_us=heartbeat_us,
-        lease_us=node.config.lease_ms * 1000,
+        lease_us=timing.lease_ms * 1000,
         entry_interval_us=node.config.entry_interval_us,
         peers=peers,
     )

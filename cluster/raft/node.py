@@ -31,7 +31,7 @@ from typing import assert_never
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft import invariants
 from azimuth.cluster.raft.bootstrap import Bootstrap, ShardHistory
-from azimuth.cluster.raft.config import RaftConfig
+from azimuth.cluster.raft.config import LeaseTiming, RaftConfig
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 from azimuth.cluster.raft.elections import Elections
 from azimuth.cluster.raft.leader.leadership import Leadership
@@ -371,6 +371,14 @@ class RaftNode(RaftState):
         """
         if self.recovery is not None:
             self.recovery.learn(membership, index)
+
+    def set_peer_timing(self, peer: NodeId, timing: LeaseTiming, now_us: int) -> None:
+        """Record the timing of the process that now runs `peer`. Call this before passing its messages to
+        `step`, or its responses could extend a lease beyond its election timeout."""
+        self.peer_timings[peer] = timing
+        if self._leadership is not None and self._leadership.timing != self.shortest_timing():
+            self.clock.advance_to(now_us)
+            self._require_leadership().update_timing()
 
     def has_caught_up(self, peer: NodeId) -> bool:
         """Return whether this member is the leader, and `peer` is responsive and has been sent every entry

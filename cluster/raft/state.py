@@ -5,7 +5,7 @@
 
 import random
 
-from azimuth.cluster.raft.config import RaftConfig
+from azimuth.cluster.raft.config import LeaseTiming, RaftConfig
 from azimuth.cluster.raft.election_clock import ElectionClock
 from azimuth.cluster.raft.log import RaftLog
 from azimuth.cluster.raft.membership import MembershipLog, decode_membership
@@ -33,6 +33,7 @@ class RaftState:
     ) -> None:
         self.node_id = node_id
         self.config = config
+        self.peer_timings: dict[NodeId, LeaseTiming] = {}  # as announced by the peers' current processes
         self.events = events
         self.log = RaftLog(storage, config.cache_bytes_max, applied)
         self.memberships = memberships
@@ -84,6 +85,12 @@ class RaftState:
         """Whether this member is recovering from disk loss, and so neither votes nor campaigns
         (recovery.py)."""
         return self.recovery is not None
+
+    def shortest_timing(self) -> LeaseTiming:
+        """Return the shortest lease and the shortest heartbeat interval among the members."""
+        own = self.config.lease_timing
+        timings = [own, *(self.peer_timings.get(peer, own) for peer in self.peers)]
+        return LeaseTiming(min(it.lease_ms for it in timings), min(it.heartbeat_ms for it in timings))
 
     def may_vote_for(self, candidate: NodeId) -> bool:
         return self.recovery is None or self.recovery.may_vote_for(candidate)

@@ -97,11 +97,12 @@ from azimuth.cluster.runtime.settings.files import SettingsFiles
 from azimuth.cluster.runtime.settings.live import LiveSettings
 from azimuth.cluster.runtime.shutdown import leave
 from azimuth.cluster.runtime.startup import listen_address, retry_while_unavailable
-from azimuth.cluster.runtime.storage.data_directory import OpenedDataDirectory, open_data
+from azimuth.cluster.runtime.storage.data_directory import OpenedDataDirectory, RealDataFiles, open_data
 from azimuth.cluster.runtime.storage.layout_file import LayoutFile
 from azimuth.cluster.runtime.storage.shard_history import HistoryFiles
 from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
 from azimuth.cluster.runtime.storage.snapshot_io import ProcessSnapshots
+from azimuth.cluster.runtime.storage.timeout_marker import wait_for_earlier_leases
 from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.system.process_setup import (
     BOOTTIME,
@@ -296,6 +297,8 @@ class NodeProcess:
             installed=opened.found.install,
             recovering=opened.recovering,
         )
+        timeout_ms = self.config.raft.election_timeout_min_ms
+        await wait_for_earlier_leases(RealDataFiles(self.data), timeout_ms, self.stopped, self.log)
         self._make_node(opened)
         self.layout = LayoutFile(self.data, self.config.topology, self.spec, self.log, in_thread)
         self.node.restore_members(self.layout.load())

@@ -135,8 +135,8 @@ MUTANTS = (
     Mutant(
         why="the lease is longer than the promises it rests on",
         file="cluster/raft/leader/leadership.py",
-        old="        lease_us = node.config.lease_ms * 1000",
-        new="        lease_us = node.config.lease_ms * 2000",
+        old="        lease_us = self.timing.lease_ms * 1000",
+        new="        lease_us = self.timing.lease_ms * 2000",
         test=regression(21),
     ),
     Mutant(

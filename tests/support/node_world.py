@@ -141,6 +141,7 @@ class Member:
     paused: bool = False
     generation: int = 0
     features: frozenset[Feature] = ALL_FEATURES  # from its next start on
+    raft_config: RaftConfig = field(default_factory=RaftConfig)  # likewise
     handshake: Handshake = field(init=False)
     greeted: dict[NodeId, Handshake] = field(init=False)
     held: list[Callable[[], None]] = field(default_factory=list)
@@ -367,7 +368,7 @@ class World:
             node_id=member.id,
             topology=self.topology,
             settings=NodeSettings(
-                raft=RaftConfig(),
+                raft=member.raft_config,
                 use_lease=self.use_lease,
                 primaries_return_after_us=self.primaries_return_after_us,
                 node_token=f"token of {member.id}, run {member.generation}".encode(),

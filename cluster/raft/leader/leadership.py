@@ -44,7 +44,8 @@ class Leadership:
         self._log = node.log
         self._clock = node.clock
         self._events = node.events
-        lease_us = node.config.lease_ms * 1000
+        self.timing = node.shortest_timing()
+        lease_us = self.timing.lease_ms * 1000
         self.lease = LeaderLease(node.node_id, node.peers, node.quorum, lease_us, node.round)
         self.progress: dict[NodeId, Progress] = {peer: self._new_progress() for peer in node.peers}
         self.transfer: _Transfer | None = None
@@ -63,6 +64,11 @@ class Leadership:
 
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────
 
+    def update_timing(self) -> None:
+        """Adapt the lease and the heartbeat interval to a change of the members or of their timeouts."""
+        self.timing = self._node.shortest_timing()
+        self.lease.set_duration(self.timing.lease_ms * 1000, self._clock.now_us)
+
     def quiesce_us(self) -> int:
         """Return how many microseconds the leader may skip ticks: the time until the next heartbeat is due,
         or 0 if work is pending."""
@@ -75,7 +81,7 @@ class Leadership:
             if progress.sent_commit < self._log.commit_index or progress.sent_at_us is None:
                 return 0
             sent_us = min(sent_us, progress.sent_at_us)
-        return max(0, sent_us + self._node.config.heartbeat_ms * 1000 - self._clock.now_us)
+        return max(0, sent_us + self.timing.heartbeat_ms * 1000 - self._clock.now_us)
 
     def tick(self) -> bool:
         """Schedule due heartbeats and check timeouts. Return False if the leader must step down, because it
@@ -91,7 +97,7 @@ class Leadership:
         if self._is_stalled_by_disk():
             self._events.warning("durable_quorum_lost", term=node.term, stable_index=self._log.stable_index)
             return False
-        heartbeat_us = node.config.heartbeat_ms * 1000
+        heartbeat_us = self.timing.heartbeat_ms * 1000
         commit_index, transfer = self._log.commit_index, self.transfer
         for peer in node.peers:
             progress = self.progress[peer]
@@ -192,6 +198,7 @@ class Leadership:
         node.memberships.append(index, membership)
         node.apply_newest_membership()
         self.lease.change_quorum(node.peers, node.quorum)
+        self.update_timing()
         self.progress = {peer: known[peer] if peer in known else self._new_progress() for peer in node.peers}
         return index
 

@@ -33,8 +33,8 @@ class LeaderLease:
     identified by an increasing sequence number. `round` is the last number assigned.
     """
 
-    __slots__ = ("_first_round", "_lease_us", "_quorum", "_round_of", "_sent", "_sent_at_of", "quorum_round",
-                 "quorum_sent_at_us", "round", "void")  # fmt: skip
+    __slots__ = ("_first_round", "_lease_us", "_lengthened_at_us", "_quorum", "_round_of", "_sent",
+                 "_sent_at_of", "quorum_round", "quorum_sent_at_us", "round", "void")  # fmt: skip
 
     def __init__(
         self, node_id: NodeId, peers: tuple[NodeId, ...], quorum: Quorum, lease_us: int, round_: int
@@ -43,6 +43,7 @@ class LeaderLease:
         self.void = False
         self._first_round = round_ + 1
         self._lease_us = lease_us
+        self._lengthened_at_us = _NEVER
         self._quorum = quorum
         self._sent: dict[NodeId, deque[tuple[int, int]]] = {
             peer: deque(maxlen=_UNANSWERED_MAX) for peer in peers
@@ -65,6 +66,13 @@ class LeaderLease:
                 self._round_of[peer], self._sent_at_of[peer] = 0, _NEVER
         self.quorum_round = quorum.value(self._round_of)
         self.quorum_sent_at_us = quorum.value(self._sent_at_of)
+
+    def set_duration(self, lease_us: int, now_us: int) -> None:
+        """Change the duration of the lease. A longer lease needs answers to messages sent after `now_us`,
+        because earlier answers may be from a member with a shorter election timeout."""
+        if lease_us > self._lease_us:
+            self._lengthened_at_us = now_us
+        self._lease_us = lease_us
 
     def draw(self, peer: NodeId, now_us: int) -> int:
         """Allocate and return the sequence number for the next AppendEntries to `peer`.
@@ -115,4 +123,6 @@ class LeaderLease:
 
     @property
     def until_us(self) -> int:
+        if self.quorum_sent_at_us <= self._lengthened_at_us:
+            return _NEVER
         return _NEVER if self.void else self.quorum_sent_at_us + self._lease_us

@@ -118,6 +118,8 @@ class Hello:
     announce_port: int = 0
     node_token: bytes = field(default=b"", repr=False)  # see front/engine/node_tokens.py
     features: tuple[str, ...] = ()  # see node/features.py
+    lease_ms: int = 0  # see `LeaseTiming`; 0 if the sender does not announce it
+    heartbeat_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -492,6 +494,8 @@ def _hello(hello: pb.Hello) -> Hello:
         hello.announce_port,
         hello.node_token,
         tuple(_name(feature, "feature") for feature in hello.features),
+        lease_ms=hello.lease_ms,
+        heartbeat_ms=hello.heartbeat_ms,
     )
 
 

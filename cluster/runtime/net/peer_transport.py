@@ -41,6 +41,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.engine.client_errors import ClientErrors
 from azimuth.cluster.front.engine.native_log import HandedOffLink
 from azimuth.cluster.node.features import Handshake
+from azimuth.cluster.raft.config import LeaseTiming
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.codec import (
     PROTOCOL_VERSION,
@@ -573,6 +574,7 @@ class PeerTransport:
 
     def _hello(self, peer: NodeId, session: int) -> bytes:
         own = Handshake() if self.handshake_owner is None else self.handshake_owner.handshake
+        lease_ms, heartbeat_ms = own.timing or (0, 0)
         hello = Hello(
             PROTOCOL_VERSION,
             self._cluster_id,
@@ -583,6 +585,8 @@ class PeerTransport:
             *self.announced,
             node_token=own.node_token,
             features=own.features,
+            lease_ms=lease_ms,
+            heartbeat_ms=heartbeat_ms,
         )
         return encode_hello(hello)
 
@@ -615,7 +619,8 @@ class PeerTransport:
         to that peer is closed first."""
         peer = hello.from_node
         if self.handshake_owner is not None:
-            self.handshake_owner.on_handshake(peer, Handshake(hello.features, hello.node_token))
+            timing = LeaseTiming(hello.lease_ms, hello.heartbeat_ms) if hello.lease_ms else None
+            self.handshake_owner.on_handshake(peer, Handshake(hello.features, hello.node_token, timing))
         self.on_announced.notify(peer, hello.announce_host, hello.announce_port)
         link = Link(peer, hello.session, wire, self._on_frame_sent, self._queue_bytes_max)
         older = self._links.get(peer)

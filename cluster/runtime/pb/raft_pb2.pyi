@@ -423,7 +423,7 @@ class SlotUpdate(_message.Message):
     def __init__(self, ownership: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token", "features")
+    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token", "features", "lease_ms", "heartbeat_ms")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     FROM_NODE_FIELD_NUMBER: _ClassVar[int]
@@ -434,6 +434,8 @@ class Hello(_message.Message):
     ANNOUNCE_PORT_FIELD_NUMBER: _ClassVar[int]
     NODE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     FEATURES_FIELD_NUMBER: _ClassVar[int]
+    LEASE_MS_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_MS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     from_node: str
@@ -444,7 +446,9 @@ class Hello(_message.Message):
     announce_port: int
     node_token: bytes
     features: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ..., features: _Optional[_Iterable[str]] = ...) -> None: ...
+    lease_ms: int
+    heartbeat_ms: int
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ..., features: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("hello", "session", "sequence", "messages")

@@ -116,3 +116,9 @@ def _scaled(fault: PlannedFault, factor: float, skipped_us: int) -> PlannedFault
     return replace(
         fault, at_us=int(fault.at_us * factor) - skipped_us, duration_us=int(fault.duration_us * factor)
     )
+
+
+def add_uneven_timeouts(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with members whose timeouts differ, unless some run a release that does not announce
+    its timeouts."""
+    return replace(config, uneven_timeouts=not config.old_release_percent)

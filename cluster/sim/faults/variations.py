@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from azimuth.cluster.sim.faults import further_faults, inputs, prologues, routers, zone_reads
+from azimuth.cluster.sim.faults import further_faults, inputs, prologues, routers, timeouts, zone_reads
 from azimuth.cluster.sim.kernel.config import SimConfig
 
 RARE_FACTOR: Final = 0.2
@@ -47,6 +47,7 @@ VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("client lists", 0.5, routers.add_client_lists),
     Variation("state changes", 0.6, routers.add_state_changes),
     Variation("zone reads", 0.5, zone_reads.add_zone_reads),  # it removes some of the earlier faults
+    Variation("uneven timeouts", 0.1, timeouts.add_uneven_timeouts),
 )
 # These are late, because they delay all earlier faults.
 LATE_VARIATIONS: Final[tuple[Variation, ...]] = (

@@ -115,6 +115,7 @@ class SimConfig:
     relays_broadcasts: bool = True  # for even seeds, some PUBLISH commands avoid the router's first shard
     forwarder_checks: tuple[CheckName, ...] = ()  # clients of sim/forwarder_checks/
     old_release_percent: float = 0.0  # share of node starts with only the features of release 0.3.0
+    uneven_timeouts: bool = False  # the first node of each shard has a longer lease and election timeout
     command_bytes_max: int = 0  # the limit for one command; 0: the product's default
     # Network, disks and clocks
     split_percent: float = 0.0  # share of requests that arrive in pieces, and of socket calls cut short
@@ -237,6 +238,7 @@ class SimConfig:
             "segment_bytes": self.segment_bytes,
             "snapshot_bytes": self.snapshot_bytes,
             **({"archive": True} if self.archive else {}),
+            **({"uneven_timeouts": True} if self.uneven_timeouts else {}),
             **({"old_release_percent": self.old_release_percent} if self.old_release_percent else {}),
             **({"reference_load": asdict(self.reference_load)} if self.reference_load else {}),
             **({"limits": {limit.name: limit.value for limit in self.limits}} if self.limits else {}),

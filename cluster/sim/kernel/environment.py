@@ -83,8 +83,14 @@ class Environment:
 
     def _make_raft_config(self, spec: NodeSpec) -> RaftConfig:
         preferred = spec.id == self.topology.shard(spec.shard).nodes[0].id
+        raft = self.config.raft
+        if preferred and self.config.uneven_timeouts:
+            # The maximum stays, because the deadlines of the liveness checks are derived from it.
+            longer_ms = (raft.election_timeout_min_ms + raft.election_timeout_max_ms) // 2
+            lease_ms = raft.lease_ms * longer_ms // raft.election_timeout_min_ms
+            raft = replace(raft, election_timeout_min_ms=longer_ms, lease_ms=lease_ms)
         return replace(
-            self.config.raft,
+            raft,
             preferred=preferred,
             yield_ms=0 if preferred else 300,
             reluctant=spec.journal_only,

@@ -17,6 +17,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.engine.client_errors import ClientErrors
 from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.node.features import Handshake
+from azimuth.cluster.raft.config import LeaseTiming
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, TimeoutNow
 from azimuth.cluster.runtime.net import peer_transport as module
 from azimuth.cluster.runtime.net.codec import Hello, decode_frame, encode_frame, encode_hello, encode_message
@@ -50,7 +51,9 @@ class Peer:
     def __init__(self, node_id: NodeId, ports: dict[NodeId, int], cluster_id: str = "c", errors=None) -> None:
         self.got: list[tuple[NodeId, PeerMessage]] = []
         self.batches = 0
-        self.handshake = Handshake((f"feature of {node_id}",), f"token of {node_id}".encode())
+        self.handshake = Handshake(
+            (f"feature of {node_id}",), f"token of {node_id}".encode(), LeaseTiming(110, 40)
+        )
         self.handshakes: dict[NodeId, Handshake] = {}
         self.log = RecordingLog()
         self.transport = PeerTransport(
@@ -209,7 +212,15 @@ async def test_frames_of_another_session_or_out_of_sequence_are_ignored_and_end_
             channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
             answer = decode_frame(await stream.read())
             assert answer.hello == Hello(
-                1, "c", B, A, 7, node_token=b"token of 0001-002", features=("feature of 0001-002",)
+                1,
+                "c",
+                B,
+                A,
+                7,
+                node_token=b"token of 0001-002",
+                features=("feature of 0001-002",),
+                lease_ms=110,
+                heartbeat_ms=40,
             )
             await stream.write(encode_frame(session, sequence, [encode_message(word(66))]))
             await until(lambda: b.transport.counters["frames_ignored"] == ignored)  # noqa: B023
