@@ -454,7 +454,7 @@ class Forwarder:
     def replace_unbound_links(self, can_bind: Callable[[NodeId], bool]) -> None:
         """Begin to replace the links that cannot settle writes, if their node `can_bind` new ones by now.
 
-        A primary binds none until it has heard from all members, as after a restart of the whole shard.
+        A primary binds none until all members are known to read completion records.
         """
         for session, links in self._links.items():
             for link in links:

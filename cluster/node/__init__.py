@@ -15,6 +15,7 @@
 | `gossip` | periodic exchange of leaders, health and record versions, and side messages |
 | `grace` | grace periods for large commands |
 | `legacy` | the encodings of releases without feature lists |
+| `member_features` | the durable record of the log formats that each member can read |
 | `native_handoff` | handing the log to the native path and reclaiming it |
 | `parameters` | engine settings, including CONFIG SET |
 | `psync` | PSYNC clients, such as outside replicas |

@@ -2,8 +2,9 @@
 
 Rules:
 1. A feature is usable with a peer if this node has it, and the peer's last handshake listed it.
-2. A peer has no features until its first handshake with this process. So an unreachable or newly added member
-   makes `all_have` false, and every user of a feature needs a way to work without it.
+2. A peer has no features until its first handshake with this process. Until then, `all_have` relies on the
+   record that member_features.py keeps for the formats of log entries. A member that has never announced a
+   feature makes `all_have` false, so every user of a feature needs a way to work without it.
 3. A lost connection changes nothing, so a failover switches no feature off. The next handshake replaces the
    list, also with a shorter one.
 4. A release that adds a format of log entries adds a feature too. Older nodes recognize its entries as newer,
@@ -12,7 +13,7 @@ Rules:
 Releases before 0.4.0 send no list. Their features are derived in legacy.py.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
@@ -62,6 +63,7 @@ class PeerFeatures:
     """The features that one node can use with each other node."""
 
     def __init__(self, node_id: NodeId, own: frozenset[Feature]) -> None:
+        self.is_recorded: Callable[[NodeId, str], bool] = lambda node, feature: False  # member_features.py
         self._own = own
         self._usable = {node_id: own}
         self._is_newer: dict[NodeId, bool] = {}
@@ -85,8 +87,12 @@ class PeerFeatures:
         return feature in self._usable.get(node, ())
 
     def all_have(self, nodes: Iterable[NodeId], feature: str) -> bool:
-        """Return whether `feature` is known to be usable with all of `nodes`, which may include this node."""
-        return all(self.has(node, feature) for node in nodes)
+        """Return whether `feature` is known to be usable with all of `nodes`, which may include this node.
+        For a node without a handshake, the record of an earlier one counts."""
+        return feature in self._own and all(
+            self.has(node, feature) if node in self._usable else self.is_recorded(node, feature)
+            for node in nodes
+        )
 
     def known_to_lack(self, nodes: Iterable[NodeId], feature: str) -> list[NodeId]:
         """Return those of `nodes` that have sent a handshake, and with which `feature` is not usable."""

@@ -8,7 +8,7 @@ from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
 from azimuth.cluster.raft.messages import Membership
 from azimuth.cluster.shard.envelope import Envelope, decode_envelope
 from azimuth.cluster.shard.routing.gossip import Gossip
-from tests.support.node_world import Member, World
+from tests.support.node_world import Member, World, operator_settings
 
 pytestmark = pytest.mark.nightly
 
@@ -119,7 +119,7 @@ def test_side_messages_cross_between_releases(primary_is_old: bool) -> None:
     world.converge()
 
     assert world.client(replica).call("CONFIG", "SET", "hz", "50") == b"OK"  # needs a confirmation
-    assert primary.node.cluster_settings.values == {"parameters.hz": "50"}
+    assert operator_settings(primary.node.cluster_settings.values) == {"parameters.hz": "50"}
     replica.node.script_cache.add(b"script", is_loaded=True)
     replica.node.clients.parameters.memory.report(500)
     world.run_until(lambda: len(primary.node.script_cache) == 1)

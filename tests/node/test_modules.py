@@ -9,7 +9,7 @@ from azimuth.cluster.shard import modules
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of, selecting, with_modules
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.stream import major_minor_in
-from tests.support.node_world import Member, World
+from tests.support.node_world import Member, World, operator_settings
 
 pytestmark = pytest.mark.nightly
 
@@ -95,7 +95,10 @@ def test_cluster_without_modules_records_nothing_about_them() -> None:
     primary = world.primary()
     world.client(primary).call("SET", "a", 1)
     world.run(SECOND)
-    assert primary.node.cluster_settings.record.changes == {} and primary.node.modules.for_gossip() == b""
+    assert (
+        operator_settings(primary.node.cluster_settings.values) == {}
+        and primary.node.modules.for_gossip() == b""
+    )
     assert primary.node.replica.batcher.major_minor == major_minor_of(primary.node.replica.engine_version)
 
 

@@ -10,7 +10,7 @@ from azimuth.cluster.node.settings import Proposal, SettingsConflict
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.gossip import Gossip, ParameterChange
-from tests.support.node_world import Member, World, text_code
+from tests.support.node_world import Member, World, operator_settings, text_code
 
 pytestmark = pytest.mark.nightly
 
@@ -40,7 +40,9 @@ def propose(leader: Member, changes: dict[str, str | None]) -> Proposal:
 
 def wait_for_values(world: World, values: dict[str, str]) -> None:
     alive = [member for member in world.members.values() if member.alive]
-    world.run_until(lambda: all(member.node.cluster_settings.values == values for member in alive))
+    world.run_until(
+        lambda: all(operator_settings(member.node.cluster_settings.values) == values for member in alive)
+    )
 
 
 def restart_all(world: World, shard: str = "") -> None:
@@ -101,7 +103,7 @@ def test_command_without_a_majority_takes_no_effect() -> None:
     world.heal()
     wait_for_values(world, {"b": "kept"})
     world.run(2 * SECOND)
-    assert not lost.is_committed and leader.node.cluster_settings.values == {"b": "kept"}
+    assert not lost.is_committed and operator_settings(leader.node.cluster_settings.values) == {"b": "kept"}
 
 
 def test_new_leader_accepts_commands_only_after_it_has_applied_the_earlier_ones() -> None:
@@ -111,7 +113,9 @@ def test_new_leader_accepts_commands_only_after_it_has_applied_the_earlier_ones(
     restart_all(world)
     nodes = [member.node.cluster_settings for member in world.members.values()]
     world.run_until(lambda: any(settings.accepts_changes for settings in nodes))
-    assert [settings.values for settings in nodes if settings.accepts_changes] == [{"a": "1"}]
+    assert [operator_settings(settings.values) for settings in nodes if settings.accepts_changes] == [
+        {"a": "1"}
+    ]
 
 
 def test_config_set_survives_a_restart_of_all_nodes() -> None:
@@ -154,7 +158,7 @@ def test_restarted_node_is_current_only_when_it_has_the_changes_that_it_missed()
     world.heal()
     settings.ask_peers()
     world.run_until(lambda: settings.is_current)
-    assert settings.values == {"a": "1"}
+    assert operator_settings(settings.values) == {"a": "1"}
 
 
 def test_settled_cluster_appends_nothing_more() -> None:
@@ -199,7 +203,7 @@ def test_gossip_that_is_not_understood_is_ignored() -> None:
     world, leader = started()
     for data in (b"\xc1", b"\x01", b"\x90", b"\x80", b"\x94\xc4\x00\xc2\xc2\xc4\x01\x02"):
         leader.node.on_peer_messages(max(world.members), [Gossip((), settings=data)])
-    assert leader.node.cluster_settings.values == {}
+    assert operator_settings(leader.node.cluster_settings.values) == {}
 
 
 def test_user_whose_new_rules_the_engine_rejects_loses_the_old_ones_and_is_reported() -> None:

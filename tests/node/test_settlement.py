@@ -375,6 +375,27 @@ def test_records_are_used_only_once_every_member_knows_them():
     assert client.call("INCR", "n") == 2 and EntryKind.RECORD in kinds_in_log(primary)
 
 
+@pytest.mark.parametrize("is_old", [False, True])
+def test_restarted_nodes_know_the_features_of_a_member_that_is_down(is_old):
+    world, primary, (follower, down) = started()
+    world.crash(down.id)
+    down.features = ALL_FEATURES - {Feature.OPERATIONS} if is_old else ALL_FEATURES
+    world.start(down.id)
+    world.run(SECOND)
+    for member in world.members:
+        world.crash(member)
+    world.start(primary.id)
+    world.start(follower.id)
+    if world.primary() is follower:
+        primary, follower = follower, primary
+    client = connected(world, follower)
+    assert primary.node.features.all_have(world.members, Feature.OPERATIONS) is not is_old
+    commit_without_reply(world, primary, client, ("INCR", "n"))
+    world.crash(primary.id)
+    world.start(primary.id)
+    assert await_replies(world, client, 1) == [1] and client.call("GET", "n") == b"1"
+
+
 def test_unsent_write_survives_the_loss_of_an_unbound_connection(monkeypatch):
     world, _, others = started()
     world.crash(others[1].id)

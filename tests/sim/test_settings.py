@@ -10,6 +10,7 @@ from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import SECOND, Stage
+from tests.support.node_world import operator_settings
 from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.nightly
@@ -79,7 +80,7 @@ class Administered(Simulation):
         return super()._settled() and len({settings_of(it).record.digest for it in self.running()}) == 1
 
 
-@pytest.mark.parametrize("seed", seeds(1, 80))
+@pytest.mark.parametrize("seed", seeds(1, range(1, 81)))
 def test_no_confirmed_change_is_lost_under_all_faults(seed: int) -> None:
     sim = Administered(seed)
     assert sim.run().violations == []
@@ -122,7 +123,7 @@ def test_settings_are_in_force_at_startup_after_compaction_and_a_power_cut(encry
             stage.isolate(machine)
             stage.start(machine)
             stage.until(lambda machine=machine: machine.node is not None, "the node starts")
-            assert settings_of(machine).values == {LIST: "kept"}
+            assert operator_settings(settings_of(machine).values) == {LIST: "kept"}
 
     assert stage.play(script) == []
 
@@ -145,7 +146,7 @@ def test_follower_has_the_settings_before_it_installs_a_snapshot(monkeypatch: py
         monkeypatch.setattr(ClusterSettings, "on_update", without_replies)
         stage.start(away)
         stage.until(lambda: away.node is not None and away.node.inner.installing, "an install", 20 * SECOND)
-        assert settings_of(away).values == {LIST: "missed"}
+        assert operator_settings(settings_of(away).values) == {LIST: "missed"}
 
     assert stage.play(script) == []
 

@@ -7,7 +7,7 @@ all randomness comes from one seed.
 
 import heapq
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -19,6 +19,7 @@ from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.node import Node, NodeSettings, legacy
 from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
+from azimuth.cluster.node.setting_names import FEATURES_PREFIX
 from azimuth.cluster.raft import MemoryStorage, RaftConfig, invariants
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.shard.messages import PeerMessage
@@ -496,6 +497,11 @@ class World:
                 return
             self.run(50_000)
         raise AssertionError(f"replicas do not agree: {self.digests(shard)}")
+
+
+def operator_settings(values: Mapping[str, str]) -> dict[str, str]:
+    """Return the cluster-wide settings `values` without the record of the members' features."""
+    return {name: value for name, value in values.items() if not name.startswith(FEATURES_PREFIX)}
 
 
 def text(reply: object) -> str:

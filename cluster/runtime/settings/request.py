@@ -7,6 +7,7 @@ from typing import Final
 
 from azimuth.cluster.errors import ConfigError, NotLeader
 from azimuth.cluster.node import Node
+from azimuth.cluster.node.setting_names import FEATURES_PREFIX
 from azimuth.cluster.node.settings import Proposal, SettingsConflict
 from azimuth.cluster.runtime.net.codec import NUMBER_MAX
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -36,6 +37,7 @@ async def answer_settings(node: Node, live: LiveSettings, encoded: bytes) -> adm
     public = {
         name: change._replace(value=without_secret(name, change.value))
         for name, change in node.cluster_settings.record.changes.items()
+        if not name.startswith(FEATURES_PREFIX)
     }
     return admin_pb2.SettingsReply(
         accepted=True,

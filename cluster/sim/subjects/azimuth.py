@@ -216,8 +216,10 @@ class AzimuthNode:
 
     @property
     def may_have_old_member(self) -> bool:
-        """Whether this node runs an old release, or lacks a member's handshake from the current release."""
-        upgraded = {*self._greeted, self.raft.node_id} - self.old_peers
+        """Whether this node runs an old release, or has neither a member's handshake from the current release
+        nor a record of one."""
+        recorded = self.inner.cluster_settings.values.get(f"features.{self.inner.shard.id}.completions", "")
+        upgraded = {*self._greeted, *recorded.split(), self.raft.node_id} - self.old_peers
         return self.is_old or not upgraded.issuperset(self.raft.membership.members)
 
     def open_session(self, transport: ClientTransport, address: str) -> ClientSession:
