@@ -19,7 +19,6 @@ from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.operations.failover import FailedOver, fail_over
 from azimuth.cluster.control.operations.placement import hosts_by_zone
 from azimuth.cluster.control.regions import effective_topology
-from azimuth.cluster.types import ShardId
 
 FOLLOW_INTERVAL_S = 0.5
 SETTLED = timedelta(seconds=1)
@@ -245,6 +244,9 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
         help="Under a supervisor: the host for a new member in that zone.  [default: one that the zone has]",
     )
     @click.option("--dry-run", is_flag=True, help="Only show which members would join and leave.")
+    @click.option(
+        "--undo", is_flag=True, help="Cancel this command after an interruption: delete its new nodes."
+    )
     @dir_option
     @json_option
     def command(
@@ -253,18 +255,21 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
         zone: str | None,
         places: tuple[str, ...],
         dry_run: bool,
+        undo: bool,
         directory: Path,
         as_json: bool,
     ) -> None:
         from azimuth.cluster.control.operations.replicas import (
             Supervised,
             change_each,
-            place_members,
             plan_change,
+            undo_each,
         )
 
         if (shard is None) != every:
             raise click.UsageError("name a shard, or give --all")
+        if dry_run and undo:
+            raise click.UsageError("--undo has no --dry-run")
         launcher = Launcher(directory)
         shards = [shard] if shard else [each.id for each in launcher.topology.shards]
         hosts, before, supervised = hosts_by_zone(places), launcher.topology.nodes, None
@@ -276,13 +281,17 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
         came: list[dict[str, Any]]
         if dry_run:
             for each in shards:
-                plan = plan_change(launcher, each, by, zone)
-                plan, _ = place_members(launcher, ShardId(each), plan, hosts)
+                plan = plan_change(launcher, each, by, zone, hosts)
                 came = [{"node": None, "az": p.az, "journal_only": p.journal_only} for p in plan.comes]
-                changes.append({"shard": each, "came": came, "gone": [node.id for node in plan.goes]})
+                changes.append({"shard": each, "came": came, "gone": list(plan.goes)})
         else:
             with progress("changing replicas") as on_progress:
-                for done in change_each(launcher, shards, by, zone, on_progress, supervised):
+                results = (
+                    undo_each(launcher, shards, by, on_progress)
+                    if undo
+                    else change_each(launcher, shards, by, zone, on_progress, supervised)
+                )
+                for done in results:
                     came = [{"node": n.id, "az": n.az, "journal_only": n.journal_only} for n in done.came]
                     now = {"replicas": done.replicas, "seconds": round(done.seconds, 3)}
                     changes.append(

@@ -256,22 +256,21 @@ def _owners(shards: Sequence[ShardSpec]) -> list[ShardSpec]:
 def check_placement(topology: Topology) -> list[str]:
     """Return a message for each shard that would lose its majority if a single AZ failed, or that would
     stop serving if a single region failed."""
-    found: list[str] = []
-    for shard in topology.shards:
-        voting = [node for node in shard.nodes if not node.joining]
-        if risks := region_risks(topology.regions, voting, len(voting)):
-            found.append(f"shard {shard.id}: {risks[0]}")
-            continue
-        members = Counter(node.az for node in voting)
-        voters = members.total()
-        for az in sorted(members):
-            left = voters - members[az]
-            if left <= voters // 2:
-                found.append(
-                    f"shard {shard.id}: without {az} only {left} of its {voters} voters are left, no majority"
-                )
-                break
-    return found
+    return [
+        f"shard {shard.id}: {risk}"
+        for shard in topology.shards
+        if (risk := placement_risk(topology.regions, [node for node in shard.nodes if not node.joining]))
+    ]
+
+
+def placement_risk(regions: Regions, voters: Sequence[NodeSpec]) -> str:
+    """Return why a shard with these `voters` would not survive the loss of some AZ or region, or ""."""
+    if risks := region_risks(regions, voters, len(voters)):
+        return str(risks[0])
+    for az, count in sorted(Counter(node.az for node in voters).items()):
+        if (left := len(voters) - count) <= len(voters) // 2:
+            return f"without {az} only {left} of its {len(voters)} voters are left, no majority"
+    return ""
 
 
 def links_between_regions(regions: Regions, nodes: Sequence[NodeSpec]) -> list[tuple[NodeId, NodeId]]:

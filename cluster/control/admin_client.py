@@ -39,6 +39,7 @@ from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -230,22 +231,19 @@ class AdminClient:
         return reply
 
     def change_members(
-        self,
-        node: NodeId,
-        comes: Sequence[NodeSpec],
-        goes: Sequence[NodeId],
-        *,
-        can_serve: bool,
-        timeout_s: float = 5.0,
+        self, node: NodeId, change: Change, *, can_serve: bool, timeout_s: float = 5.0
     ) -> admin_pb2.ChangeMembersReply:
         """Ask the leader `node` to start or continue a Raft membership change.
 
-        The change adds the nodes `comes` and removes the nodes `goes`. The caller must repeat the request
-        until the change has committed. Pass `can_serve=True` once the new nodes have caught up and may become
-        voters. Raises Unreachable if `node` does not answer.
+        The caller must repeat the request until the change has committed. Pass `can_serve=True` once the new
+        nodes have caught up and may become voters. Raises Unreachable if `node` does not answer.
         """
         request = admin_pb2.ChangeMembersRequest(
-            comes=members_of(comes).encode() if comes else b"", goes=goes, can_serve=can_serve
+            comes=members_of(change.comes).encode() if change.comes else b"",
+            goes=change.goes,
+            can_serve=can_serve,
+            expected_voters=sorted(change.expected_voters),
+            allow_unsafe_placement=change.allow_unsafe_placement,
         )
         reply: admin_pb2.ChangeMembersReply = self._ask(
             node, lambda stub: stub.ChangeMembers, request, timeout_s

@@ -199,6 +199,7 @@ class NodeSettings:
     client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX  # see front/clients/memory_budget.py
     primaries_return_after_us: int = 30_000_000  # see balancing.py; 0: never
     auto_replace_after_us: int = 0  # see auto_replace.py; 0: never
+    allow_unsafe_placement: bool = False  # see member_changes.py
     clock_skew_ms_max: int = CLOCK_SKEW_MS_MAX
     sentinel_master_name: str = DEFAULT_MASTER_NAME  # of a plain cluster; "": SENTINEL is refused
     lost_tracking: LostTracking = "invalidate"

@@ -108,6 +108,7 @@ class RaftNode(RaftState):
         self._leadership: Leadership | None = None  # set while this member is the leader
         self._persists = PersistQueue()
         self._next_recovery_request_ticked_us = 0
+        self._recovery_requested_us: dict[NodeId, int] = {}  # when each peer last sent a request
         # False while a sender could be a long-deposed leader (recovery.py)
         self._accepts_messages = not recovering
         self._recovery_hard_state: HardState | None = None  # recovery is complete once this is durable
@@ -390,6 +391,12 @@ class RaftNode(RaftState):
         the leader."""
         leadership = self._leadership
         return [] if leadership is None else [peer for peer in self.peers if leadership.is_responsive(peer)]
+
+    def recovering_peers(self) -> set[NodeId]:
+        """Return the peers that have recently reported the loss of their disks. Such a peer acknowledges
+        entries but may not vote, and repeats its report after each minimum election timeout."""
+        since_us = self.clock.now_us - 2 * self.clock.timeout_max_us
+        return {peer for peer, at_us in self._recovery_requested_us.items() if at_us >= since_us}
 
     def awaited(self) -> list[NodeId]:
         """Return the peers whose first response of this term is not overdue yet. Empty unless this member is
@@ -719,6 +726,8 @@ class RaftNode(RaftState):
         self.events.info("listens", term=self.term)
 
     def _on_recovery_request(self, from_node: NodeId, message: RecoveryRequest) -> None:
+        if not message.has_recovered:
+            self._recovery_requested_us[from_node] = self.clock.now_us
         if self._leadership is not None and not message.has_recovered:
             self._leadership.on_recovery_request(from_node, message.incarnation)
         leads_to = self.log.last_index if self.role is Role.LEADER else None

@@ -37,6 +37,7 @@ from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
 from azimuth.cluster.shard import acl as users
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.shard.slot_moves.manager import HOLD_US, HOLD_US_MAX
@@ -108,6 +109,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             slots=[str(slots) for slots in node.shard_map.slots_of(node.shard.id)],
             voters=sorted(node.raft.membership.voters),
             learners=sorted(node.raft.membership.learners),
+            members=node.roster.members(node.raft.membership).encode(),
+            members_committed=node.raft.membership_index <= node.raft.commit_index
+            and not node.raft.membership.outgoing,
             version=__version__,
             problems=process.problems(),
             installed_modules=node.modules.installed,
@@ -449,7 +453,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         await self._admit(context)
         try:
             comes, goes = decode_nodes(request.comes).nodes, [NodeId(node) for node in request.goes]
-            waits_for = self._process.node.change_members(comes, goes, can_serve=request.can_serve)
+            expected = frozenset(map(NodeId, request.expected_voters))
+            change = Change(comes, goes, expected, request.allow_unsafe_placement)
+            waits_for = self._process.node.member_changes.advance(change, can_serve=request.can_serve)
         except NotLeader:
             return admin_pb2.ChangeMembersReply()
         except ConfigError as error:

@@ -374,6 +374,7 @@ class NodeProcess:
                 client_memory_bytes_max=self._client_memory_bytes_max,
                 primaries_return_after_us=config.primaries_return_after_s * 1_000_000,
                 auto_replace_after_us=config.auto_replace_after_s * 1_000_000,
+                allow_unsafe_placement=config.allow_unsafe_placement,
                 sentinel_master_name=config.sentinel_master_name,
                 lost_tracking=config.lost_tracking,
                 real_zone=os.environ.get(ZONE_VARIABLE, ""),

@@ -67,6 +67,8 @@ class NodeStatus:
     leader: str  # empty if unknown
     voters: tuple[NodeId, ...]
     learners: tuple[NodeId, ...]
+    members: bytes  # encoded as in shard/routing/members.py; empty from releases up to 0.6.0
+    members_committed: bool  # that membership is committed, and is not joint
     commit_index: int
     commit_offset: int
     recovering: bool  # it has lost its disk, and may not vote yet
@@ -149,6 +151,8 @@ class NodeStatus:
             leader=reply.leader,
             voters=tuple(map(NodeId, reply.voters)),
             learners=tuple(map(NodeId, reply.learners)),
+            members=reply.members,
+            members_committed=reply.members_committed,
             commit_index=reply.commit_index,
             commit_offset=reply.commit_offset,
             recovering=bool(counters.get("recovering")),

@@ -215,7 +215,9 @@ def replicas(task: Task) -> None:
     only = task.arguments.get("shard")
     for shard in [only] if only else [shard.id for shard in launcher.topology.shards]:
         while (has := replica_count(launcher, shard)) != count:
-            change_replicas(launcher, shard, 1 if has < count else -1, None, task.on_progress)
+            change_replicas(
+                launcher, shard, 1 if has < count else -1, None, task.on_progress, replicas_before=has
+            )
 
 
 def replica_count(launcher: Launcher, shard_id: str) -> int:

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.types import Az
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
@@ -22,7 +23,7 @@ def test_leader_can_add_a_member_that_it_already_knows_from_gossip() -> None:
     gossiped = members_of([*node.shard.nodes, replace(comes, joining=True)])
     node.on_members_record(MembersRecord(SHARD, 99, gossiped.encode()))
     assert comes.id in {member.id for member in node.shard.nodes}
-    assert node.change_members([comes], [goes.id])
+    assert node.member_changes.advance(Change([comes], [goes.id]), can_serve=True)
     assert comes.id in node.raft.membership.learners
 
 

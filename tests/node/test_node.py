@@ -11,6 +11,7 @@ from azimuth.cluster.node import Node
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Gossip, MembersRecord
+from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.shard.routing.slot_ownership import Ownership, Run, Since
 from azimuth.cluster.shard.routing.slots import key_slot
@@ -583,9 +584,10 @@ def test_command_for_a_slot_of_an_unknown_shard_waits_until_the_shard_is_known()
 
 def test_removed_member_is_notified_at_once() -> None:
     """Soon no node will send to the removed member, so gossip cannot be relied on."""
-    world = World()
+    world = World(replicas=4)
     primary = world.primary()
-    gone = next(member for member in world.members.values() if member is not primary)
-    world.run_until(lambda: not primary.node.change_members([], [gone.id]))
+    gone, other, *_ = (member for member in world.members.values() if member is not primary)
+    change = Change([], [gone.id, other.id], allow_unsafe_placement=True)
+    world.run_until(lambda: not primary.node.member_changes.advance(change, can_serve=True))
     world.run(10_000)
     assert gone.node.roster.was_removed

@@ -31,8 +31,8 @@ The result has the form of `azimuth status --json`:
 * `modules`: the version of each module in the engine. `modules_not_loaded` names those that the node has,
   but that wait for other nodes.
 * `verdict`: `down` if some shard serves no writes, `degraded` if all serve but a member is missing or has a
-  problem, and otherwise `ok`. It is never `ok` unless the listed shards own all slots and the data are
-  complete. `reason` explains the verdict.
+  problem, and otherwise `ok`. It is never `ok` unless the listed shards own all slots, the data are
+  complete, and the cluster could lose a zone and start again. `reason` explains the verdict.
 
 A cluster that follows another server has the field `replication` (migration/report.py).
 A cluster with regions has further fields, which region_status.py describes.
@@ -43,7 +43,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from azimuth.cluster.az.topology import NodeSpec, ShardSpec, SlotRange, Topology
+from azimuth.cluster.az.topology import NodeSpec, ShardSpec, SlotRange, Topology, placement_risk
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.cluster_status import primary_of
 from azimuth.cluster.control.local.bootstrap import formation_problem, why_majority_lost
@@ -54,8 +54,11 @@ from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.migration.report import migration_for_status
 from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
+from azimuth.cluster.control.shard_members import ShardMembers, reported_members, unfinished_member_changes
 from azimuth.cluster.control.unfinished import Unfinished
+from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
+from azimuth.cluster.runtime.config import check_exposure, check_survives_a_zone
 from azimuth.cluster.runtime.delayed_start import describe_delay
 from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus, ServingState
 from azimuth.cluster.types import SLOT_COUNT, NodeId, Slot
@@ -73,6 +76,12 @@ class PolledStatus:
     held: set[NodeId]  # paused
     answers: dict[NodeId, NodeStatus]
     start_delays: dict[NodeId, str]  # why each node that waits for an outside service has not started
+
+    @property
+    def members(self) -> list[ShardMembers]:
+        """The members of each shard whose leader has reported them."""
+        reported = (reported_members(self.topology, shard.id, self.answers) for shard in self.topology.shards)
+        return [members for members in reported if members is not None]
 
 
 def collect(launcher: Launcher, admin: AdminClient) -> dict[str, Any]:
@@ -124,6 +133,8 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         else:  # the old owner reports the end of a slot move before the new owner does
             verdict = "degraded"
             reason = f"no shard reports slots {missing}, which may be moving{others}"
+    if risks := "; ".join(survival_risks(launcher, seen.members)):
+        verdict, reason = ("degraded", risks) if verdict == "ok" else (verdict, f"{reason}; {risks}")
     migration = migration_for_status({it["id"]: seen.answers.get(it["primary"]) for it in shards})
     incomplete = UNFINISHED_RESTORE if launcher.half_restored else (migration or {}).get("incomplete_data")
     verdict, reason = with_incomplete_data(verdict, reason, incomplete)
@@ -152,9 +163,29 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
     return with_regions(overview, topology, working, launcher.config.raft.round_trip_ms)
 
 
+def survival_risks(launcher: Launcher, shards: Sequence[ShardMembers]) -> list[str]:
+    """Return the reasons why the cluster could not lose a zone or start again, even if all the nodes in
+    cluster.toml are healthy. Risks that cluster.toml allows are left out."""
+    config, risks = launcher.config, []
+    for members in shards:
+        shard, voters = members.leader.shard, members.membership.voters
+        if unknown := sorted(node for node in voters if members.topology.find(node) is None):
+            risks.append(f"cluster.toml lacks {', '.join(unknown)}: run `azimuth node sync`")
+        elif not config.allow_unsafe_placement and (
+            risk := placement_risk(config.topology.regions, members.voters)
+        ):
+            risks.append(f"shard {shard}: {risk}: run `azimuth replica add {shard}`")
+    try:
+        check_survives_a_zone(config, launcher.config_path)
+        check_exposure(config, launcher.config_path)
+    except ConfigError as error:
+        risks.append(f"nodes could not start again from {error}")
+    return risks
+
+
 def unfinished_operations(launcher: Launcher, seen: PolledStatus) -> list[Unfinished]:
     """Return the operations that have begun and not ended, ordered by shard."""
-    found: list[Unfinished] = []
+    found = unfinished_member_changes(seen.members, launcher.state().begun)
     return sorted(found, key=lambda operation: operation.shard)
 
 

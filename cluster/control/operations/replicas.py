@@ -2,37 +2,39 @@
 
 A new member copies the data before it votes. All additions and removals form one membership change, so the
 shard survives the loss of a zone throughout. Repeating an interrupted command finishes it: the shard's log
-shows how far a change got, and the replica counts saved in state.json show which shards are done.
+has the goal (change_members.py), and the replica counts saved in state.json show which shards are done.
 """
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import zip_longest
 from typing import Final, Literal
 
-from azimuth.cluster.az.replicas import Plan, check_plan, on_hosts, plan_replicas
-from azimuth.cluster.az.topology import NodeSpec, ShardSpec, voters_needed
-from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.az.replicas import Place, Plan, check_plan, on_hosts, plan_replicas
+from azimuth.cluster.az.topology import NodeSpec, voters_needed
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.operations.change_members import (
+    Refused,
+    begin_change,
+    cancel_change,
+    check_newcomers,
+    finish_change,
+    newcomer,
+    read_members,
+    save_members,
+)
 from azimuth.cluster.control.operations.failover import check_shard
 from azimuth.cluster.control.operations.find_primary import find_primary
 from azimuth.cluster.control.operations.placement import choose_host, parse_host
-from azimuth.cluster.control.operations.replace_node import (
-    change_members,
-    check_newcomers,
-    let_clients_go,
-    newcomer,
-    numbers_used,
-    write_down,
-)
 from azimuth.cluster.control.progress import within
 from azimuth.cluster.control.settings import read_settings
+from azimuth.cluster.control.shard_members import ShardMembers
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.memory.node import is_same_host
 from azimuth.cluster.runtime.settings.schema import PARAMETER
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.runtime.valkey.parameters import AUTO
+from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 REPORT_TIMEOUT_S: Final = 10.0
@@ -70,28 +72,54 @@ def change_each(
     again.
     """
     shards = [check_shard(launcher, shard) for shard in shard_ids]
-    command = " ".join(["replica", "add" if by > 0 else "remove", *shards])
+    command, hosts = _command(by, shards), {} if supervised is None else supervised.hosts
     begun = launcher.state().begun.get(command)
     if begun is None:
+        begun = {}
         for shard in shards:  # validate all shards before changing any
-            plan = plan_change(launcher, shard, by, az)
-            place_members(launcher, shard, plan, {} if supervised is None else supervised.hosts)
-        begun = {shard: _replicas(launcher, shard) for shard in shards}
+            members = _read_members(launcher, shard)
+            _plan(launcher, members, by, az, hosts)
+            begun[shard] = members.replicas
         launcher.note_begun(command, begun)
     for number, shard in enumerate(shards):
-        _ask_primary(launcher, shard)
-        nodes, replicas = launcher.topology.shard(shard).nodes, _replicas(launcher, shard)
-        is_settled = len(nodes) == voters_needed(replicas + 1) and not any(node.joining for node in nodes)
-        if is_settled and replicas == begun[shard] + by:
-            yield Changed(shard, replicas, (), (), 0.0)
-        else:
-            step_progress = within(on_progress, f"shard {shard}", number, len(shards))
-            yield change_replicas(launcher, shard, by, az, step_progress, supervised)
+        step_progress = within(on_progress, f"shard {shard}", number, len(shards))
+        try:
+            yield change_replicas(launcher, shard, by, az, step_progress, supervised, begun[shard])
+        except Refused:
+            if len(shards) == 1:  # the shard has not changed, so there is no progress to remember
+                launcher.note_begun(command, {})
+            raise
     launcher.note_begun(command, {})
 
 
-def _replicas(launcher: Launcher, shard: ShardId) -> int:
-    return sum(not (node.journal_only or node.joining) for node in launcher.topology.shard(shard).nodes) - 1
+def undo_each(
+    launcher: Launcher, shard_ids: Sequence[str], by: Literal[1, -1], on_progress: Progress
+) -> list[Changed]:
+    """Cancel the unfinished addition (`by` = 1) or removal (-1) of a replica in each shard. Shards in which
+    the change has committed keep it. Raises ConfigError if there is nothing to cancel, or LaunchError."""
+    results, command = [], _command(by, shard_ids)
+    with launcher.locked(on_progress):
+        begun = launcher.state().begun.get(command, {})
+        is_pending = False
+        for shard in shard_ids:
+            begin, members = time.monotonic(), _read_members(launcher, shard)
+            gone = cancel_change(
+                launcher, members, lambda goal: goal.is_replica_change(by, None), on_progress
+            )
+            is_pending |= bool(gone) or begun.get(shard) == members.replicas
+            results.append(
+                Changed(ShardId(shard), members.replicas, (), tuple(gone), time.monotonic() - begin)
+            )
+        if not is_pending:
+            raise ConfigError(f"`{command}` has not begun or has committed: there is nothing to undo")
+        if begun:
+            launcher.note_begun(command, {})
+    return results
+
+
+def _command(by: Literal[1, -1], shards: Sequence[str]) -> str:
+    """Return the name under which state.json records the progress of a command."""
+    return " ".join(["replica", "add" if by > 0 else "remove", *shards])
 
 
 def change_replicas(
@@ -101,61 +129,93 @@ def change_replicas(
     az: str | None,
     on_progress: Progress,
     supervised: Supervised | None = None,
+    replicas_before: int | None = None,
 ) -> Changed:
     """Add (`by` = 1) or remove (-1) one replica and wait until the change has committed. Raises ConfigError
-    or LaunchError."""
-    begin = time.monotonic()
-    with launcher.locked(on_progress):
-        plan = plan_change(launcher, shard_id, by, az)
-        shard = ShardId(shard_id)
-        if supervised is None:
-            launcher.check_unsupervised(node.id for node in launcher.topology.shard(shard).nodes)
-        plan, comes = place_members(launcher, shard, plan, {} if supervised is None else supervised.hosts)
-        for node in comes:
-            if launcher.topology.find(node.id) is None:
-                if supervised is not None:
-                    launcher.mark_supervised(node.id)
-                launcher.add(node)
-        if supervised is None:
-            launcher.start([node.id for node in comes])
-        else:
-            answering = launcher.answering_elsewhere(node.id for node in comes)
-            for node in comes:
-                if node.id not in answering:
-                    supervised.on_added(node)
-        if launcher.state().isolated:
-            launcher.apply_isolation()
-    # Not under the lock, because this may take long.
-    with launcher.admin() as admin:
-        goes = [node.id for node in plan.goes]
-        change_members(launcher, admin, shard, comes, goes, on_progress, ours=supervised is None)
-        for gone in plan.goes:
-            let_clients_go(admin, gone)
-        with launcher.locked(on_progress):
-            write_down(launcher, shard, *zip_longest(comes, plan.goes))
-    return Changed(shard, _replicas(launcher, shard), tuple(comes), plan.goes, time.monotonic() - begin)
+    or LaunchError.
 
-
-def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str | None) -> Plan:
-    """Plan which members to add and remove so that the shard gains (`by` = 1) or loses (`by` = -1) one
-    replica.
-
-    Also updates cluster.toml if it differs from the shard's committed membership.
+    `replicas_before` is the number of replicas when the command first ran. If the shard has the intended
+    number by now, only the directory is updated.
     """
+    begin, shard = time.monotonic(), ShardId(shard_id)
+    with launcher.locked(on_progress):
+        members = _read_members(launcher, shard)
+        is_settled = len(members.voters) == voters_needed(members.replicas + 1)
+        if is_settled and members.replicas - by == replicas_before:
+            save_members(launcher, members)
+            return Changed(shard, members.replicas, (), (), 0.0)
+        if replicas_before is not None and members.replicas not in (replicas_before, replicas_before + by):
+            save_members(launcher, members)
+            launcher.note_begun(_command(by, [shard]), {})
+            raise ConfigError(
+                f"another command has changed the number of replicas of shard {shard} to {members.replicas}: "
+                "repeat this command if it is still needed"
+            )
+        change = _plan(launcher, members, by, az, {} if supervised is None else supervised.hosts)
+        if supervised is None:
+            launcher.check_unsupervised(
+                node.id for node in launcher.topology.shard(shard).nodes if not node.joining
+            )
+        on_added = None if supervised is None else supervised.on_added
+        started = begin_change(launcher, members, change, on_progress, on_added)
+    replicas = finish_change(launcher, shard, change, on_progress, started).replicas
+    gone = tuple(node for node in members.nodes if node.id in change.goes)
+    return Changed(shard, replicas, tuple(change.comes), gone, time.monotonic() - begin)
+
+
+def plan_change(
+    launcher: Launcher,
+    shard_id: str,
+    by: Literal[1, -1],
+    az: str | None,
+    hosts: Mapping[Az, Sequence[str]] | None = None,
+) -> Change:
+    """Return the request with which the shard gains (`by` = 1) or loses (`by` = -1) one replica, without
+    changing anything. Raises ConfigError if the change could not succeed now."""
+    return _plan(launcher, _read_members(launcher, shard_id), by, az, hosts or {})
+
+
+def _read_members(launcher: Launcher, shard_id: str) -> ShardMembers:
     if launcher.config.durability == "async":
         raise ConfigError("the replicas of an asynchronous cluster cannot change")
     shard = check_shard(launcher, shard_id)
+    with launcher.admin() as admin:
+        find_primary(admin, launcher, shard)  # waits for a failover to end
+    return read_members(launcher, shard)
+
+
+def _plan(
+    launcher: Launcher,
+    members: ShardMembers,
+    by: Literal[1, -1],
+    az: str | None,
+    hosts: Mapping[Az, Sequence[str]],
+) -> Change:
+    """Return the request that resumes the unfinished change of `members`, or else begins a new one."""
+    topology, leader, allow_unsafe = launcher.topology, members.leader, launcher.config.allow_unsafe_placement
     if az is not None:
         launcher.nodes_of_az(az)
-    primary = _ask_primary(launcher, shard)
-    nodes, azs = launcher.topology.shard(shard).nodes, launcher.topology.azs
-    regions = launcher.topology.regions
-    plan = plan_replicas(nodes, azs, by, primary=primary, az=None if az is None else Az(az), regions=regions)
-    if not launcher.config.allow_unsafe_placement:
-        check_plan(nodes, plan, regions)
-    if halves_maxmemory(nodes, plan):
-        _check_data_fit_in_half(launcher, shard, primary)
-    return plan
+    if goal := members.goal_to_resume(lambda goal: goal.is_replica_change(by, az)):
+        plan = Plan(tuple(Place(node.az, node.journal_only, node) for node in goal.comes), goal.goes)
+    elif not leader.is_primary:
+        raise LaunchError(f"shard {leader.shard} has no primary now; `azimuth status` says why")
+    else:
+        plan = plan_replicas(
+            members.nodes,
+            topology.azs,
+            by,
+            primary=leader.node,
+            az=None if az is None else Az(az),
+            regions=topology.regions,
+            unhealthy=members.membership.voters - members.healthy,
+        )
+    if not allow_unsafe:
+        check_plan(members.nodes, plan, topology.regions)
+    if halves_maxmemory(members.nodes, plan):
+        _check_data_fit_in_half(launcher, leader.shard, leader.node)
+    return members.request(
+        _place_members(launcher, members, plan, hosts), plan.goes, allow_unsafe=allow_unsafe
+    )
 
 
 def halves_maxmemory(nodes: Sequence[NodeSpec], plan: Plan) -> bool:
@@ -184,52 +244,23 @@ def _check_data_fit_in_half(launcher: Launcher, shard: ShardId, primary: NodeId)
         )
 
 
-def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:
-    """Return the shard's primary, and update cluster.toml to the voters that it reports."""
-    with launcher.locked(), launcher.admin() as admin:
-        primary = find_primary(admin, launcher, shard)
-        if primary is None:
-            raise LaunchError(f"shard {shard} has no primary now; `azimuth status` says why")
-        answers = admin.statuses([node.id for node in launcher.topology.shard(shard).nodes])
-        if not all(answer.version for answer in answers.values()):  # version 0.1 changes one member at a time
-            raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
-        status = answers.get(primary)
-        if status is not None and status.voters:
-            _catch_up(launcher, admin, launcher.topology.shard(shard), status.voters)
-    return primary
-
-
-def _catch_up(launcher: Launcher, admin: AdminClient, shard: ShardSpec, voters: Sequence[str]) -> None:
-    """Update cluster.toml if the shard's members there differ from its newest `voters`, as after an
-    interrupted command. Waits until that change has committed, because it deletes the former members."""
-    came = [node for node in shard.nodes if node.joining and node.id in voters]
-    gone = [node for node in shard.nodes if not node.joining and node.id not in voters]
-    if came or gone:
-        change_members(
-            launcher, admin, shard.id, came, [node.id for node in gone], lambda _: None, ours=False
-        )
-        write_down(launcher, shard.id, *((node, None) for node in came), *((None, node) for node in gone))
-
-
-def place_members(
-    launcher: Launcher, shard_id: ShardId, plan: Plan, hosts: Mapping[Az, Sequence[str]]
-) -> tuple[Plan, list[NodeSpec]]:
-    """Choose a node for each member that `plan` adds, and return the final plan and these nodes.
+def _place_members(
+    launcher: Launcher, members: ShardMembers, plan: Plan, hosts: Mapping[Az, Sequence[str]]
+) -> list[NodeSpec]:
+    """Return a node for each member that `plan` adds.
 
     A node that an interrupted command has added is reused, unless it is on a host that `hosts` excludes. A
     new node goes to whichever host of its zone has the fewest nodes. Changes nothing. Raises ConfigError.
     """
     plan = on_hosts(plan, {az: [parse_host(text).name for text in texts] for az, texts in hosts.items()})
-    shard, nodes = launcher.topology.shard(shard_id), list(launcher.topology.nodes)
     comes, new = list[NodeSpec](), list[NodeSpec]()
-    with launcher.admin() as admin:
-        used = numbers_used(launcher, admin, shard)
-        for place in plan.comes:
-            if place.taken is None:
-                like = replace(shard.nodes[0], az=place.az, journal_only=place.journal_only)
-                staying = [node for node in (*nodes, *new) if not (node.joining and node in plan.goes)]
-                host = choose_host(place.az, hosts.get(place.az, ()), staying)
-                new.append(newcomer([*nodes, *new], like, used + len(new), host))
-            comes.append(place.taken or new[-1])
-        check_newcomers(launcher, admin, new, plan.goes)
-    return plan, comes
+    for place in plan.comes:
+        if place.taken is None:
+            nodes = [*members.cluster_nodes, *new]
+            like = replace(members.nodes[0], az=place.az, journal_only=place.journal_only)
+            staying = [node for node in nodes if not (node.joining and node in plan.goes)]
+            host = choose_host(place.az, hosts.get(place.az, ()), staying)
+            new.append(newcomer(nodes, like, members.numbers_used + len(new), host))
+        comes.append(place.taken or new[-1])
+    check_newcomers(launcher, members, new, plan.goes)
+    return comes

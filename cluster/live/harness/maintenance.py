@@ -7,16 +7,17 @@ changes. An operation that a fault interrupts is retried, as an operator would d
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import Final
+from typing import Final, Literal
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations import drain
-from azimuth.cluster.control.operations.replicas import change_replicas
+from azimuth.cluster.control.operations.replicas import change_replicas, undo_each
 from azimuth.cluster.control.operations.upgrade import upgrade
 from azimuth.cluster.control.progress import Part
-from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.sim.scenario.effects import Progress
 from azimuth.cluster.types import ShardId
 
@@ -122,7 +123,12 @@ class Scaling(Work):
             if not more:
                 self._is_finished = True
                 return
-            change_replicas(self._launcher, self._shard, 1 if more > 0 else -1, None, lambda text: None)
+            with suppress(ConfigError):  # an earlier task may have left the opposite change unfinished
+                if any(node.joining for node in nodes):
+                    undo_each(self._launcher, [self._shard], -1 if more > 0 else 1, lambda text: None)
+            by: Literal[1, -1] = 1 if more > 0 else -1
+            before = self._replicas - more
+            change_replicas(self._launcher, self._shard, by, None, lambda text: None, replicas_before=before)
             self._has_effect = True
 
 

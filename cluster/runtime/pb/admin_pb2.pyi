@@ -11,7 +11,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "tells_slots", "slots", "voters", "learners", "version", "problems", "blocked", "installed_modules", "needed_modules", "loaded_modules", "replication")
+    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "tells_slots", "slots", "voters", "learners", "members", "members_committed", "version", "problems", "blocked", "installed_modules", "needed_modules", "loaded_modules", "replication")
     class CountersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,8 @@ class StatusReply(_message.Message):
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_COMMITTED_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
@@ -95,6 +97,8 @@ class StatusReply(_message.Message):
     slots: _containers.RepeatedScalarFieldContainer[str]
     voters: _containers.RepeatedScalarFieldContainer[str]
     learners: _containers.RepeatedScalarFieldContainer[str]
+    members: bytes
+    members_committed: bool
     version: str
     problems: _containers.RepeatedScalarFieldContainer[str]
     blocked: bool
@@ -102,7 +106,7 @@ class StatusReply(_message.Message):
     needed_modules: _containers.ScalarMap[str, int]
     loaded_modules: _containers.ScalarMap[str, int]
     replication: ReplicationStatus
-    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., installed_modules: _Optional[_Mapping[str, int]] = ..., needed_modules: _Optional[_Mapping[str, int]] = ..., loaded_modules: _Optional[_Mapping[str, int]] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., members: _Optional[bytes] = ..., members_committed: _Optional[bool] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., installed_modules: _Optional[_Mapping[str, int]] = ..., needed_modules: _Optional[_Mapping[str, int]] = ..., loaded_modules: _Optional[_Mapping[str, int]] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
 
 class EngineInfoRequest(_message.Message):
     __slots__ = ()
@@ -271,14 +275,18 @@ class SettingsReply(_message.Message):
     def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., may_retry: _Optional[bool] = ..., record: _Optional[bytes] = ..., accepts_changes: _Optional[bool] = ..., pending: _Optional[_Mapping[str, str]] = ..., refused: _Optional[_Mapping[str, str]] = ..., members: _Optional[_Iterable[bytes]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
 class ChangeMembersRequest(_message.Message):
-    __slots__ = ("comes", "goes", "can_serve")
+    __slots__ = ("comes", "goes", "can_serve", "expected_voters", "allow_unsafe_placement")
     COMES_FIELD_NUMBER: _ClassVar[int]
     GOES_FIELD_NUMBER: _ClassVar[int]
     CAN_SERVE_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_VOTERS_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_UNSAFE_PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     comes: bytes
     goes: _containers.RepeatedScalarFieldContainer[str]
     can_serve: bool
-    def __init__(self, comes: _Optional[bytes] = ..., goes: _Optional[_Iterable[str]] = ..., can_serve: _Optional[bool] = ...) -> None: ...
+    expected_voters: _containers.RepeatedScalarFieldContainer[str]
+    allow_unsafe_placement: bool
+    def __init__(self, comes: _Optional[bytes] = ..., goes: _Optional[_Iterable[str]] = ..., can_serve: _Optional[bool] = ..., expected_voters: _Optional[_Iterable[str]] = ..., allow_unsafe_placement: _Optional[bool] = ...) -> None: ...
 
 class ChangeMembersReply(_message.Message):
     __slots__ = ("accepted", "reason", "waits_for")

@@ -1,4 +1,4 @@
-"""The members of a shard as its log stores them, and the steps of a membership change.
+"""The members of a shard as its log stores them. member_change.py changes them.
 
 Raft's membership (cluster/raft/membership.py) holds only node ids. Its `details` add one `NodeSpec` per
 member, so a node that has the log can reach every member, even one whose address is in no configuration file.
@@ -6,33 +6,29 @@ Other shards learn the members by gossip.
 
 A record's **version** is the index of its log entry, so it only increases, also across leaders.
 
-`next_step` replaces a node without ever reducing the number of disks that a commit needs:
-
-    new node is a learner ──> has caught up ──> joint consensus ──> new voters only, old node removed
-
-Several nodes can join and leave in one change. One at a time, three members would grow to five by way of
-four, and some zone would hold half of those four.
-
-`next_step` keeps no state and works from the current log. So the caller may retry at any time and on any
-leader, and an interrupted change resumes.
+While nodes are learners, `details` also hold the **goal** of the change: the column `joining` of an affected
+node is "comes" or "goes". All releases take the learners from Raft and ignore that column in `details`, so
+the goal needs no feature, and is stored even if a member is dead or not upgraded.
 
 Ids are never reused (regression 17): a node that returns with an old vote on its disk must not be mistaken
 for its successor. `numbers_used` is the highest number that any member ever had.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
 import msgpack
 
+from azimuth.cluster.az.replicas import Goal
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.messages import Membership
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 FORMAT_VERSION: Final = 1
 MEMBERS_MAX: Final = 16
+_COMES: Final = "comes"
+_GOES: Final = "goes"
 FIRST_VERSION: Final = 1  # of a new shard's record: below every log entry that can change its members
 GONE_VERSION: Final = 1 << 62  # of a removed shard's record: above all such entries
 
@@ -41,8 +37,11 @@ GONE_VERSION: Final = 1 << 62  # of a removed shard's record: above all such ent
 class Members:
     nodes: tuple[NodeSpec, ...]  # sorted by id
     numbers_used: int  # the highest number of any current or former member
+    goal: Goal | None = None  # of the unfinished change; only in the log, and not in gossip
 
     def encode(self) -> bytes:
+        goal = self.goal or Goal((), ())
+        marks = {node.id: _COMES for node in goal.comes} | {node.id: _GOES for node in goal.goes}
         rows = [
             [
                 node.id,
@@ -52,7 +51,7 @@ class Members:
                 node.port,
                 node.peer_port,
                 node.journal_only,
-                node.joining,
+                marks.get(node.id, node.joining),
             ]
             for node in self.nodes
         ]
@@ -72,7 +71,8 @@ def decode_nodes(data: bytes) -> Members:
         nodes = tuple(_node(*row) for row in rows)
         if len(nodes) > MEMBERS_MAX or list(nodes) != sorted(nodes, key=lambda node: node.id):
             raise ValueError("too many nodes, or out of order")
-        return Members(nodes, int(numbers_used))
+        comes, goes = (tuple(_node(*row) for row in rows if row[-1] == mark) for mark in (_COMES, _GOES))
+        return Members(nodes, int(numbers_used), Goal(comes, goes) if comes else None)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"not a record of members: {error}") from None
 
@@ -89,7 +89,7 @@ def _node(*row: Any) -> NodeSpec:
         int(port),
         int(peer_port),
         bool(journal_only),
-        bool(joining),
+        joining is True,
     )
 
 
@@ -120,67 +120,9 @@ def in_membership(members: Members, membership: Membership) -> tuple[NodeSpec, .
     )
 
 
-@dataclass(frozen=True, slots=True)
-class Step:
-    """The next step of a membership change. If both fields are empty, the change is complete."""
-
-    wanted: Membership | None = None  # the membership to propose now
-    waits_for: str = ""  # what the change is waiting for, as text for the operator
-
-
-def next_step(
-    membership: Membership,
-    members: Members,
-    *,
-    decided: bool,
-    is_ready: bool,
-    comes: Sequence[NodeSpec],
-    goes: Collection[NodeId],
-) -> Step:
-    """Return the next step of a Raft membership change. `comes` lists the nodes to add, and `goes` the nodes
-    to remove.
-
-    `membership` and `members` describe the newest configuration in the leader's log. `decided` means that
-    this configuration is committed. `is_ready` means that all new nodes have caught up and could serve.
-    Raises ConfigError if the change is not possible.
-    """
-    came, gone = frozenset(node.id for node in comes), frozenset(goes)
-    new = [node for node in comes if node.id not in membership.members]
-    names = ", ".join(sorted(came))
-    for node in new:
-        _check_newcomer(members, node, len(new))
-    if not came and membership.voters <= gone:
-        raise ConfigError(f"{max(membership.voters)} is the last member of its shard")
-    if not decided or membership.outgoing:
-        return Step(waits_for="the members to agree")
-    if new:
-        known = members_of([*members.nodes, *new], members.numbers_used)
-        learners = membership.learners | {node.id for node in new}
-        return Step(replace(membership, learners=learners, details=known.encode()), f"{names} to begin")
-    if came & membership.learners and not is_ready:
-        return Step(waits_for=f"{names} to catch up")
-    if came & membership.voters and gone & membership.voters:
-        raise ConfigError(
-            f"{names} has taken the place of another node: finish that first, with the same command again"
-        )
-    wanted = replace(
-        membership, voters=(membership.voters | came) - gone, learners=membership.learners - came - gone
-    )
-    if wanted.members == membership.members and wanted.voters == membership.voters:
-        return Step()
-    left = [node for node in members.nodes if node.id in wanted.members or node.id in membership.members]
-    details = members_of(left, members.numbers_used).encode()
-    return Step(replace(wanted, details=details), "the members to agree")
-
-
-def _check_newcomer(members: Members, comes: NodeSpec, coming: int) -> None:
-    if number_of(comes.id) <= members.numbers_used:
-        free = f"{comes.shard}-{members.numbers_used + 1:03}"
-        raise ConfigError(f"{comes.id} was a member before, and ids are not used again: take {free}")
-    if len(members.nodes) + coming > MEMBERS_MAX:
-        raise ConfigError(
-            f"shard {comes.shard} has {len(members.nodes)} members, which is the most it can have"
-        )
+def is_same_node(one: NodeSpec, other: NodeSpec) -> bool:
+    """Return whether two specifications agree in all that the log stores about a member."""
+    return members_of([one]).encode() == members_of([other]).encode()
 
 
 def newcomer_like(gone: NodeSpec, numbers_used: int, *, host: str, port: int, peer_port: int) -> NodeSpec:

@@ -11,6 +11,7 @@ from typing import Literal
 from azimuth.cluster.az.replicas import Place, plan_replicas
 from azimuth.cluster.az.topology import voters_needed
 from azimuth.cluster.errors import NotLeader
+from azimuth.cluster.shard.routing.member_change import Change, UnhealthyMembers
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults.replace_node import as_described, can_serve
 from azimuth.cluster.sim.machine.process import Ending, Machine
@@ -82,11 +83,11 @@ class Scaling:
     def _ask(self, machine: Machine) -> None:
         if machine.node is None or not (self._comes or self._goes):
             return
-        change = machine.node.inner.change_members  # type: ignore[attr-defined]  # Azimuth nodes only
+        changes = machine.node.inner.member_changes  # type: ignore[attr-defined]  # Azimuth nodes only
         came, gone = [comes.spec for comes in self._comes], [goes.id for goes in self._goes]
         try:
-            waits_for = change(came, gone, can_serve=all(map(can_serve, self._comes)))
-        except (NotLeader, ValueError):
+            waits_for = changes.advance(Change(came, gone), can_serve=all(map(can_serve, self._comes)))
+        except (NotLeader, UnhealthyMembers, ValueError):
             return
         if not waits_for:
             self._update_topology()

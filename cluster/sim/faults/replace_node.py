@@ -1,7 +1,7 @@
 """A simulated operator that replaces nodes while other faults are active.
 
 Each possible new member has a spare machine. The operator starts it and, like the command line, calls
-`Node.change_members` on the shard's leader until it has replaced a member in the same AZ. Then the operator
+`MemberChanges.advance` on the leader until it has replaced a member in the same AZ. Then the operator
 updates the cluster's configuration. Some machines keep the old configuration and restart with it.
 One change may also replace several members, whose successors are then learners at the same time.
 
@@ -16,6 +16,7 @@ from dataclasses import replace
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.errors import ConfigError, NotLeader
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.shard.routing.member_change import Change, UnhealthyMembers
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.kernel.config import PlannedFault
@@ -93,9 +94,9 @@ class Replacement:
         comes, goes = [one.spec for one in self._pairs], [one.id for one in self._pairs.values()]
         is_ready = self._sim.world.now >= self._ready_us and all(map(can_serve, self._pairs))
         try:
-            change = machine.node.inner.change_members  # type: ignore[attr-defined]  # Azimuth nodes only
-            waits_for = change(comes, goes, can_serve=is_ready)
-        except (NotLeader, ValueError):
+            changes = machine.node.inner.member_changes  # type: ignore[attr-defined]  # Azimuth nodes only
+            waits_for = changes.advance(Change(comes, goes), can_serve=is_ready)
+        except (NotLeader, UnhealthyMembers, ValueError):
             return
         if not waits_for:
             self._finish()

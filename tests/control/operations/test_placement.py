@@ -7,6 +7,7 @@ import pytest
 
 from azimuth.cluster.az.regions import Region, Regions
 from azimuth.cluster.control.operations import placement
+from azimuth.cluster.control.operations.change_members import newcomer
 from azimuth.cluster.control.operations.placement import (
     Host,
     check_new_nodes,
@@ -15,7 +16,6 @@ from azimuth.cluster.control.operations.placement import (
     parse_host,
 )
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts
-from azimuth.cluster.control.operations.replace_node import newcomer
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import check_exposure
 from azimuth.cluster.runtime.main import with_addresses

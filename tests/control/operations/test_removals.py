@@ -1,4 +1,4 @@
-"""Removing a shard or a replica deletes only nodes that are no longer needed. The nodes run in memory."""
+"""Removing a shard deletes only nodes that are no longer needed. The nodes run in memory."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -7,12 +7,11 @@ from unittest.mock import MagicMock
 import pytest
 
 from azimuth.cluster.control import waiting
-from azimuth.cluster.control.operations import replicas, shards
+from azimuth.cluster.control.operations import shards
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.shard.slot_moves import manager, source
 from azimuth.cluster.types import SLOT_COUNT
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, with_shards
-from tests.support.node_world import World
 
 pytestmark = pytest.mark.nightly
 
@@ -54,10 +53,6 @@ class WorldAdmin:
             for name, node in self.running(names).items()
             if len(names) == 1 or name not in self.late
         }
-
-    def change_members(self, name, comes, goes, *, can_serve):
-        waits_for = self.world.members[name].node.change_members(comes, goes, can_serve=can_serve)
-        return SimpleNamespace(accepted=True, reason="", waits_for=waits_for)
 
 
 def control(world, monkeypatch):
@@ -128,17 +123,3 @@ def test_first_shard_does_not_claim_the_slots_that_a_removed_shard_has_given_to_
     shards.remove_shard(launcher, THIRD, print)
     world.run(SECOND)
     assert [moves.owned() for moves in remaining] == before
-
-
-def test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit(monkeypatch):
-    world = World(seed=3, replicas=3)
-    primary, were_committed = world.primary(), []
-    world.run(SECOND)
-    launcher, _ = control(world, monkeypatch)
-    raft, plan = primary.node.raft, replicas.plan_change(launcher, FIRST, -1, None)
-    launcher.delete_node = lambda name: were_committed.append(
-        raft.membership_index <= raft.commit_index and not raft.membership.outgoing
-    )
-    primary.node.change_members([], [node.id for node in plan.goes])
-    replicas.plan_change(launcher, FIRST, -1, None)
-    assert were_committed == [True, True]

@@ -9,14 +9,13 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft import Membership
 from azimuth.cluster.raft.membership import decode_membership, encode_membership
 from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.member_change import Change, Step, next_step
 from azimuth.cluster.shard.routing.member_directory import Roster
 from azimuth.cluster.shard.routing.members import (
     Members,
-    Step,
     decode_nodes,
     members_of,
     newcomer_like,
-    next_step,
 )
 from azimuth.cluster.types import Index, NodeId, NullLog, ShardId
 from tests.support.topologies import make_topology
@@ -45,10 +44,10 @@ def step(
     return next_step(
         membership,
         members,
+        Change([comes] if comes else [], [goes] if goes else []),
         decided=decided,
         is_ready=is_ready,
-        comes=[comes] if comes else [],
-        goes=[goes] if goes else [],
+        healthy=membership.members,
     )
 
 
@@ -73,7 +72,7 @@ def test_new_node_replaces_a_member_step_by_step() -> None:
 
 def test_an_id_is_never_used_twice() -> None:
     members = members_of(NODES[:2], numbers_used=4)
-    with pytest.raises(ConfigError, match=r"0001-004 was a member before, .* take 0001-005"):
+    with pytest.raises(ConfigError, match="0001-004 was a member before"):
         step(Membership(frozenset({ONE, TWO})), members)
 
 
@@ -171,7 +170,7 @@ def test_new_node_cannot_replace_a_second_member() -> None:
     nodes = [*NODES[:2], FOUR]
     voters = frozenset(node.id for node in nodes)
     assert step(Membership(voters), members_of(nodes)) == Step()
-    with pytest.raises(ConfigError, match="0001-004 has taken the place of another node"):
+    with pytest.raises(ConfigError, match="another command has changed the shard's voters"):
         step(Membership(voters), members_of(nodes), goes=TWO)
 
 

@@ -1,0 +1,314 @@
+"""The steps that `node replace`, `replica add` and `replica remove` share.
+
+1. `read_members` asks the shard's leader for the committed members, from which the command plans.
+2. `begin_change` adds the new nodes to cluster.toml as `joining`, has the leader commit the goal, which
+   reserves their ids, and only then starts them.
+3. `finish_change` repeats the request until the change has committed.
+4. `save_members` deletes the nodes that have left, and writes the committed members to cluster.toml. A node
+   that has lost its disk recovers from the members in that file (cluster/raft/recovery.py).
+
+The leader checks every request (cluster/shard/routing/member_change.py), so a command may pause or end
+between any two of them. The directory's lock protects only its files. Supervised nodes are never stopped.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from azimuth.cluster.az.replicas import Goal
+from azimuth.cluster.az.topology import NodeSpec, ShardSpec
+from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.cluster_status import describe_states
+from azimuth.cluster.control.layout import check_upgraded
+from azimuth.cluster.control.local.cluster_directory import ensure_certificates
+from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.operations.placement import (
+    Host,
+    check_new_nodes,
+    has_own_addresses,
+    place_node,
+)
+from azimuth.cluster.control.progress import Part
+from azimuth.cluster.control.shard_members import ShardMembers, reported_members
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.shard.routing.member_change import Change, check_expected_voters
+from azimuth.cluster.shard.routing.members import decode_nodes, newcomer_like, shard_of
+from azimuth.cluster.types import NodeId, ShardId
+
+LEADER_S = 5.0  # timeout for an election among nodes that answer
+FIND_S = 30.0  # timeout for finding a leader that answers
+CLIENT_DRAIN_S = 5.0
+
+
+class Refused(ConfigError):
+    """A leader's refusal of a membership change."""
+
+
+def read_members(launcher: Launcher, shard: ShardId, *, wait_for_majority: bool = False) -> ShardMembers:
+    """Return the committed members of `shard`. Raises ConfigError if the shard has no leader, and unless
+    `wait_for_majority`, as soon as no majority of its voters answers and may vote."""
+    topology = launcher.topology
+    nodes = {node.id: node for node in topology.shard(shard).nodes}
+    timeout_s = FIND_S if wait_for_majority else LEADER_S
+    waiter = Waiter(timeout_s * slowness(), error=ConfigError, advice="restore the links between its nodes")
+    with launcher.admin() as admin:
+        while True:
+            answers = ask(topology, admin, list(nodes))
+            for answer in answers.values():
+                if not answer.version:
+                    raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
+                for node in decode_nodes(answer.members).nodes:
+                    if node.id not in nodes or nodes[node.id].joining:
+                        nodes[node.id] = node
+            admin.learn(nodes.values())
+            if missing := [node for node in nodes if node not in answers]:  # newly learned, late or dead
+                answers |= ask(topology, admin, missing)
+            if not wait_for_majority:
+                _check_majority(topology.shard(shard), answers)
+            members = reported_members(topology, shard, answers)
+            if members is not None and _has_committed_members(admin, members.leader):
+                if unknown := ", ".join(sorted(members.membership.members - {*nodes})):
+                    raise ConfigError(f"cluster.toml lacks {unknown}: run `azimuth node sync` first")
+                return members
+            waiter.sleep_or_raise(f"a leader of shard {shard}", "it has no majority that is connected")
+
+
+def _check_majority(shard: ShardSpec, answers: Mapping[NodeId, NodeStatus]) -> None:
+    """Raise ConfigError unless `answers` show that a majority of the shard's voters may vote."""
+    newest = max(answers.values(), key=lambda answer: (answer.is_leader, answer.commit_index), default=None)
+    voters = newest.voters if newest else [node.id for node in shard.nodes if not node.joining]
+    lacking = [node for node in voters if node not in answers or answers[node].recovering]
+    if 2 * len(lacking) >= len(voters):
+        raise ConfigError(
+            f"shard {shard.id} has no majority: start more of its nodes first ({', '.join(lacking)} cannot "
+            "vote; if their disks are lost, see docs/operate/recovery.md)"
+        )
+
+
+def _has_committed_members(admin: AdminClient, leader: NodeStatus) -> bool:
+    """Return whether the members in the status `leader` are committed and current."""
+    if leader.is_primary and not leader.confirmed:
+        return False
+    if leader.members:
+        return leader.members_committed
+    # Releases up to 0.6.0 do not report that, but complete an empty change only then.
+    with suppress(Unreachable):
+        reply = admin.change_members(leader.node, Change((), ()), can_serve=False)
+        after = admin.statuses([leader.node]).get(leader.node)
+        if after is not None and reply.accepted and not reply.waits_for:
+            return (after.term, after.voters, after.learners) == (leader.term, leader.voters, leader.learners)
+    return False
+
+
+def save_members(launcher: Launcher, members: ShardMembers, dropped: Collection[NodeId] = ()) -> None:
+    """Kill and delete the nodes that have left the shard, and write its `members` to cluster.toml.
+
+    The caller must have held the directory's lock since it read `members`. `dropped` names the nodes that a
+    committed change has removed, including planned ones, of which an older leader keeps no record.
+    """
+    shard = launcher.topology.shard(members.leader.shard)
+    configured = [node.id for node in shard.nodes]
+    # A removed node may still run here although `node sync` has taken it out of cluster.toml.
+    here = {*configured, *(node for node in launcher.running() if shard_of(node) == shard.id)}
+    never_joined = {*dropped} - members.membership.members
+    if gone := sorted(node for node in here if members.was_removed(node) or node in never_joined):
+        launcher.kill(gone)
+        supervised = launcher.answering_elsewhere(node for node in gone if node in configured)
+        for node in gone:
+            if node not in supervised:
+                launcher.delete_node(node)
+    if (nodes := tuple(node for node in members.nodes if node.id not in gone)) != shard.nodes:
+        launcher.change_nodes(shard.id, nodes)
+
+
+def begin_change(
+    launcher: Launcher,
+    members: ShardMembers,
+    change: Change,
+    on_progress: Progress,
+    on_added: Callable[[NodeSpec], None] | None,
+) -> list[NodeId]:
+    """Commit the goal of `change`, have its new nodes started, and return those that run from this directory.
+
+    If a supervisor runs the new nodes, `on_added` receives each that the operator must start. The caller must
+    have held the directory's lock since it read `members`. Raises ConfigError or LaunchError.
+    """
+    save_members(launcher, members)
+    if not change.comes:
+        return []
+    shard = members.leader.shard
+    for node in change.comes:
+        if on_added is not None:
+            launcher.mark_supervised(node.id)
+        if node not in members.nodes:
+            launcher.add(node)
+    try:
+        _repeat_request(launcher, shard, change, on_progress, until_logged=True)
+    except ConfigError:
+        launcher.change_nodes(shard, members.nodes)
+        raise
+    elsewhere = launcher.answering_elsewhere(node.id for node in change.comes)
+    to_start = [node for node in change.comes if node.id not in elsewhere]
+    if to_start and launcher.config.tls and members.logged.goal is not None:
+        # Another directory may have begun the change, and have issued the certificates only there.
+        ensure_certificates(launcher.config.tls_in(launcher.directory), launcher.topology)
+    if on_added is None:
+        launcher.start([node.id for node in to_start])
+    else:
+        for node in to_start:
+            on_added(node)
+    if launcher.state().isolated:
+        launcher.apply_isolation()
+    return [node.id for node in to_start if on_added is None]
+
+
+def finish_change(
+    launcher: Launcher, shard: ShardId, change: Change, on_progress: Progress, started: Sequence[NodeId] = ()
+) -> ShardMembers:
+    """Wait until `change` has committed, then save and return the shard's members. Raises ConfigError, or
+    LaunchError, for example if one of the nodes `started` exits.
+
+    The caller should not hold the directory's lock, because the copy may take long, and an operator may have
+    to start a node or heal a zone meanwhile.
+    """
+    _repeat_request(launcher, shard, change, on_progress, started)
+    with launcher.admin() as admin:
+        for node in launcher.topology.shard(shard).nodes:
+            if node.id in change.goes:
+                _let_clients_go(admin, node)
+    with launcher.locked(on_progress):
+        members = read_members(launcher, shard, wait_for_majority=True)
+        save_members(launcher, members, change.goes)
+    return members
+
+
+def cancel_change(
+    launcher: Launcher, members: ShardMembers, matches: Callable[[Goal], bool], on_progress: Progress
+) -> list[NodeSpec]:
+    """Cancel the unfinished change if its goal `matches`, delete its joining nodes, and return them.
+
+    Also completes an interrupted cancellation. The caller must have held the directory's lock since it read
+    `members`. Raises ConfigError if the shard has another goal, or if the nodes become voters first.
+    """
+    shard = launcher.topology.shard(members.leader.shard)
+    cancelled = [node for node in shard.nodes if node.joining and members.was_removed(node.id)]
+    joining = members.joining if members.goal_to_resume(matches) else []
+    if joining or cancelled:
+        save_members(launcher, members)
+    if joining:
+        # A leader of release 0.6.0 ignores the expected voters, but removes no voter if a voter is to come.
+        voters = [node for node in members.logged.nodes if node.id in members.membership.voters]
+        change = Change(voters, [node.id for node in joining], members.membership.voters)
+        finish_change(launcher, shard.id, change, on_progress)
+    return [*joining, *cancelled]
+
+
+def _repeat_request(
+    launcher: Launcher,
+    shard: ShardId,
+    change: Change,
+    on_progress: Progress,
+    started: Sequence[NodeId] = (),
+    *,
+    until_logged: bool = False,
+) -> None:
+    """Send `change` to the shard's leader until it has committed, or with `until_logged`, until its goal has.
+    Raises ConfigError if the leader refuses, and LaunchError if there is none or a `started` node exits."""
+    nodes, came = [node.id for node in launcher.topology.shard(shard).nodes], [it.id for it in change.comes]
+    waits_for, advice = "a leader", "repeat the command later to resume"
+    waiter = Waiter(FIND_S * slowness(), error=LaunchError, advice=advice, on_progress=on_progress)
+    with launcher.admin() as admin:
+        while True:
+            answers = ask(launcher.topology, admin, nodes)
+            newcomer = answers.get(came[0]) if came else None
+            can_serve = all(node in answers and can_become_voter(answers[node]) for node in came)
+            for leader in (answer for answer in answers.values() if answer.is_leader):
+                if (result := _request_step(admin, leader, change, can_serve=can_serve)) is None:
+                    continue
+                waiter.deadline.extend()
+                is_logged = {*came} <= {*leader.voters, *leader.learners}
+                if not result or (until_logged and is_logged and _has_committed_members(admin, leader)):
+                    return
+                waits_for = result
+            if newcomer is not None and newcomer.engine_trouble:
+                waits_for = f"the engine of {newcomer.node}: {newcomer.engine_trouble}"
+            for node in started:
+                if node not in launcher.running():
+                    raise LaunchError(
+                        f"node {node} ended: {launcher.last_words(node)} (fix it and repeat, or --undo)"
+                    )
+            waiter.sleep_or_raise(
+                f"a leader of shard {shard} to answer",
+                describe_states(nodes, answers),
+                progress=_how_far(f"waiting for {waits_for}", newcomer, answers.values()),
+            )
+
+
+def _request_step(admin: AdminClient, leader: NodeStatus, change: Change, *, can_serve: bool) -> str | None:
+    """Send `change` to `leader` once, and return what it waits for, or "" if it is complete. Returns None if
+    the node does not answer as the leader. Raises ConfigError if the change is refused."""
+    wanted = change.expected_voters.union(node.id for node in change.comes).difference(change.goes)
+    if not leader.members and {*leader.voters} != wanted:  # releases up to 0.6.0 do not check this
+        check_expected_voters(change, frozenset(leader.voters))
+    try:
+        reply = admin.change_members(leader.node, change, can_serve=can_serve)
+    except Unreachable:
+        return None
+    if reply.reason:
+        raise Refused(reply.reason)
+    return reply.waits_for if reply.accepted else None
+
+
+def _let_clients_go(admin: AdminClient, gone: NodeSpec) -> None:
+    """Wait briefly for the removed node `gone` to redirect its clients and close their connections. Returns
+    at once if the node is down."""
+    for _ in Waiter(CLIENT_DRAIN_S * slowness()).polls():
+        answer = admin.statuses([gone.id]).get(gone.id)
+        if answer is None or not answer.sessions:
+            return
+
+
+def newcomer(nodes: Sequence[NodeSpec], like: NodeSpec, used: int, host: Host) -> NodeSpec:
+    """Return a joining node on `host`, with the shard, zone and kind of the node `like`. Its number follows
+    `used`, and its ports differ from those of the cluster's `nodes`."""
+    spec = newcomer_like(like, used, host=like.host, port=like.port, peer_port=like.peer_port)
+    return place_node(replace(spec, joining=True), host, nodes, like.port)
+
+
+def check_newcomers(
+    launcher: Launcher, members: ShardMembers, comes: Sequence[NodeSpec], goes: Sequence[NodeSpec]
+) -> None:
+    """Raise ConfigError if the nodes `comes` must not be added to the cluster in place of the nodes
+    `goes`."""
+    check_new_nodes(launcher.config, [node for node in members.cluster_nodes if node not in goes], comes)
+    if has_own_addresses(comes):
+        with launcher.admin() as admin:
+            check_upgraded(admin, launcher.topology, "read bind and announce addresses")
+
+
+def can_become_voter(answer: NodeStatus) -> bool:
+    """Return whether a joining node's status `answer` shows that it is ready to become a voter.
+
+    The node must serve, and must have finished recovering its log. A voter can finish recovery only after
+    every other voter has answered it. A node that is promoted too early would thus be stuck if one voter is
+    permanently down.
+    """
+    return answer.is_serving and not answer.recovering
+
+
+def _how_far(text: str, newcomer: NodeStatus | None, answers: Iterable[NodeStatus]) -> str:
+    """Attach a joining node's catch-up progress to the message `text`, for a progress bar.
+
+    `newcomer` is the joining node's status. During a snapshot download, progress is the bytes received.
+    Otherwise it is the node's applied offset, out of the highest commit offset in `answers`.
+    """
+    if newcomer is None:
+        return text
+    if total := newcomer.installing_total:
+        return Part(text, newcomer.installing_bytes, total)
+    total = max(answer.commit_offset for answer in answers)
+    return Part(text, newcomer.applied_offset, total) if total else text

@@ -1,0 +1,307 @@
+"""`node replace` and `replica` when they are interrupted, overlap, or meet dead members.
+
+The commands and their directories are real, and the nodes run in memory.
+"""
+
+import asyncio
+from contextlib import nullcontext
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.status import PolledStatus, describe
+from azimuth.cluster.control.operations import placement
+from azimuth.cluster.control.operations.replace_node import replace_node, undo_replacement
+from azimuth.cluster.control.operations.replicas import change_each, plan_change, undo_each
+from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.raft.messages import RecoveryRequest
+from azimuth.cluster.runtime.admin import AdminService
+from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.shard.routing.member_change import Change, UnhealthyMembers
+from tests.support.node_world import Member, World
+from tests.support.statuses import node_status
+
+SHARD = "0001"
+ONE, TWO, THREE, FOUR, FIVE, SIX = (f"0001-00{number}" for number in range(1, 7))
+
+
+class Interrupted(Exception):
+    """The end of a command's process."""
+
+
+def interrupt():
+    raise Interrupted
+
+
+def is_committed(raft):
+    return raft.membership_index <= raft.commit_index and not raft.membership.outgoing
+
+
+class WorldAdmin(AdminClient):
+    """An admin client for the nodes of a world. With `is_old`, it drops the fields that 0.6.0 lacks."""
+
+    def __init__(self, world, is_old):
+        self.world, self.is_old = world, is_old
+        self.before_request = lambda: None
+
+    def learn(self, nodes): ...
+
+    def statuses(self, names):
+        return {
+            name: self._status(it.node)
+            for name, it in self.world.members.items()
+            if it.alive and name in names
+        }
+
+    def _status(self, node):
+        raft, members = node.raft, node.roster.members(node.raft.membership)
+        return node_status(
+            cluster_id=node.topology.cluster_id,
+            node=node.node_id,
+            shard=SHARD,
+            version="1",
+            serving=node.replica.serving.value,
+            raft_role=raft.role.value,
+            term=raft.term,
+            confirmed=raft.lease_valid(self.world.now),
+            voters=sorted(raft.membership.voters),
+            learners=sorted(raft.membership.learners),
+            counters={"members_numbers_used": members.numbers_used},
+            **({} if self.is_old else {"members": members.encode(), "members_committed": is_committed(raft)}),
+        )
+
+    def _ask(self, name, method, request, timeout_s):
+        self.before_request()
+        if self.is_old:
+            request.ClearField("expected_voters")
+        service = SimpleNamespace(_admit=AsyncMock(), _process=self.world.members[name])
+        return asyncio.run(method(AdminService)(service, request, None))
+
+
+class Operator(Launcher):
+    """A copy of the cluster's directory, whose commands start and kill the nodes of a world."""
+
+    def __init__(self, directory, world, is_old):
+        super().__init__(directory)
+        self.world, self.client, self.deleted = world, WorldAdmin(world, is_old), []
+        self.before_start = lambda: None
+        self.create(ClusterConfig(world.topology))
+
+    def admin(self, **options):
+        return nullcontext(self.client)
+
+    def running(self):
+        return {name: None for name, member in self.world.members.items() if member.alive}
+
+    def start(self, nodes):
+        self.before_start()
+        self.world.topology = self.topology
+        self.world.journal_only |= {name for name in nodes if self.node(name).journal_only}
+        for name in sorted({*nodes} - {*self.running()}):
+            self.world.start(name)
+
+    def kill(self, nodes):
+        for name in nodes:
+            self.world.crash(name)
+
+    def delete_node(self, node):
+        raft = self.world.primary().node.raft
+        assert node not in raft.memberships.at(raft.commit_index)[1].members
+        self.deleted.append(node)
+
+    def run(self, command):
+        match command.removeprefix("azimuth ").split():
+            case ["node", "replace", node, *undo]:
+                return (undo_replacement if undo else replace_node)(self, node, print)
+            case ["replica", verb, shard, "--undo"]:
+                return undo_each(self, [shard], 1 if verb == "add" else -1, print)
+            case ["replica", verb, shard, *zone]:
+                by = 1 if verb == "add" else -1
+                return list(change_each(self, [shard], by, zone[-1] if zone else None, print, None))
+        raise AssertionError(command)
+
+    def run_until_goal_is_logged(self, command):
+        self.before_start = interrupt
+        with pytest.raises(Interrupted):
+            self.run(command)
+        self.before_start = lambda: None
+
+    def pause_before_next_request(self, meanwhile):
+        actions = [meanwhile]
+        self.client.before_request = lambda: actions and actions.pop()()
+
+    def status(self):
+        return describe(
+            self, PolledStatus(self.topology, {}, set(), self.client.statuses(self.node_ids()), {})
+        )
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch):
+    def make(replicas=2, is_old=False):
+        """Return a world whose first node is the primary, and two operators."""
+        world = World(replicas=replicas)
+        world.converge()
+        if (primary := world.primary()).id != ONE:
+            world.run(100_000)
+            primary.node.transfer(ONE)
+            world.run_until(lambda: world.members[ONE].node.is_primary)
+        world.run(100_000)
+        for name in (f"0001-00{number}" for number in range(4, 9)):
+            world.members.setdefault(name, Member(name))
+
+        def sleep(waiter):
+            assert world.now < 20_000_000, "the command does not end"
+            world.run(20_000)
+
+        monkeypatch.setattr(Waiter, "sleep", sleep)
+        monkeypatch.setattr(placement, "port_is_free", lambda host, port: True)
+        return world, Operator(tmp_path / "a", world, is_old), Operator(tmp_path / "b", world, is_old)
+
+    return make
+
+
+def members(world):
+    return sorted(world.primary().node.raft.membership.members)
+
+
+def apply(world, change):
+    """Send `change` to the primary until it is complete, without any check by a command."""
+    world.run_until(lambda: not world.members[ONE].node.member_changes.advance(change, can_serve=True))
+
+
+RESULTS = {
+    f"node replace {TWO}": [ONE, THREE, FOUR],
+    "replica add 0001": [ONE, TWO, THREE, FOUR, FIVE],
+    "replica remove 0001 --az az-b": [ONE, THREE, FOUR],
+}
+
+
+@pytest.mark.parametrize("action", ["finish", "undo"])
+@pytest.mark.parametrize("command", RESULTS)
+def test_another_directory_sees_an_interrupted_change_and_ends_it(cluster, command, action):
+    world, first, second = cluster()
+    first.run_until_goal_is_logged(command)
+    (unfinished,) = second.status()["unfinished"]
+    for other in [*sorted(RESULTS.keys() - {command}), f"node replace {THREE}"]:
+        with pytest.raises(ConfigError, match=f"finish that with `{unfinished['finish']}`"):
+            second.run(other)
+    for operator in (second, first):  # the repetition only updates the first directory
+        operator.run(unfinished[action])
+        assert (
+            operator.node_ids()
+            == members(world)
+            == (RESULTS[command] if action == "finish" else [ONE, TWO, THREE])
+        )
+        assert (operator.status()["verdict"], operator.status()["unfinished"]) == ("ok", [])
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+@pytest.mark.parametrize("command", RESULTS)
+def test_change_without_a_reported_goal_is_resumed(cluster, command, is_logged):
+    world, first, _ = cluster(is_old=is_logged)
+    if not is_logged:
+        first.pause_before_next_request(interrupt)
+    first.run_until_goal_is_logged(command)
+    if is_logged:
+        with pytest.raises(ConfigError, match="first finish that"):
+            first.run("replica remove 0001 --az az-c")
+    first.run(first.status()["unfinished"][0]["finish"])
+    assert first.node_ids() == members(world) == RESULTS[command]
+
+
+def test_paused_command_is_refused_after_another_has_changed_the_voters(cluster):
+    world, first, second = cluster(replicas=3)
+    first.pause_before_next_request(lambda: second.run(f"node replace {THREE}"))
+    with pytest.raises(ConfigError, match="another command has changed the shard's voters"):
+        first.run("replica remove 0001")
+    assert members(world) == [ONE, TWO, FOUR, FIVE, SIX]
+    assert not first.deleted and not first.status()["unfinished"]
+
+
+def test_command_that_loses_the_race_for_an_id_leaves_its_directory_unchanged(cluster):
+    _, first, second = cluster()
+    before = first.config_path.read_text()
+    first.pause_before_next_request(lambda: second.run_until_goal_is_logged(f"node replace {THREE}"))
+    with pytest.raises(ConfigError, match=f"azimuth node replace {THREE}"):
+        first.run(f"node replace {TWO}")
+    assert first.config_path.read_text() == before and FOUR not in first.running()
+
+
+def test_paused_undo_does_not_remove_nodes_that_have_become_voters(cluster):
+    world, first, second = cluster()
+    first.run_until_goal_is_logged("replica add 0001")
+    first.pause_before_next_request(lambda: second.run("replica add 0001"))
+    with pytest.raises(ConfigError, match="another command"):
+        first.run("replica add 0001 --undo")
+    assert len(members(world)) == 5 and not first.deleted
+
+
+def test_resumed_command_is_refused_if_the_number_of_replicas_has_changed_otherwise(cluster):
+    _, first, second = cluster(replicas=3)
+    first.pause_before_next_request(interrupt)
+    first.run_until_goal_is_logged("replica remove 0001")
+    second.run("replica add 0001")
+    with pytest.raises(ConfigError, match="replicas of shard 0001 to 4"):
+        first.run("replica remove 0001")
+    assert first.run("replica remove 0001")[0].replicas == 3
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit(cluster, is_old):
+    world, first, _ = cluster(replicas=3, is_old=is_old)
+    first.note_begun("replica remove 0001", {SHARD: 3})
+    world.primary().node.member_changes.advance(plan_change(first, SHARD, -1, None), can_serve=True)
+    first.run("replica remove 0001")
+    assert first.deleted == [FOUR, FIVE]
+
+
+def test_removal_with_two_dead_voters_is_refused_until_they_are_replaced(cluster):
+    world, first, _ = cluster(replicas=3)
+    first.kill([TWO, THREE])
+    world.run(400_000)
+    with pytest.raises(ConfigError, match=f"no majority while {TWO}, {THREE} cannot vote"):
+        first.run("replica remove 0001")
+    with pytest.raises(UnhealthyMembers):
+        apply(world, Change([], [FOUR, FIVE]))
+    for command in (f"node replace {TWO}", f"node replace {THREE}", "replica remove 0001"):
+        first.run(command)
+    assert world.client(world.primary()).call("SET", "key", 1) == b"OK"
+
+
+def test_dead_replica_is_removed_first(cluster):
+    _, first, _ = cluster()
+    first.kill([TWO])
+    first.run("replica remove 0001")
+    assert first.deleted == [TWO]
+
+
+def test_leader_waits_for_a_voter_that_has_reported_a_lost_disk(cluster):
+    world, _, _ = cluster(replicas=3)
+    node, change = world.primary().node, Change([], [FOUR, FIVE])
+    node.raft.step(TWO, RecoveryRequest(node.raft.term, 7), world.now)
+    assert node.member_changes.advance(change, can_serve=True) == "all members to respond"
+    apply(world, change)
+
+
+def test_status_is_degraded_by_an_unsafe_placement_unless_it_is_allowed(cluster):
+    world, first, _ = cluster(replicas=3)
+    apply(world, Change([], [THREE, FIVE], allow_unsafe_placement=True))
+    assert first.status()["verdict"] == "degraded" and "without az-a only 1" in first.status()["reason"]
+    with first.locked():
+        first.change(replace(first.config, allow_unsafe_placement=True))
+    assert first.status()["verdict"] == "ok"
+
+
+def test_status_is_degraded_if_nodes_could_not_start_from_the_file(cluster):
+    _, first, _ = cluster()
+    with first.locked():
+        first.change_nodes(SHARD, first.topology.nodes[:2])
+    status = first.status()
+    assert status["verdict"] == "degraded"
+    assert f"lacks {THREE}" in status["reason"] and "could not start again" in status["reason"]

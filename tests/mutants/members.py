@@ -1,0 +1,156 @@
+"""Mutants of the checks that guard changes of a shard's members."""
+
+from tests.mutants import Mutant
+
+RULES = "cluster/shard/routing/member_change.py"
+LEADER = "tests/shard/routing/test_member_change.py::"
+COMMANDS = "tests/control/operations/test_change_members.py::"
+MUTANTS = (
+    Mutant(
+        why="the leader ignores the expected voters",
+        file=RULES,
+        old="    check_expected_voters(change, membership.voters)\n",
+        new="",
+        test=COMMANDS + "test_paused_command_is_refused_after_another_has_changed_the_voters",
+    ),
+    Mutant(
+        why="a change replaces the goal of another",
+        file=RULES,
+        old="is_cancellation or goal.has_same_result(running)",
+        new="True",
+        test=LEADER + "test_conflicting_change_is_refused_with_the_name_of_the_running_one",
+    ),
+    Mutant(
+        why="two nodes get the same id",
+        file=RULES,
+        old="member is not None and not is_same_node(node, member)",
+        new="False",
+        test=LEADER + "test_conflicting_change_is_refused_with_the_name_of_the_running_one",
+    ),
+    Mutant(
+        why="a change drops the learner of an older leader",
+        file=RULES,
+        old="    if others:",
+        new="    if False:",
+        test=LEADER + "test_learner_of_an_older_leader_blocks_other_changes_and_gets_its_goal",
+    ),
+    Mutant(
+        why="a cancelled node can still join",
+        file=RULES,
+        old=", *map(number_of, gone)]",
+        new="]",
+        test=LEADER + "test_cancelled_node_never_joins",
+    ),
+    Mutant(
+        why="a late cancellation removes voters",
+        file=RULES,
+        old="came & membership.voters and not is_cancellation",
+        new="False",
+        test=LEADER + "test_outdated_plan_is_refused",
+    ),
+    Mutant(
+        why="a safe placement becomes unsafe",
+        file=RULES,
+        old="placement_risk(regions, after)",
+        new="''",
+        test=LEADER + "test_outdated_plan_is_refused",
+    ),
+    Mutant(
+        why="the number of voters becomes even",
+        file=RULES,
+        old="len(voters) % 2 and not len(after) % 2",
+        new="False",
+        test=LEADER + "test_outdated_plan_is_refused",
+    ),
+    Mutant(
+        why="the last engine leaves",
+        file=RULES,
+        old="all(node.journal_only for node in after)",
+        new="False",
+        test=LEADER + "test_outdated_plan_is_refused",
+    ),
+    Mutant(
+        why="the new voters need no healthy majority",
+        file=RULES,
+        old="2 * len(unhealthy) >= len(after)",
+        new="False",
+        test=LEADER + "test_healthy_members_do_not_leave_before_dead_ones",
+    ),
+    Mutant(
+        why="healthy voters leave before dead ones",
+        file=RULES,
+        old="len(lost.goes) > len(lost.comes)",
+        new="False",
+        test=LEADER + "test_healthy_members_do_not_leave_before_dead_ones",
+    ),
+    Mutant(
+        why="a healthy replica leaves before a dead one",
+        file=RULES,
+        old="lost.replicas_added < 0",
+        new="False",
+        test=LEADER + "test_healthy_members_do_not_leave_before_dead_ones",
+    ),
+    Mutant(
+        why="the leader counts dead voters as healthy",
+        file="cluster/node/member_changes.py",
+        old="*raft.answering()",
+        new="*raft.peers",
+        test=COMMANDS + "test_removal_with_two_dead_voters_is_refused_until_they_are_replaced",
+    ),
+    Mutant(
+        why="the leader counts voters without their log as healthy",
+        file="cluster/node/member_changes.py",
+        old=" - raft.recovering_peers()",
+        new="",
+        test=COMMANDS + "test_leader_waits_for_a_voter_that_has_reported_a_lost_disk",
+    ),
+    Mutant(
+        why="the plan of a removal ignores health",
+        file="cluster/az/replicas.py",
+        old="replica.id in unhealthy",
+        new="False",
+        test=COMMANDS + "test_dead_replica_is_removed_first",
+    ),
+    Mutant(
+        why="nodes are deleted before their removal commits",
+        file="cluster/control/operations/change_members.py",
+        old="return leader.members_committed",
+        new="return True",
+        test=COMMANDS + "test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit",
+    ),
+    Mutant(
+        why="nodes are deleted before an older leader commits their removal",
+        file="cluster/control/operations/change_members.py",
+        old=" and not reply.waits_for:",
+        new=":",
+        test=COMMANDS + "test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit",
+    ),
+    Mutant(
+        why="a node starts before its id is reserved",
+        file="cluster/control/operations/change_members.py",
+        old="_repeat_request(launcher, shard, change, on_progress, until_logged=True)",
+        new="pass",
+        test=COMMANDS + "test_command_that_loses_the_race_for_an_id_leaves_its_directory_unchanged",
+    ),
+    Mutant(
+        why="a resumed command ignores a changed number of replicas",
+        file="cluster/control/operations/replicas.py",
+        old="if replicas_before is not None and",
+        new="if False and",
+        test=COMMANDS + "test_resumed_command_is_refused_if_the_number_of_replicas_has_changed_otherwise",
+    ),
+    Mutant(
+        why="status is ok although a zone holds a majority",
+        file="cluster/control/local/status.py",
+        old="placement_risk(config.topology.regions, members.voters)",
+        new="''",
+        test=COMMANDS + "test_status_is_degraded_by_an_unsafe_placement_unless_it_is_allowed",
+    ),
+    Mutant(
+        why="status is ok although nodes would refuse cluster.toml",
+        file="cluster/control/local/status.py",
+        old="check_survives_a_zone(config, launcher.config_path)",
+        new="pass",
+        test=COMMANDS + "test_status_is_degraded_if_nodes_could_not_start_from_the_file",
+    ),
+)
