@@ -2,7 +2,8 @@
 
 A drain first verifies that every shard can serve without the zone. It then moves primaries to other zones,
 and stops the nodes shard by shard once their clients have left (cluster/runtime/shutdown.py). The cluster
-serves after each step, so an interrupted drain can be repeated, or reverted with `undrain`.
+serves after each step, so an interrupted drain can be repeated, or reverted with `undrain`. Nothing excludes
+a drain or an upgrade from another directory, because two at once can cost availability, but no data.
 
 An undrain starts the nodes, waits for them to catch up, and moves primaries one at a time until the zones are
 balanced.
@@ -48,7 +49,7 @@ class Change:
 
 def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
     """Move all primaries out of the zone `az` and stop its nodes, except those that a supervisor runs. Raises
-    ConfigError or LaunchError. Every shard keeps serving even after an error."""
+    ConfigError or LaunchError."""
     zone, change = launcher.nodes_of_az(az), Change()
     _check_has_log(launcher)
     with launcher.locked(on_progress), launcher.admin() as admin:
@@ -65,6 +66,8 @@ def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
             )  # rarely needed: a node has become primary again
             step_progress(f"stopping {', '.join(here)}")
             change.nodes += launcher.stop(here)
+            # A command in another directory may have stopped a second zone meanwhile.
+            stands_without(launcher, admin, shard.id, here, step_progress)
     return change
 
 
