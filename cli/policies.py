@@ -32,6 +32,7 @@ class Policy:
     is_audited: bool = True  # False if the command changes nothing
     # If the command cannot work in a pod: what to do instead, as one text or as one for each of MANAGERS.
     in_pod: str | Mapping[str, str] = ""
+    uses_master_key: bool = False  # it encrypts data, or gives nodes the key provider in cluster.toml
 
     @property
     def pod_alternatives(self) -> Mapping[str, str]:
@@ -93,10 +94,12 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "iam key delete": Policy(WORKS),
     "iam key list": Policy(WORKS, is_audited=False),
     "keys enable": Policy(
-        WORKS, in_pod="encryption is chosen at installation: restore a snapshot into a new cluster"
+        WORKS,
+        uses_master_key=True,
+        in_pod="encryption is chosen at installation: restore a snapshot into a new cluster",
     ),
-    "keys rotate": Policy(WORKS),
-    "keys status": Policy(WORKS, is_audited=False),
+    "keys rotate": Policy(WORKS, uses_master_key=True),
+    "keys status": Policy(WORKS, uses_master_key=True, is_audited=False),
     "kubernetes finish": Policy(OFFLINE),
     "kubernetes prepare": Policy(OFFLINE),
     "kubernetes renew": Policy(OFFLINE),
@@ -112,7 +115,9 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "node plan": Policy(OFFLINE),
     "node ready": Policy(OFFLINE),
     "node replace": Policy(
-        WORKS, in_pod="delete the pod's PersistentVolumeClaim and the pod; the node then recovers"
+        WORKS,
+        uses_master_key=True,
+        in_pod="delete the pod's PersistentVolumeClaim and the pod; the node then recovers",
     ),
     "node resume": Policy(REFUSES, in_pod=_NO_FAULTS),
     "node run": Policy(OFFLINE, is_audited=False),  # a node, not an administrator
@@ -127,8 +132,8 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "region prefer": Policy(WORKS),
     "region resume": Policy(REFUSES, in_pod=_NO_FAULTS),
     "region start": Policy(REFUSES, in_pod=_KUBERNETES_RUNS_NODES),
-    "replica add": Policy(WORKS, in_pod=_ONE_POD_PER_ZONE),
-    "replica remove": Policy(WORKS, in_pod=_ONE_POD_PER_ZONE),
+    "replica add": Policy(WORKS, uses_master_key=True, in_pod=_ONE_POD_PER_ZONE),
+    "replica remove": Policy(WORKS, uses_master_key=True, in_pod=_ONE_POD_PER_ZONE),
     "replication cancel": Policy(WORKS),
     "replication promote": Policy(WORKS),
     "replication start": Policy(WORKS),
@@ -140,7 +145,7 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "scenario show": Policy(OFFLINE, is_audited=False),
     "serve": Policy(OFFLINE, is_audited=False),
     "shard accept-loss": Policy(WORKS),
-    "shard add": Policy(WORKS, in_pod=_SET_SHARDS),
+    "shard add": Policy(WORKS, uses_master_key=True, in_pod=_SET_SHARDS),
     "shard remove": Policy(WORKS, in_pod=_SET_SHARDS),
     "sim determinism": Policy(OFFLINE, is_audited=False),
     "sim run": Policy(OFFLINE, is_audited=False),
@@ -150,13 +155,13 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "slots move": Policy(WORKS),
     "slots rebalance": Policy(WORKS),
     "snapshot copy": Policy(OFFLINE),
-    "snapshot create": Policy(WORKS),
+    "snapshot create": Policy(WORKS, uses_master_key=True),
     "snapshot delete": Policy(OFFLINE),
     "snapshot describe": Policy(OFFLINE, is_audited=False),
     "snapshot export": Policy(OFFLINE),
-    "snapshot import": Policy(WORKS),
+    "snapshot import": Policy(WORKS, uses_master_key=True),
     "snapshot list": Policy(OFFLINE, is_audited=False),
-    "snapshot restore": Policy(WORKS),
+    "snapshot restore": Policy(WORKS, uses_master_key=True),
     "snapshot salvage": Policy(WORKS),
     "snapshot schedule": Policy(WORKS),
     "snapshot verify": Policy(OFFLINE, is_audited=False),
@@ -164,6 +169,7 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "up": Policy(REFUSES, in_pod=_KUBERNETES_RUNS_NODES),
     "upgrade": Policy(
         WORKS,
+        uses_master_key=True,
         in_pod={
             "helm": "run `helm upgrade` with another value of `image.tag`",
             "kustomize": "change the image, then run "

@@ -18,7 +18,7 @@ from azimuth.cluster.az.topology import PORT_MAX
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.layout_refresh import refresh_layout
+from azimuth.cluster.control.local.layout_refresh import read_key_provider, refresh_layout
 from azimuth.cluster.control.local.ports import WILDCARDS, node_here
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import DEFAULT_PORT, counted
@@ -34,6 +34,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, ClusterConfig, flag_values, load, render
 from azimuth.cluster.runtime.node_status import SERVING_ROLES
 from azimuth.cluster.runtime.readiness import why_not_ready
+from azimuth.cluster.runtime.security.master_keys import is_command
 from azimuth.cluster.runtime.security.tls import caller
 from azimuth.cluster.types import NodeId
 
@@ -316,7 +317,7 @@ def ready(
 @dir_option
 @json_option
 def sync(directory: Path, as_json: bool) -> None:
-    """Update cluster.toml with the shards and members that the running nodes report.
+    """Update cluster.toml with the running nodes' shards, members, addresses and key provider.
 
     Use it on a copy that has missed a change, or after you have edited the file. In a directory from
     `azimuth node plan` it also updates the folder of each host, and prints the commands that copy them.
@@ -331,9 +332,17 @@ def sync(directory: Path, as_json: bool) -> None:
             raise ConfigError(f"no node of the cluster in {launcher.directory} answers")
     launcher = refresh_layout(directory)  # the nodes may have started since the first layout request
     with launcher.locked():
-        changed = launcher.config != load(launcher.config_path)
+        config = replace(launcher.config, encryption=read_key_provider(launcher))
+        if config.encryption != launcher.config.encryption:
+            if is_command(config.encryption):  # a node must not choose a program for this machine to run
+                raise ConfigError(
+                    f"the nodes are encrypted with {config.encryption}. If you trust that program, set it as "
+                    f"`key` under [encryption] in {launcher.config_path}, and run the command again"
+                )
+            click.echo(f"azimuth: the master key is now {config.encryption}", err=True)
+        changed = config != load(launcher.config_path)
         if changed:
-            launcher.change(launcher.config)
+            launcher.change(config)
         then = (
             copy_steps(pack_all(launcher.config_path)) if (launcher.directory / HOSTS_NAME).is_dir() else []
         )

@@ -35,6 +35,7 @@ from azimuth.cluster.control.lookup_time import lookup_time_s
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.delayed_start import delay_reason
+from azimuth.cluster.runtime.logs.audit import RECIPIENT
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.security.tls import Identity
@@ -97,18 +98,26 @@ class AdminClient:
     """Connections to the Admin services of a set of nodes, opened on first use. Not thread-safe."""
 
     def __init__(
-        self, nodes: Iterable[NodeSpec], identity: Identity | None = None, round_trip_ms: int = 0
+        self,
+        nodes: Iterable[NodeSpec],
+        identity: Identity | None = None,
+        round_trip_ms: int = 0,
+        cluster_id: str = "",
     ) -> None:
         """Create a client for `nodes`. In a cluster with TLS, `identity` is the caller's certificate. All
-        timeouts are extended for nodes that are up to `round_trip_ms` away."""
+        timeouts are extended for nodes that are up to `round_trip_ms` away. With `cluster_id`, a node
+        refuses the requests that are meant for another node or cluster."""
+        self._cluster_id = cluster_id
         self._network_s = CALL_ROUND_TRIPS * round_trip_ms / 1000
         self._identity = identity
         self._addresses = {node.id: f"{node.host}:{node.peer_port}" for node in nodes}
-        self._channels: dict[NodeId, grpc.Channel] = {}
-        self._stubs: dict[NodeId, Any] = {}
+        self._channels: dict[tuple[NodeId, str], grpc.Channel] = {}  # by node and address
+        self._stubs: dict[tuple[NodeId, str], Any] = {}
         self._thread: _CallThread | None = None
         # Why each node failed the last call to several nodes, if it waits for an outside service to start.
         self.start_delays: dict[NodeId, str] = {}
+        # The replies to `layouts` from nodes that were not the expected ones, by `host:peer_port`.
+        self.foreign_replies: dict[str, admin_pb2.LayoutReply] = {}
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:
         """Add the addresses of `nodes` to this client, so that it can call nodes that joined the cluster
@@ -257,8 +266,12 @@ class AdminClient:
 
     def layouts(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.LayoutReply]:
         """Return the changes of shards and members that each of `nodes` knows of. Leaves out the nodes that
-        do not answer, and those of version 0.2.0 or older."""
-        return self._ask_all(nodes, lambda stub: stub.Layout, admin_pb2.LayoutRequest(), timeout_s)
+        do not answer, those whose address another node has, and those of version 0.2.0 or older."""
+        replies = self._ask_all(nodes, lambda stub: stub.Layout, admin_pb2.LayoutRequest(), timeout_s)
+        for node, reply in list(replies.items()):
+            if self._cluster_id and (reply.cluster_id, reply.node or node) != (self._cluster_id, node):
+                self.foreign_replies[self._addresses[node]] = replies.pop(node)
+        return replies
 
     def accept_loss(self, node: NodeId, timeout_s: float = 5.0) -> None:
         """Allow `node`, whose shard has lost all its disks, to bootstrap that shard again without data.
@@ -343,7 +356,7 @@ class AdminClient:
 
         def receive() -> None:
             nonlocal last_reply_at
-            calls.append(method(self._stub(node))(request, metadata=metadata()))
+            calls.append(method(self._stub(node))(request, metadata=self._metadata(node)))
             try:
                 for reply in calls[0]:
                     last_reply_at = time.monotonic()
@@ -379,11 +392,16 @@ class AdminClient:
                 if answer.done() or not alive():
                     raise
 
+    def _metadata(self, node: NodeId) -> tuple[tuple[str, str | bytes], ...]:
+        recipient = [(RECIPIENT, f"{self._cluster_id}/{node}".encode())] if self._cluster_id else []
+        return *metadata(), *recipient
+
     def _stub(self, node: NodeId) -> Any:
-        if node not in self._stubs:
-            self._channels[node] = self._channel(node)
-            self._stubs[node] = _make_stub(self._channels[node])
-        return self._stubs[node]
+        target = node, self._addresses[node]
+        if target not in self._stubs:
+            self._channels[target] = self._channel(node)
+            self._stubs[target] = _make_stub(self._channels[target])
+        return self._stubs[target]
 
     def _channel(self, node: NodeId) -> grpc.Channel:
         address, identity = self._addresses[node], self._identity
@@ -406,7 +424,11 @@ class AdminClient:
     def _ask(self, node: NodeId, method: Callable[[Any], Any], request: object, timeout_s: float) -> Any:
         try:
             limit_s = self._limit_s([node], timeout_s)
-            options: dict[str, Any] = {"timeout": limit_s, "wait_for_ready": True, "metadata": metadata()}
+            options: dict[str, Any] = {
+                "timeout": limit_s,
+                "wait_for_ready": True,
+                "metadata": self._metadata(node),
+            }
             return self._call(lambda: method(self._stub(node))(request, **options))
         except grpc.RpcError as error:
             raise Unreachable(
@@ -429,7 +451,7 @@ class AdminClient:
         self, requests: Mapping[NodeId, object], method: Callable[[Any], Any], timeout_s: float
     ) -> dict[NodeId, Any]:
         calls = {
-            node: method(self._stub(node)).future(request, timeout=timeout_s, metadata=metadata())
+            node: method(self._stub(node)).future(request, timeout=timeout_s, metadata=self._metadata(node))
             for node, request in requests.items()
         }
         answers: dict[NodeId, Any] = {}

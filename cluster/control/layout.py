@@ -1,10 +1,11 @@
-"""The shards and members of a cluster as its running nodes know them.
+"""The shards, members, addresses and key provider of a cluster as its running nodes know them.
 
 Each host and each operator has a copy of cluster.toml, and a copy may be older than the cluster. The nodes
 store every change (cluster/runtime/storage/layout_file.py), so a command can ask them instead of trusting
 its file. Nodes of version 0.2.0 and older neither store nor report these changes.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -18,6 +19,7 @@ from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import ADDRESS_KEYS
 from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, is_command, provider_of
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import FIRST_VERSION, decode_nodes, number_of
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -54,7 +56,10 @@ def current_topology(
     Raises ConfigError if the reports contradict `configured`. A caller that has already requested the
     layout from the configured nodes passes their `replies`.
     """
-    reported = read_records(admin, configured) if replies is None else _newest_records(replies, configured)
+    if replies is None:
+        replies = admin.layouts([node.id for node in configured.nodes])
+    replies, found = _find_other_nodes(admin, configured, replies)
+    reported = _newest_records(replies, configured)
     records = {shard: it for shard, it in reported.items() if shard not in keep}
     shards = {shard.id: shard for shard in configured.shards}
     removed = set[ShardId]()
@@ -63,11 +68,12 @@ def current_topology(
             shards[shard_id] = _updated_shard(shards.get(shard_id, ShardSpec(shard_id, (), ())), record)
         elif shard_id in shards:
             removed.add(shard_id)
-    nodes = [node for shard in shards.values() if shard.id not in removed for node in shard.nodes]
-    new = [node for node in nodes if configured.find(node.id) is None]
-    admin.learn(new)
-    replies = admin.layouts([node.id for node in new]) if new else {}
-    updated = [replace(it, nodes=_with_own_addresses(it.nodes, replies)) for _, it in sorted(shards.items())]
+    updated = [
+        it if it.id in keep else replace(it, nodes=_with_found_addresses(it.nodes, found, replies))
+        for _, it in sorted(shards.items())
+    ]
+    nodes = [node for shard in updated if shard.id not in removed for node in shard.nodes]
+    admin.learn(nodes)
     if removed:
         updated = _without(updated, removed, _read_owners(admin, configured, nodes))
     return replace(configured, shards=tuple(updated))
@@ -83,16 +89,68 @@ def _updated_shard(shard: ShardSpec, record: MembersRecord) -> ShardSpec:
     return replace(shard, nodes=(*nodes, *later))
 
 
-def _with_own_addresses(
-    nodes: Iterable[NodeSpec], replies: Mapping[NodeId, admin_pb2.LayoutReply]
+def _find_other_nodes(
+    admin: AdminClient, configured: Topology, replies: LayoutReplies
+) -> tuple[LayoutReplies, dict[NodeId, NodeSpec]]:
+    """Request the layout at the addresses that `replies` name and `configured` lacks, until none is left.
+
+    Returns all replies, and the nodes at those addresses. A shard's addresses count only if a node answers at
+    one of them, because an operator may have edited the file to move stopped nodes.
+    """
+    replies, found = dict(replies), dict[NodeId, NodeSpec]()
+    tried = {(node.id, _address_of(node)) for node in configured.nodes}
+    while True:
+        lists = {data: None for reply in replies.values() for data in reply.members}
+        named = [node for data in lists for node in decode_nodes(data).nodes if node.id not in replies]
+        # A stored record also overrides a node that answers, which may never have joined the cluster.
+        for record in _newest_records(replies, configured).values():
+            named += decode_nodes(record.data).nodes
+        untried = {node.id: node for node in named if (node.id, _address_of(node)) not in tried}
+        if not untried:
+            return replies, found
+        tried |= {(node.id, _address_of(node)) for node in untried.values()}
+        admin.learn(untried.values())
+        answers = admin.layouts(sorted(untried))
+        confirmed = {untried[node].shard for node in answers}
+        replies |= answers
+        found |= {
+            node.id: node
+            for node in untried.values()
+            if node.id in answers or (node.shard in confirmed and node.id not in replies)
+        }
+
+
+def _address_of(node: NodeSpec) -> tuple[str, int, int]:
+    return node.host, node.port, node.peer_port
+
+
+def _with_found_addresses(
+    nodes: Iterable[NodeSpec], found: Mapping[NodeId, NodeSpec], replies: LayoutReplies
 ) -> tuple[NodeSpec, ...]:
-    """Return `nodes` with the bind and announce settings that they report in `replies`."""
-    return tuple(
-        replace(node, **{key: getattr(replies[node.id], key) for key in ADDRESS_KEYS})
-        if node.id in replies
-        else node
-        for node in nodes
-    )
+    """Return `nodes`, giving those in `found` that address and their own bind and announce settings."""
+    updated = []
+    for node in nodes:
+        own = {key: getattr(replies.get(node.id, node), key) for key in ADDRESS_KEYS}
+        updated.append(replace(found[node.id], joining=node.joining, **own) if node.id in found else node)
+    return tuple(updated)
+
+
+def current_key_provider(admin: AdminClient, topology: Topology, configured: str) -> str:
+    """Return the key provider of most encrypted nodes; the others were down during a rotation.
+
+    Returns `configured` if that is only another name for their master key, or if no encrypted node answers.
+    """
+    running = sorted(admin.statuses([node.id for node in topology.nodes]))  # `keys` has a long timeout
+    replies = [reply for reply in admin.keys(running).values() if reply.provider]
+    # A node uses another key command than the stored one only if the stored one fails.
+    counts = Counter(it.opened_by if is_command(it.opened_by) else it.provider for it in replies)
+    used = max(counts, key=lambda provider: (counts[provider], provider == configured), default=configured)
+    if configured not in ("", used):
+        with suppress(KeyUnavailable):
+            master_keys = {it.master_key for it in replies if it.provider == used and it.master_key}
+            if provider_of(configured).current_master_key() in master_keys:
+                return configured
+    return used
 
 
 def _read_owners(admin: AdminClient, configured: Topology, nodes: Iterable[NodeSpec]) -> ShardMap:

@@ -26,7 +26,7 @@ from azimuth.cluster.node.health.monitor import ClockAhead
 from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, serve_reads
-from azimuth.cluster.runtime.logs.audit import Audited
+from azimuth.cluster.runtime.logs.audit import RECIPIENT, Audited
 from azimuth.cluster.runtime.logs.events import read_events
 from azimuth.cluster.runtime.logs.reader import labels_of, read_files, slow_lines
 from azimuth.cluster.runtime.node_process import NodeProcess
@@ -38,7 +38,7 @@ from azimuth.cluster.shard import acl as users
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.member_change import Change
-from azimuth.cluster.shard.routing.members import decode_nodes
+from azimuth.cluster.shard.routing.members import decode_nodes, members_of
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.shard.slot_moves.manager import HOLD_US, HOLD_US_MAX
 from azimuth.cluster.shard.snapshot.bulk_load import Upload
@@ -63,15 +63,22 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self._changing = asyncio.Lock()  # serialises changes to users
         self._upload: Upload | None = None
 
-    async def _admit(self, context: Context) -> None:
-        """Begin a gRPC call by bringing the node's state up to date. With TLS, abort the call instead if the
-        caller lacks a certificate of this cluster."""
+    async def _admit(self, context: Context, *, checks_recipient: bool = True) -> None:
+        """Begin a gRPC call by bringing the node's state up to date. Abort the call instead if it is meant
+        for another node or, with TLS, if the caller lacks a certificate of this cluster."""
         if not self._process.transport.admits(context):
             self._process.log.warning("administrator_refused", **self._process.transport.caller(context))
             await context.abort(
                 grpc.StatusCode.PERMISSION_DENIED, "the certificate does not belong to this cluster"
             )
-        refresh_in_handler(self._process.node)
+        node = self._process.node
+        refresh_in_handler(node)
+        own = f"{node.topology.cluster_id}/{node.node_id}"
+        for key, value in context.invocation_metadata() or ():
+            if checks_recipient and key == RECIPIENT and value != own.encode():
+                await context.abort(
+                    grpc.StatusCode.NOT_FOUND, f"{own} has this address: run `azimuth node sync`"
+                )
 
     async def Status(self, request: admin_pb2.StatusRequest, context: Context) -> admin_pb2.StatusReply:
         await self._admit(context)
@@ -382,6 +389,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             trouble=trouble,
             master_key=await asyncio.to_thread(keys.master_key),
             configured=self._process.configured_key_provider(),
+            opened_by=keys.opened_by,
         )
 
     async def MoveSlots(
@@ -477,8 +485,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.IntroduceReply()
 
     async def Layout(self, request: admin_pb2.LayoutRequest, context: Context) -> admin_pb2.LayoutReply:
-        await self._admit(context)
-        return self._process.layout.report(self._process.node.roster.records())
+        await self._admit(context, checks_recipient=False)  # the reply shows which node has this address
+        node = self._process.node
+        reply = self._process.layout.report(node.roster.records())
+        reply.node = node.node_id
+        reply.members.extend(members_of(shard.nodes).encode() for shard in node.topology.shards)
+        return reply
 
     async def AcceptLoss(
         self, request: admin_pb2.AcceptLossRequest, context: Context

@@ -60,8 +60,9 @@ class FakeCluster:
 @pytest.fixture
 def cluster(tmp_path, monkeypatch) -> FakeCluster:
     fake = FakeCluster(tmp_path)
-    for module in ("cli.supervised", "cluster.control.local.layout_refresh"):
-        monkeypatch.setattr(f"azimuth.{module}.current_topology", fake.current_topology)
+    monkeypatch.setattr(
+        "azimuth.cluster.control.local.layout_refresh.current_topology", fake.current_topology
+    )
     monkeypatch.setattr(AdminClient, "_ask_each", lambda *_: {})
     monkeypatch.setattr(AdminClient, "statuses", staticmethod(fake.statuses))
     return fake

@@ -204,7 +204,10 @@ class ClusterDirectory:
         if not allow_expired_certificate and (ended := self.ended_certificates([ADMIN])):
             raise ConfigError(ended)
         return AdminClient(
-            self.topology.nodes, caller(self.config, self.directory), self.config.raft.round_trip_ms
+            self.topology.nodes,
+            caller(self.config, self.directory),
+            self.config.raft.round_trip_ms,
+            self.topology.cluster_id,
         )
 
     def ended_certificates(self, names: Iterable[str] | None = None) -> str:

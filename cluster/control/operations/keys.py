@@ -16,6 +16,7 @@ from azimuth.cluster.control.archive.keys import check_needs_no_key, read_key, r
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.key_uses import record_cluster
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.layout_refresh import ROTATION
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
 from azimuth.cluster.control.operations.plan_hosts import pack_all
@@ -137,7 +138,10 @@ def rotate(
     with launcher.locked(on_progress):
         config = launcher.config
         if not config.encryption:
-            raise ConfigError("this cluster is not encrypted; `azimuth keys enable` encrypts it")
+            raise ConfigError(
+                "this cluster is not encrypted; `azimuth keys enable` encrypts it. If cluster.toml is "
+                "outdated, run `azimuth node sync`"
+            )
         provider = config.encryption if to is None else asked_provider(to, config)
         rotation = _Rotation(config.encryption, _current_master_key(config.encryption), all_snapshots)
         # `--to` with the present provider completes a rotation, and must not begin the next one.
@@ -146,12 +150,16 @@ def rotate(
         record_cluster(provider, launcher.directory, config.topology.cluster_id)
         check_provider(provider)
         if provider != config.encryption:
+            launcher.note_begun(ROTATION, {config.encryption: 0})
             launcher.change(replace(config, encryption=provider))
         # Snapshots first: if this is interrupted, no later command knows that it may run the old key command.
         on_progress("wrapping the keys of snapshots")
         snapshots = _check_snapshots(launcher, stores, rotation)
         on_progress("wrapping the keys of nodes")
-        return KeyReport(ask_keys(launcher, provider), snapshots)
+        nodes = ask_keys(launcher, provider)
+        if ROTATION in launcher.state().begun and all(node.provider == provider for node in nodes):
+            launcher.note_begun(ROTATION, {})
+        return KeyReport(nodes, snapshots)
 
 
 @dataclass(frozen=True, slots=True)

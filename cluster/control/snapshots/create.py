@@ -400,10 +400,15 @@ def automatic_name(config: ClusterConfig, now: datetime) -> str:
 
 
 def create_automatic(
-    store: SnapshotRepository, source: Source, admin: AsksNodes, report: Report, now: datetime
+    store: SnapshotRepository,
+    source: Source,
+    admin: AsksNodes,
+    report: Report,
+    now: datetime,
+    encryption: str = "",
 ) -> Automatic:
     """Take today's automatic snapshot if it is due and does not exist yet, then delete expired automatic
-    snapshots.
+    snapshots. `encryption` overrides the key provider in cluster.toml.
 
     The call is idempotent. If the snapshot fails, raises AzimuthError without deleting any old snapshot.
     """
@@ -417,7 +422,7 @@ def create_automatic(
     there = {each.name: each for each in listing.sets}
     made, why = None, ""
     if name not in there:
-        made = create_set(store, name, source, admin, report, now)
+        made = create_set(store, name, source, admin, report, now, encryption)
     elif there[name].cluster_id == config.topology.cluster_id:
         why = "there already"
     else:

@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.layout import current_topology
+from azimuth.cluster.control.layout import current_key_provider, current_topology
 from azimuth.cluster.control.snapshots.create import create_automatic
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.errors import AzimuthError
@@ -59,11 +59,19 @@ def main(argv: Sequence[str]) -> int:
             schedule = replace(config.snapshots, daily_at=argv[3], retention_days=int(argv[4]), store=argv[5])
             config = replace(config, snapshots=schedule)
         store = open_repository(config.snapshots.store_in(path.parent))
-        with AdminClient(config.topology.nodes, caller(config, path.parent, node)) as admin:
+        identity = caller(config, path.parent, node)
+        with AdminClient(config.topology.nodes, identity, cluster_id=config.topology.cluster_id) as admin:
             # This host's cluster.toml may be older than the cluster.
             config = replace(config, topology=current_topology(admin, config.topology))
+            provider = current_key_provider(admin, config.topology, config.encryption)
+            override = "" if provider == config.encryption else provider
             done = create_automatic(
-                store, ConfiguredCluster(config, path, scratch), admin, _Heartbeat(), datetime.now(UTC)
+                store,
+                ConfiguredCluster(config, path, scratch),
+                admin,
+                _Heartbeat(),
+                datetime.now(UTC),
+                override,
             )
     except AzimuthError as error:
         print(error)

@@ -43,6 +43,7 @@ READS: Final = frozenset(
 )
 CAN_ASK: Final = frozenset({"Access", "Keys", "Settings", "Source"})  # read-only if the request is empty
 BY, ACT = "azimuth-by-bin", "azimuth-act"  # gRPC metadata keys
+RECIPIENT: Final = "azimuth-recipient-bin"  # the key of CLUSTER_ID/NODE, which the caller expects to reach
 SYNC_S: Final = 1.0  # a hung disk must not block administration
 TEXT_MAX: Final = 200  # maximum characters of any text from a caller
 _SECRET: Final = re.compile(r"(^|\s)([<>#!])\S+")  # in an access string: a password, or its hash

@@ -359,7 +359,7 @@ class LayoutRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class LayoutReply(_message.Message):
-    __slots__ = ("cluster_id", "records", "stored", "announce_host", "announce_port", "bind_host", "bind_port", "bind_peer_port")
+    __slots__ = ("cluster_id", "records", "stored", "announce_host", "announce_port", "bind_host", "bind_port", "bind_peer_port", "node", "members")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     STORED_FIELD_NUMBER: _ClassVar[int]
@@ -368,6 +368,8 @@ class LayoutReply(_message.Message):
     BIND_HOST_FIELD_NUMBER: _ClassVar[int]
     BIND_PORT_FIELD_NUMBER: _ClassVar[int]
     BIND_PEER_PORT_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     records: _containers.RepeatedCompositeFieldContainer[IntroduceRequest]
     stored: bool
@@ -376,7 +378,9 @@ class LayoutReply(_message.Message):
     bind_host: str
     bind_port: int
     bind_peer_port: int
-    def __init__(self, cluster_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[IntroduceRequest, _Mapping]]] = ..., stored: _Optional[bool] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., bind_host: _Optional[str] = ..., bind_port: _Optional[int] = ..., bind_peer_port: _Optional[int] = ...) -> None: ...
+    node: str
+    members: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, cluster_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[IntroduceRequest, _Mapping]]] = ..., stored: _Optional[bool] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., bind_host: _Optional[str] = ..., bind_port: _Optional[int] = ..., bind_peer_port: _Optional[int] = ..., node: _Optional[str] = ..., members: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class AcceptLossRequest(_message.Message):
     __slots__ = ()
@@ -443,16 +447,18 @@ class KeysRequest(_message.Message):
     def __init__(self, provider: _Optional[str] = ...) -> None: ...
 
 class KeysReply(_message.Message):
-    __slots__ = ("provider", "trouble", "master_key", "configured")
+    __slots__ = ("provider", "trouble", "master_key", "configured", "opened_by")
     PROVIDER_FIELD_NUMBER: _ClassVar[int]
     TROUBLE_FIELD_NUMBER: _ClassVar[int]
     MASTER_KEY_FIELD_NUMBER: _ClassVar[int]
     CONFIGURED_FIELD_NUMBER: _ClassVar[int]
+    OPENED_BY_FIELD_NUMBER: _ClassVar[int]
     provider: str
     trouble: str
     master_key: str
     configured: str
-    def __init__(self, provider: _Optional[str] = ..., trouble: _Optional[str] = ..., master_key: _Optional[str] = ..., configured: _Optional[str] = ...) -> None: ...
+    opened_by: str
+    def __init__(self, provider: _Optional[str] = ..., trouble: _Optional[str] = ..., master_key: _Optional[str] = ..., configured: _Optional[str] = ..., opened_by: _Optional[str] = ...) -> None: ...
 
 class LoadRequest(_message.Message):
     __slots__ = ("manifest", "piece", "finish", "offset")

@@ -46,14 +46,14 @@ class NodeKeys:
         self._data = data
         self._key = key
         self._wrapped = wrapped
-        self._opened_by = opened_by or provider
+        self.opened_by = opened_by or provider
 
     def wrap(self, provider: str) -> None:
         """Encrypt the node's key with the current master key of `provider`, and save it in the data
         directory. This call blocks. Raises ConfigError or OSError."""
         wrapped = wrap_verified(provider, self._key)
         _save(self._data, wrapped, provider)
-        self._wrapped, self.provider, self._opened_by = wrapped, provider, provider
+        self._wrapped, self.provider, self.opened_by = wrapped, provider, provider
 
     def rewrap(self, provider: str) -> str:
         """Encrypt the node's key with the current master key of `provider`, and save it. Returns "" on
@@ -81,7 +81,7 @@ class NodeKeys:
         Returns "" otherwise. This call blocks.
         """
         try:
-            return self._why_locked() or why_outdated(self._opened_by, self._wrapped)
+            return self._why_locked() or why_outdated(self.opened_by, self._wrapped)
         except KeyUnavailable as error:
             return str(error)
 
@@ -89,7 +89,7 @@ class NodeKeys:
         """Return the name of the master key that is needed to decrypt the node's key, or "" if it is unknown.
         This call blocks."""
         try:
-            return provider_of(self._opened_by).master_key_of(self._wrapped)
+            return provider_of(self.opened_by).master_key_of(self._wrapped)
         except KeyUnavailable:
             return ""
 
@@ -97,10 +97,10 @@ class NodeKeys:
         """Try to decrypt the node's encryption key with its key provider. Returns "" on success, else an
         error message. A node cannot restart while this fails. This call blocks."""
         try:
-            same = provider_of(self._opened_by).unwrap(self._wrapped) == self._key
+            same = provider_of(self.opened_by).unwrap(self._wrapped) == self._key
         except KeyUnavailable as error:
             return str(error)
-        return "" if same else f"{self._opened_by}: gives another key than before"
+        return "" if same else f"{self.opened_by}: gives another key than before"
 
 
 def read_wrapped(data: Path) -> tuple[str, str] | None:

@@ -35,7 +35,7 @@ class Cluster:
         self.configured = {}  # node -> provider in its host's cluster.toml, if that differs
         monkeypatch.setattr(Launcher, "node_ids", lambda _: self.nodes)
         monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(SimpleNamespace(keys=self.answer)))
-        monkeypatch.setattr("azimuth.cli.supervised.current_layout", lambda *_: nullcontext())
+        monkeypatch.setattr("azimuth.cli.supervised.current_layout", lambda *_, **__: nullcontext())
         monkeypatch.setattr(
             "azimuth.cluster.control.operations.keys.effective_config", lambda launcher: launcher.config
         )
@@ -151,7 +151,7 @@ def test_node_that_was_down_is_reported_until_it_has_the_new_key(
 
 @pytest.mark.parametrize("change", ["KeyId"], indirect=True)
 def test_host_with_the_old_configuration_is_reported(cluster, change):
-    """That host's daily snapshots would still use the old key."""
+    """A node that loses its disk on that host would use the old key."""
     cluster.configured[DOWN] = change.provider
     assert "cluster.toml on its host still names" in cluster.keys("rotate", *change.begin())[DOWN]
 
