@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.control import settings
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.layout_refresh import using_real_cluster
 from azimuth.cluster.control.local.up import UpOptions, down, up
 from azimuth.cluster.control.operations.drain import drain, undrain
 from azimuth.cluster.control.operations.failover import fail_over
@@ -55,6 +56,22 @@ class Work(NamedTuple):
     title: str  # the job's name in events
     do: Callable[[Task], None]
     status: str = "updating"  # the cluster's status while the job runs
+    is_update: bool = False  # after a failure, the cluster is "update-failed" until such a job succeeds
+    command: str = (
+        ""  # the start of the equivalent command's name, if the job needs the cluster's real layout
+    )
+    uses_master_key: bool = False
+
+    def run(self, task: Task) -> None:
+        """Run the job on the real cluster, although its cluster.toml may be outdated."""
+        if not self.command:
+            self.do(task)
+            return
+        directory, warn = task.launcher().directory, task.on_progress
+        with using_real_cluster(
+            self.command, directory, warn, is_read_only=False, uses_master_key=self.uses_master_key
+        ):
+            self.do(task)
 
 
 SNAPSHOTS: Final = "/snapshots"  # not a valid cluster name
@@ -118,6 +135,7 @@ def start(task: Task) -> None:
     acl = task.registry.cluster(task.target).record.details.get("ACLName")
     if acl:  # users may have changed meanwhile
         apply_acl(task.registry, launcher, acl, ())
+        task.registry.records.set_update_failure(task.target, "access", "")
 
 
 def stop(task: Task) -> None:
@@ -131,7 +149,7 @@ def delete(task: Task) -> None:
     launcher = cluster.launcher()
     if launcher.exists():
         if task.arguments.get("snapshot"):
-            make_snapshot(task)
+            WORK["snapshot"].run(task)
         cluster_id = launcher.topology.cluster_id
         down(launcher, wipe=True)
         delete_daily_snapshots(task.registry, cluster_id)
@@ -325,17 +343,17 @@ WORK: Final[dict[str, Work]] = {
     "delete": Work("Cluster deletion", delete, "deleting"),
     "start": Work("Start", start),
     "stop": Work("Stop", stop),
-    "failover": Work("Failover", failover),
-    "shards": Work("Change of shards", shards),
-    "replicas": Work("Change of replicas", replicas),
-    "balance": Work("Rebalancing of slots", balance),
-    "move": Work("Move of slots", move),
-    "upgrade": Work("Upgrade", upgrade_all),
-    "drain": Work("Draining of a zone", drain_zone),
-    "undrain": Work("Return of a zone", undrain_zone),
-    "parameters": Work("Change of parameters", set_parameters),
-    "access": Work("Change of users", set_access),
-    "retention": Work("Change of snapshot retention", set_retention),
-    "snapshot": Work("Snapshot", make_snapshot, "snapshotting"),
+    "failover": Work("Failover", failover, command="failover"),
+    "shards": Work("Change of shards", shards, is_update=True, command="shard", uses_master_key=True),
+    "replicas": Work("Change of replicas", replicas, is_update=True, command="replica", uses_master_key=True),
+    "balance": Work("Rebalancing of slots", balance, command="slots"),
+    "move": Work("Move of slots", move, command="slots"),
+    "upgrade": Work("Upgrade", upgrade_all, is_update=True, command="upgrade", uses_master_key=True),
+    "drain": Work("Draining of a zone", drain_zone, command="az"),
+    "undrain": Work("Return of a zone", undrain_zone, command="az"),
+    "parameters": Work("Change of parameters", set_parameters, is_update=True, command="parameters"),
+    "access": Work("Change of users", set_access, is_update=True, command="acl"),
+    "retention": Work("Change of snapshot retention", set_retention, is_update=True, command="snapshot"),
+    "snapshot": Work("Snapshot", make_snapshot, "snapshotting", command="snapshot", uses_master_key=True),
     "copy": Work("Copy of a snapshot", copy_snapshot),
 }

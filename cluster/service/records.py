@@ -51,6 +51,11 @@ class ClusterRecord:
     trouble: str = ""  # why the last job failed
     details: Mapping[str, Any] = field(default_factory=dict)  # settings that matter only to API clients
 
+    @property
+    def failed_updates(self) -> dict[str, str]:
+        """The error message for each kind of update whose last job has failed."""
+        return dict(self.details.get("failed_updates", {}))
+
 
 @dataclass(frozen=True, slots=True)
 class Job:
@@ -175,6 +180,13 @@ class Records:
             if record is not None:
                 details = json.dumps({**record.details, **changes})
                 self._write("UPDATE clusters SET details = ? WHERE name = ?", details, name)
+
+    def set_update_failure(self, name: str, work: str, message: str) -> None:
+        """Record why the update `work` of a cluster has failed. An empty `message` means success."""
+        with self.changing():
+            if (record := self.cluster(name)) is not None:
+                failures = record.failed_updates | {work: message}
+                self.set_details(name, failed_updates={kind: text for kind, text in failures.items() if text})
 
     def drop_cluster(self, name: str) -> None:
         with self.changing():

@@ -79,10 +79,12 @@ class Cluster:
     @property
     def status(self) -> str:
         """The cluster's status for API clients. While a job runs it is, for example, "creating" or
-        "updating". Otherwise it is "available", "stopped" or "create-failed"."""
+        "updating". Otherwise it is "available", "stopped", "create-failed" or "update-failed"."""
         if self.record.status != "available":
             return self.record.status
-        return "available" if self.cache.runs() else "stopped"
+        if not self.cache.runs():
+            return "stopped"
+        return "update-failed" if self.record.failed_updates else "available"
 
     def launcher(self) -> Launcher:
         """Return a new `Launcher`, the object through which the functions of cluster/control/ manage this

@@ -90,7 +90,7 @@ class Service(Registry):
         given = without_passwords(job.arguments)
         try:
             with on_behalf(Asker(**job.arguments.get(ASKED, {}))), act(directory, job.work, given):
-                WORK[job.work].do(Task(self, job.cluster, job.arguments, on_progress, job.begun_ms))
+                WORK[job.work].run(Task(self, job.cluster, job.arguments, on_progress, job.begun_ms))
         finally:
             record = self.records.cluster(job.cluster)
             if record is not None:
@@ -110,6 +110,8 @@ class Service(Registry):
             name = source.get("configuration", {}).get("Name", job.arguments["source"])
             self.records.add_event("cluster", name, message)
             return
+        if WORK[job.work].is_update:
+            self.records.set_update_failure(job.cluster, job.work, message if trouble else "")
         jobs = self.records.jobs(job.cluster, last=-1)
         waiting = [each.work for each in jobs if not each.is_over]
         failed = next((each for each in jobs if (each.work, each.state) == ("create", "failed")), None)

@@ -3,6 +3,7 @@
 from tests.mutants import Mutant
 
 TIMEOUTS = "tests/node/test_different_timeouts.py"
+COPY = "tests/cli/test_outdated_copy.py"
 MUTANTS = (
     Mutant(
         why="a leader ignores the shorter leases of its members",
@@ -45,5 +46,110 @@ MUTANTS = (
         old="max(earlier_ms, default=0)",
         new="0",
         test="tests/runtime/storage/test_timeout_marker.py",
+    ),
+    Mutant(
+        why="a node executes a request for another cluster",
+        file="cluster/runtime/admin.py",
+        old="value != own.encode()",
+        new="False",
+        test=COPY,
+    ),
+    Mutant(
+        why="a reply of another node confirms an address",
+        file="cluster/control/admin_client.py",
+        old="reply.node or node",
+        new="node",
+        test=COPY,
+    ),
+    Mutant(
+        why="a command reaches old nodes of another cluster",
+        file="cluster/control/local/layout_refresh.py",
+        old=" or not other.node",
+        new="",
+        test=COPY,
+    ),
+    Mutant(
+        why="a command does not name the other cluster at its addresses",
+        file="cluster/control/local/layout_refresh.py",
+        old="is_unverified or ",
+        new="",
+        test=COPY,
+    ),
+    Mutant(
+        why="a copy keeps the addresses of nodes that never joined",
+        file="cluster/control/layout.py",
+        old="named += decode_nodes(record.data).nodes",
+        new="pass",
+        test=COPY,
+    ),
+    Mutant(
+        why="a sync reverts the edited addresses of stopped nodes",
+        file="cluster/control/layout.py",
+        old="node.shard in confirmed and ",
+        new="",
+        test=COPY,
+    ),
+    Mutant(
+        why="one node that missed a rotation confirms the old master key",
+        file="cluster/control/layout.py",
+        old="(counts[provider], provider == configured)",
+        new="provider == configured",
+        test=COPY,
+    ),
+    Mutant(
+        why="an outdated copy chooses the master key",
+        file="cluster/control/local/layout_refresh.py",
+        old="_describe_other_key(launcher))",
+        new='"")',
+        test=COPY,
+    ),
+    Mutant(
+        why="a change of the master key during a command is not reported",
+        file="cluster/control/local/layout_refresh.py",
+        old="_describe_other_key(Launcher(directory))",
+        new='""',
+        test=COPY,
+    ),
+    Mutant(
+        why="a sync reverts an interrupted rotation",
+        file="cluster/control/local/layout_refresh.py",
+        old="begun.get(ROTATION, ())",
+        new="isolated",
+        test=COPY,
+    ),
+    Mutant(
+        why="a node chooses the operator's key command",
+        file="cli/cluster/hosts.py",
+        old="is_command(config.encryption)",
+        new="False",
+        test=COPY,
+    ),
+    Mutant(
+        why="a daily snapshot uses the key in an outdated file",
+        file="cluster/control/snapshots/daily.py",
+        old="else provider",
+        new='else ""',
+        test=COPY,
+    ),
+    Mutant(
+        why="the service trusts an outdated file",
+        file="cluster/service/operations.py",
+        old="if not self.command:",
+        new="if True:",
+        test=COPY,
+    ),
+    Mutant(
+        why="a later job hides a failed update",
+        file="cluster/service/records.py",
+        old="record.failed_updates | ",
+        new="",
+        test="tests/service/test_failed_update.py",
+    ),
+    Mutant(
+        why="a drain reports success although the shard has stopped",
+        file="cluster/control/operations/drain.py",
+        old="launcher.stop(here)\n",
+        new="launcher.stop(here)\n            continue\n",
+        test="tests/control/operations/test_drain.py",
     ),
 )

@@ -56,10 +56,10 @@ def found_cluster(call: Call, name: str) -> Cluster:
 
 
 def available_cluster(call: Call) -> Cluster:
-    """Return the cluster that the API request names. Raises Fault unless its status is "available", the only
-    status in which it may be changed."""
+    """Return the cluster that the API request names. Raises Fault unless its status is "available" or
+    "update-failed", in which it may be changed."""
     cluster = found_cluster(call, call["ClusterName"])
-    if cluster.status != "available":
+    if cluster.status not in ("available", "update-failed"):
         raise Fault("InvalidClusterStateFault", f"Cluster {cluster.name} is {cluster.status}, not available.")
     return cluster
 

@@ -67,6 +67,9 @@ def described(call: Call, cluster: Cluster, *, shards: bool = False) -> Answer:
     details = cluster.record.details
     engine, version = details.get("engine", DEFAULT_ENGINE)
     pending = {job.work: job for job in call.service.records.jobs(cluster.name, unfinished=True)}
+    failed = cluster.record.failed_updates
+    parameters_status = "failed" if "parameters" in failed else "in-sync"
+    applied_acl = None if "access" in failed else details.get("ACLName")
     response: Answer = {
         "Name": cluster.name,
         "Status": cluster.status,
@@ -82,13 +85,13 @@ def described(call: Call, cluster: Cluster, *, shards: bool = False) -> Answer:
         "EngineVersion": version,
         "EnginePatchVersion": installed_engine(),
         "ParameterGroupName": details.get("ParameterGroupName") or engine_of(engine, version).default_group,
-        "ParameterGroupStatus": "applying" if "parameters" in pending else "in-sync",
+        "ParameterGroupStatus": "applying" if "parameters" in pending else parameters_status,
         "SecurityGroups": [
             {"SecurityGroupId": group, "Status": "active"} for group in details.get("SecurityGroupIds", ())
         ],
         "SnsTopicStatus": details.get("SnsTopicStatus", "ACTIVE" if details.get("SnsTopicArn") else None),
         "ARN": call.arn("cluster", cluster.name),
-        "ACLName": details.get("ACLName") or _acl_in_force(cluster),
+        "ACLName": applied_acl or _acl_in_force(cluster),
         "DataTiering": "false",
         "AvailabilityMode": "multiaz",
         "TLSEnabled": details.get("TLSEnabled", False),

@@ -347,7 +347,8 @@ def check_work(work: str, arguments: Body) -> None:
 
 
 def listed(cluster: Cluster) -> Body:
-    status, trouble = cluster.record.status, cluster.record.trouble
+    failures = cluster.record.failed_updates.values()
+    status, trouble = cluster.record.status, cluster.record.trouble or "; ".join(failures)
     row: Body = {
         "name": cluster.name,
         "directory": str(cluster.directory),
@@ -358,7 +359,8 @@ def listed(cluster: Cluster) -> Body:
     try:
         launcher = cluster.cache.launcher()
         topology, running = launcher.topology, len(launcher.running())
-        if not running and (status := cluster.status) == "available":  # under a supervisor
+        status = cluster.status
+        if not running and status in ("available", "update-failed"):  # under a supervisor
             running = sum(node["alive"] for node in nodes_of(cluster.overview()))
         row |= {"nodes": len(topology.nodes), "running": running, "shards": len(topology.shards)}
     except AzimuthError as error:

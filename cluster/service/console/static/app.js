@@ -150,7 +150,7 @@ function open(name) {
 let clusters = [];
 const stateOf = (each) => {
   if (each.status === "stopped") return ["paused", "stopped"];
-  if (each.status !== "available") return [each.status === "create-failed" ? "down" : "catching-up", each.status.replace("-", " ")];
+  if (each.status !== "available") return [each.status.endsWith("-failed") ? "down" : "catching-up", each.status.replace("-", " ")];
   if (!each.nodes) return ["down", "not readable"];
   return each.running < each.nodes ? ["partly", `${each.running} of ${each.nodes} nodes`] : ["up", plural(each.nodes, "node")];
 };
