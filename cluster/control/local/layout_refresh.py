@@ -48,6 +48,10 @@ def using_real_cluster(
     with launcher.admin(allow_expired_certificate=True) as admin:
         replies = _request_layouts(launcher, admin)
         topology = current_topology(admin, launcher.topology, unfinished, replies)
+        # A removed shard whose files are still here has an unfinished removal too.
+        here = {node.shard for node in launcher.topology.nodes if launcher.node_directory(node.id).is_dir()}
+        if command.startswith("shard") and (removed := here - {shard.id for shard in topology.shards}):
+            topology = current_topology(admin, launcher.topology, unfinished | removed, replies)
     # A directory with the nodes' data needs no answer: its cluster may just be stopped.
     is_unverified = not replies and not (launcher.directory / "nodes").is_dir()
     for node in topology.nodes:

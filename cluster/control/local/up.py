@@ -449,7 +449,8 @@ def down(launcher: Launcher, wipe: bool = False) -> list[NodeId]:
     """Stop all nodes and return those that were running. With `wipe`, also delete the data."""
     launcher.config  # noqa: B018  # raises if there is no cluster, before a lock file is created
     with launcher.locked():
-        ended = launcher.stop(launcher.node_ids())
+        # A node that another directory has removed may still run here.
+        ended = launcher.stop(sorted({*launcher.node_ids(), *launcher.running()}))
         if wipe:
             launcher.startable()
             launcher.check_unsupervised(launcher.answering_elsewhere())  # they would lose their data

@@ -688,3 +688,12 @@ def test_file_system_without_locks_is_reported(
     monkeypatch.setattr("fcntl.flock", refuse)
     with pytest.raises(ConfigError, match=r"cannot lock .*/lock: No locks available"), launcher.locked():
         pass
+
+
+def test_down_stops_a_node_that_cluster_toml_no_longer_lists(make_launcher, options, monkeypatch) -> None:
+    launcher = make_launcher()
+    up(launcher, options)
+    started = launcher.node_ids()
+    with monkeypatch.context() as patch:
+        patch.setattr(launcher, "node_ids", lambda: started[1:])
+        assert down(launcher) == started
