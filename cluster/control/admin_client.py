@@ -259,9 +259,19 @@ class AdminClient:
         )
         return reply
 
+    def change_shards(
+        self, node: NodeId, request: admin_pb2.ChangeShardsRequest, timeout_s: float = 5.0
+    ) -> admin_pb2.ChangeShardsReply | None:
+        """Ask the primary `node` to commit a step of adding or removing a shard. Returns None if it does not
+        answer."""
+        return self._ask_all([node], lambda stub: stub.ChangeShards, request, timeout_s).get(node)
+
     def introduce(self, node: NodeId, record: MembersRecord, timeout_s: float = 5.0) -> None:
-        """Notify `node` that a shard was added or removed. Raises Unreachable."""
-        request = admin_pb2.IntroduceRequest(shard=record.shard, version=record.version, members=record.data)
+        """Notify `node` that a shard was added or removed. The caller must have committed that with
+        `change_shards`. Raises Unreachable."""
+        request = admin_pb2.IntroduceRequest(
+            shard=record.shard, version=record.version, members=record.data, is_committed=True
+        )
         self._ask(node, lambda stub: stub.Introduce, request, timeout_s)
 
     def layouts(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.LayoutReply]:

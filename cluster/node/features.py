@@ -29,6 +29,7 @@ class Feature(StrEnum):
     MEMORY = "memory"  # shard_memory.py
     MODULES = "modules"  # modules.py
     SCRIPTS = "scripts"  # script_replication.py
+    FIRST_SLOTS = "first-slots"  # first_slots.py
     PROBES = "probes"  # psync/probes.py
     CONFIRMATIONS = "confirmations"  # authority.py
     APPLIED = "applied"  # applied_indexes.py

@@ -5,6 +5,7 @@ from functools import partial
 
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.router_leases import RouterLeases
 from azimuth.cluster.node.search.service import Search
@@ -28,11 +29,16 @@ class ShardHost:
         self.library_editor = clients.server_state.scripts.library_editor
         self.deletes_early, self.on_step_finished = search.is_enabled, search.run_held_queries
         self.settle, self.on_slots_given = clients.settle, clients.on_slots_given
+        self.is_removed = context.roster.is_removed
         self.maybe_end_read_leases = leases.maybe_end_for_move
 
     @property
     def orphans(self) -> frozenset[Slot]:
         return self._context.roster.orphans
+
+    def members_not_upgraded(self) -> list[NodeId]:
+        members, features = sorted(self._context.raft.membership.members), self._context.features
+        return [member for member in members if not features.all_have([member], Feature.OPERATIONS)]
 
     def on_route_changed(self) -> None:
         self._clients.publish_state()

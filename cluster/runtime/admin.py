@@ -23,6 +23,7 @@ import grpc
 from azimuth import __version__
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
 from azimuth.cluster.node.health.monitor import ClockAhead
+from azimuth.cluster.node.shard_changes import ShardStep, check_introduction, take_step
 from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, serve_reads
@@ -39,6 +40,7 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import decode_nodes, members_of
+from azimuth.cluster.shard.routing.slot_ownership import checked_shard_id, decode_record
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.shard.slot_moves.manager import HOLD_US, HOLD_US_MAX
 from azimuth.cluster.shard.snapshot.bulk_load import Upload
@@ -91,13 +93,14 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         if replica.engine is not None:
             replica.poll_offset()
         confirmed = replica.serving is Serving.PRIMARY and await self._is_confirmed()
+        record, awaits_slots = node.moves.record, node.is_primary and node.moves.awaits_owners
         return admin_pb2.StatusReply(
             cluster_id=node.topology.cluster_id,
             node=node.node_id,
             shard=node.shard.id,
             az=process.spec.az,
             raft_role=node.raft.role.value,
-            serving=replica.serving.value,
+            serving=(Serving.PROMOTING if awaits_slots and node.moves.held else replica.serving).value,
             term=node.raft.term,
             leader=node.raft.leader or "",
             commit_index=node.raft.commit_index,
@@ -112,6 +115,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             engine_trouble="" if process.engine is None else replica.outdated or process.engine.trouble,
             engine_deaths=0 if process.engine is None else process.engine.deaths_in_a_row,
             confirmed=confirmed,
+            shard_changes=admin_pb2.ShardChanges(
+                reserved="" if record.reservation is None else record.reservation.shard,
+                closed=sorted(record.closed),
+                awaits_slots=awaits_slots,
+                lacks_slots=bool(node.moves.problems()),
+            ),
             tells_slots=True,
             slots=[str(slots) for slots in node.shard_map.slots_of(node.shard.id)],
             voters=sorted(node.raft.membership.voters),
@@ -303,7 +312,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             snapshot, path = making.result()
             # Open the file before any other task can run and remove it.
             with closing(open_data_file(path, self._process.file_keys)) as file:
-                # Users belong to a cluster, not to its data.
+                # Users and shards belong to a cluster, not to its data.
+                if snapshot.moves:
+                    moves = decode_record(bytes.fromhex(snapshot.moves)).in_old_format()
+                    snapshot = replace(snapshot, moves=moves.encode().hex())
                 yield admin_pb2.SnapshotReply(
                     manifest=replace(snapshot, access="", members="", members_index=0, following="").encode()
                 )
@@ -421,6 +433,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             trouble="" if last is None else last.trouble,
             refused=last is not None and last.gave_up,
             incoming_from=node.moves.incoming.source,
+            record=node.moves.record.encode(),
         )
 
     async def Access(self, request: admin_pb2.AccessRequest, context: Context) -> admin_pb2.AccessReply:
@@ -472,15 +485,28 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             return admin_pb2.ChangeMembersReply(accepted=True, waits_for=str(error))
         return admin_pb2.ChangeMembersReply(accepted=True, waits_for=waits_for)
 
+    async def ChangeShards(
+        self, request: admin_pb2.ChangeShardsRequest, context: Context
+    ) -> admin_pb2.ChangeShardsReply:
+        await self._admit(context)
+        node = self._process.node
+        try:
+            shard = checked_shard_id(request.shard)
+            waits_for = take_step(node, ShardStep(request.step), shard, request.expected)
+        except (ConfigError, ValueError) as error:
+            return admin_pb2.ChangeShardsReply(reason=str(error))
+        return admin_pb2.ChangeShardsReply(accepted=True, waits_for=waits_for, slots=node.moves.owned())
+
     async def Introduce(
         self, request: admin_pb2.IntroduceRequest, context: Context
     ) -> admin_pb2.IntroduceReply:
         await self._admit(context)
+        record = MembersRecord(ShardId(request.shard), request.version, request.members)
         try:
             decode_nodes(request.members)
-        except ValueError as error:
+            check_introduction(self._process.node, record, is_committed=request.is_committed)
+        except (ConfigError, ValueError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        record = MembersRecord(ShardId(request.shard), request.version, request.members)
         self._process.node.on_members_record(record)
         return admin_pb2.IntroduceReply()
 

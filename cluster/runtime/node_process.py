@@ -701,6 +701,8 @@ class NodeProcess:
             *self.node.disk_guard.problems(),
             *snapshot_problems(self.node),
             *follower_problems(self.node),
+            *self.node.first_slots.problems(),
+            *self.node.moves.problems(),
             *self.node.contradictions.problems(),
             *self.node.functions.problems(),
             *gray_failure_problems(self.node.health),

@@ -106,6 +106,10 @@ class NodeStatus:
 
     # What it knows of the cluster
     slots: tuple[str, ...] | None  # of its shard, such as "0-5460"
+    awaits_slots: bool  # it leads a new log that has not learned yet which slots it owns
+    lacks_slots: bool  # it is a primary, and slots were moved to its shard but not to its log
+    reserved_shard: ShardId | None  # the shard that is being added; only the first shard reports it
+    closed_shards: tuple[ShardId, ...] | None  # those that are being removed, or were
     shards_known: int
     shards_numbers_used: int  # the highest number that a shard has ever had
     members_numbers_used: int  # the highest number that a node of its shard has ever had
@@ -182,6 +186,12 @@ class NodeStatus:
             archive_enabled="archive_failures" in counters,
             archive_history_lost=bool(counters.get("archive_history_lost")),
             slots=tuple(reply.slots) if reply.tells_slots else None,
+            awaits_slots=reply.shard_changes.awaits_slots,
+            lacks_slots=reply.shard_changes.lacks_slots,
+            reserved_shard=ShardId(reply.shard_changes.reserved) or None,
+            closed_shards=tuple(map(ShardId, reply.shard_changes.closed))
+            if reply.HasField("shard_changes")
+            else None,
             shards_known=counters.get("shards_known", 0),
             shards_numbers_used=counters.get("shards_numbers_used", 0),
             members_numbers_used=counters.get("members_numbers_used", 0),

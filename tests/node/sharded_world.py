@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from azimuth.cluster.node.shard_changes import ShardStep, take_step
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 from azimuth.cluster.types import ShardId
@@ -28,13 +29,26 @@ def key_of(world: World, shard: ShardId, beginning: str = "k") -> str:
     return next(key for key in keys if world.topology.shard_of_slot(key_slot(key.encode())).id == shard)
 
 
-def move(world: World, key: str, source: ShardId, target: ShardId) -> None:
-    """Migrate the key's slot from `source` to `target`, and wait until that has succeeded."""
+def move(world: World, key: str, source: ShardId, target: ShardId, *, wait: bool = True) -> None:
+    """Migrate the key's slot from `source` to `target`, and wait until that has succeeded. With `wait`,
+    first wait until the source has no unfinished work."""
     moves = world.primary(source).node.moves
-    world.run_until(lambda: not moves.busy, 20 * SECOND)
+    world.run_until(lambda: not (wait and moves.busy), 20 * SECOND)
     moves.start({key_slot(key.encode())}, target)
     world.run_until(lambda: moves.export is None, 20 * SECOND)
     assert moves.last is not None and not moves.last.trouble
+
+
+def stop(world: World, *shards: str) -> None:
+    for name, member in world.members.items():
+        if name.startswith(shards) and member.alive:
+            world.crash(name)
+
+
+def commit(world: World, at: str, step: ShardStep, shard: str, expected: bytes = b"") -> None:
+    """Commit a step of adding or removing `shard` in the log of the shard `at`."""
+    node = world.primary(at).node
+    world.run_until(lambda: not take_step(node, step, shard, expected))
 
 
 @pytest.fixture

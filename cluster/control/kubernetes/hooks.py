@@ -40,6 +40,7 @@ from azimuth.cluster.control.operations.move_slots import move_slots, plan_rebal
 from azimuth.cluster.control.operations.shards import add_shard, remove_shard
 from azimuth.cluster.control.operations.users import change_access, read_access
 from azimuth.cluster.control.settings import change_settings
+from azimuth.cluster.control.shard_steps import UpgradeUnfinished, nodes_without_steps
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, render
 from azimuth.cluster.types import ShardId, Slot
@@ -136,6 +137,8 @@ class Hooks:
         surplus = [shard.id for shard in self._stored.launcher().topology.shards[self._release.shards :]]
         if not surplus:
             return
+        if self._has_old_nodes():
+            raise ConfigError("the upgrade must finish first: change the image now, and `shards` afterwards")
         self._state.needs_rebalance = True  # in case the next values keep these shards after all
         self._stored.save()
         # A shard that has not served yet has no pods to receive slots. `finish` gives it its share.
@@ -149,7 +152,12 @@ class Hooks:
         state = self._state
         while state.removing:
             shard, position = state.removing[-1], len(self._stored.launcher().topology.shards)
-            self._retry(partial(self._remove_shard, shard))
+            try:
+                self._retry(partial(self._remove_shard, shard))
+            except UpgradeUnfinished:  # the Job of an earlier release has not removed it, so it can stay
+                state.removing = []
+                self._stored.save()
+                break
             state.removing.pop()
             state.adding = [other for other in state.adding if other != shard]
             state.deleting.append(position)
@@ -161,19 +169,13 @@ class Hooks:
             self._stored.save()
 
     def _remove_shard(self, shard: str) -> None:
-        """Remove `shard` from the cluster and from the local cluster.toml.
+        remove_shard(self._stored.launcher(), shard, _ignore_progress)
 
-        A removal needs a primary in every other listed shard. Shards that are still being added may never
-        have started, and own no slots, so they are left out of the file meanwhile.
-        """
+    def _has_old_nodes(self) -> bool:
+        """Return whether a pod still runs a release with which no shard can be removed."""
         launcher = self._stored.launcher()
-        omitted = [it for it in launcher.topology.shards if it.id in self._state.adding and it.id != shard]
-        with launcher.locked():
-            launcher.change_shards([it for it in launcher.topology.shards if it not in omitted])
-            try:
-                remove_shard(launcher, shard, _ignore_progress)
-            finally:
-                launcher.change_shards(sorted([*launcher.topology.shards, *omitted], key=lambda it: it.id))
+        with launcher.admin() as admin:
+            return bool(nodes_without_steps(ask(launcher.topology, admin, launcher.node_ids()).values()))
 
     def _delete_pods_and_volumes(self, position: int) -> None:
         """Delete the StatefulSet at `position` and its volumes, and wait until they are gone."""

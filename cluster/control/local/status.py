@@ -55,6 +55,7 @@ from azimuth.cluster.control.migration.report import migration_for_status
 from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
 from azimuth.cluster.control.shard_members import ShardMembers, reported_members, unfinished_member_changes
+from azimuth.cluster.control.shard_steps import unfinished_shard_changes
 from azimuth.cluster.control.unfinished import Unfinished
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
@@ -186,6 +187,7 @@ def survival_risks(launcher: Launcher, shards: Sequence[ShardMembers]) -> list[s
 def unfinished_operations(launcher: Launcher, seen: PolledStatus) -> list[Unfinished]:
     """Return the operations that have begun and not ended, ordered by shard."""
     found = unfinished_member_changes(seen.members, launcher.state().begun)
+    found += unfinished_shard_changes(seen.topology, seen.answers.values())
     return sorted(found, key=lambda operation: operation.shard)
 
 

@@ -6,7 +6,7 @@ such moves. A repeated command resumes where it was interrupted, and does nothin
 
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from azimuth.cluster.az.topology import SlotRange
@@ -14,11 +14,12 @@ from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.modules import check_can_take_slots
 from azimuth.cluster.control.operations.find_primary import find_primary
+from azimuth.cluster.control.shard_steps import unfinished_shard_changes
 from azimuth.cluster.control.waiting import NO_TIMEOUT, Deadline, Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.shard_map import ShardMap
-from azimuth.cluster.shard.routing.slot_ownership import decode_ownership
+from azimuth.cluster.shard.routing.slot_ownership import decode_ownership, decode_record, with_first_owners
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.shard.slot_moves.manager import SLOTS_MAX
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
@@ -53,8 +54,13 @@ def read_owners(launcher: Launcher, client: AdminClient, nodes: Sequence[NodeId]
     return _newest(launcher, answers.values())
 
 
-def _newest(launcher: Launcher, answers: Iterable[admin_pb2.SlotsReply]) -> ShardMap:
-    owners = ShardMap(launcher.topology)
+def _newest(launcher: Launcher, answers: Collection[admin_pb2.SlotsReply]) -> ShardMap:
+    """Return the owners of slots according to `answers`. Logged first owners replace the configured ones."""
+    logged = (decode_record(answer.record).first_owners for answer in answers if answer.record)
+    topology = launcher.topology
+    if first_owners := next(filter(None, logged), None):
+        topology = replace(topology, shards=with_first_owners(topology.shards, first_owners)[0])
+    owners = ShardMap(topology)
     for answer in answers:
         owners.learn_slots(decode_ownership(answer.ownership))
     return owners
@@ -79,7 +85,7 @@ def move_slots(
         raise ConfigError(f"there is no shard {to}; there are {known}")
     wanted = sorted(set(slots))
     total = left = -1
-    deadline, refusals = Deadline(NO_PROGRESS_TIMEOUT_S), 0
+    deadline, refusals, trouble = Deadline(NO_PROGRESS_TIMEOUT_S), 0, ""
     while True:
         owners = read_owners(launcher, client)
         missing = [slot for slot in wanted if owners.owner(slot) != to]
@@ -90,7 +96,17 @@ def move_slots(
         if len(missing) != left:
             left, refusals = len(missing), 0
             deadline.extend()
+        elif refusals == REFUSALS_MAX or deadline.has_passed:
+            raise AzimuthError(
+                f"{total - left} of {total} slots have moved, then: {trouble or 'no further progress'}"
+            )
         source = owners.owner(missing[0])
+        if all(shard.id != source for shard in launcher.topology.shards):
+            raise ConfigError(
+                f"slot {missing[0]} belongs to shard {source}, which cluster.toml lacks: run `azimuth node "
+                "sync`. If that shard was removed with its slots, restore a snapshot"
+            )
+        _check_is_ready(launcher, client, to)
         if launcher.config.modules:
             check_can_take_slots(launcher, client, source, to)
         mine = [slot for slot in missing if owners.owner(slot) == source][:SLOTS_MAX]
@@ -101,10 +117,16 @@ def move_slots(
 
         trouble, refused = _move(client, launcher, source, mine, to, hold_ms, on_given)
         refusals += refused
-        if refusals == REFUSALS_MAX or deadline.has_passed:
-            raise AzimuthError(
-                f"{total - left} of {total} slots have moved, then: {trouble or 'no further progress'}"
-            )
+
+
+def _check_is_ready(launcher: Launcher, client: AdminClient, to: ShardId) -> None:
+    """Raise ConfigError if the shard `to` is being removed, or may still lack users and functions because it
+    is being added."""
+    shards = {launcher.topology.shards[0].id, to}
+    statuses = client.statuses([node.id for node in launcher.topology.nodes if node.shard in shards])
+    for change in unfinished_shard_changes(launcher.topology, statuses.values()):
+        if change.shard == to:
+            raise ConfigError(f"{change.description}, so it takes no slots: `{change.finish}` finishes that")
 
 
 def _move(

@@ -1,15 +1,17 @@
 """`azimuth shard add` and `azimuth shard remove`, while the cluster serves.
 
 A new shard owns no slots, so nothing depends on it until `azimuth slots rebalance` gives it some. Only a
-shard without slots can be removed. Each step of adding a shard can be interrupted:
+shard without slots can be removed. The shards' logs check both (node/shard_changes.py), so a command may be
+interrupted or delayed at any step, and any copy of the directory can finish it. To add a shard:
 
-1. The shard is added to cluster.toml. Its nodes start, here or under a supervisor, and elect a primary.
-2. Each node is notified (`Introduce`) and stores the change. A node that misses this learns it by gossip.
-3. The new nodes receive the cluster's users and settings.
+1. The first shard reserves its id.
+2. The shard is added to cluster.toml. Its nodes start, here or under a supervisor, and elect a primary.
+3. Each node is notified (`Introduce`) and stores the change. A node that misses this learns it by gossip.
+4. The new nodes receive the cluster's users, settings and functions, and the reservation ends.
 
-Removal is the reverse: the shard's nodes stop, the others are notified, the shard is dropped from
-cluster.toml, and its data are deleted. Its original slots are saved under their current owners. Supervised
-nodes cannot be stopped from here, so their links are cut instead, and the operator stops them afterwards.
+To remove a shard, it is closed to slots and its archive is completed. Then its nodes stop, the others are
+notified, and its data are deleted. cluster.toml gets the current owners of its original slots. Supervised
+nodes are notified too, and the operator stops them afterwards.
 
 A shard id is never reused. A node would mistake the old shard's terms or slots for the new one's.
 """
@@ -23,7 +25,7 @@ from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.archive.complete import ArchiveIncomplete, complete_archive
 from azimuth.cluster.control.cluster_status import describe_states, primary_of
-from azimuth.cluster.control.layout import check_upgraded, introduce, read_records
+from azimuth.cluster.control.layout import introduce, read_records
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.rejoin import await_serving
 from azimuth.cluster.control.local.status import ask
@@ -43,22 +45,38 @@ from azimuth.cluster.control.operations.find_primary import find_primary
 from azimuth.cluster.control.operations.move_slots import read_owners
 from azimuth.cluster.control.operations.placement import check_new_shard, choose_host, parse_host, place_node
 from azimuth.cluster.control.settings import OLD_RELEASE, read_settings
+from azimuth.cluster.control.shard_steps import check_can_commit_steps, commit_step
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import NO_TIMEOUT, Waiter
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.node.shard_changes import (
+    ShardStep,
+    check_has_no_slots,
+    finish_or_cancel,
+    has_other_nodes,
+    still_being_added,
+)
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.shard.routing.gossip import MembersRecord
-from azimuth.cluster.shard.routing.members import FIRST_VERSION, GONE_VERSION, Members, members_of
+from azimuth.cluster.shard.routing.members import (
+    FIRST_VERSION,
+    GONE_VERSION,
+    Members,
+    decode_nodes,
+    members_of,
+)
 from azimuth.cluster.shard.routing.shard_map import ShardMap
-from azimuth.cluster.shard.routing.slot_ownership import Ownership, decode_ownership
+from azimuth.cluster.shard.routing.slot_ownership import (
+    SlotRecord,
+    decode_record,
+)
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId, ShardId
 
-ADD, REMOVE = "shard add", "shard remove"  # as recorded in state.json while they are unfinished
+ADD, REMOVE = "shard add", "shard remove"  # in state.json while this directory has work left for them
 NUMBER_MAX = 9999
 USERS_S = 30.0
-MOVE_END_S = 10.0
+CLOSE_S = 15.0
 POLL_S = 0.1
-CANNOT_STORE = "remember a change of shards without a new cluster.toml"
 
 Hosts = Mapping[Az, Sequence[str]]
 
@@ -105,6 +123,12 @@ def add_shard(
         nodes = [node.id for node in shard.nodes]
         if shard not in launcher.topology.shards:
             _check_not_following(launcher)
+        with launcher.admin() as admin:
+            if not (is_known := _is_known(launcher, admin, shard.id)):
+                commit_step(admin, launcher.topology.shards[0], ShardStep.RESERVE, shard.id, _members(shard))
+        if shard not in launcher.topology.shards:
+            if is_known:
+                raise ConfigError(f"shard {shard.id} has been added meanwhile: run `azimuth node sync`")
             launcher.note_begun(ADD, {shard.id: 0})
             for node in nodes if supervised else ():
                 launcher.mark_supervised(node)
@@ -124,13 +148,16 @@ def add_shard(
         check_shard(launcher, shard.id)  # `shard remove` may have cancelled the addition meanwhile
         if supervised and launcher.state().isolated:
             launcher.apply_isolation()
-        first_members = members_of(node for node in shard.nodes if not node.joining)
-        record = MembersRecord(shard.id, FIRST_VERSION, first_members.encode())
+        record = read_records(admin, launcher.topology).get(shard.id)
+        record = record or MembersRecord(shard.id, FIRST_VERSION, _members(shard))
+        if record.version == FIRST_VERSION and record.data != _members(shard):
+            raise has_other_nodes(shard.id)
         behind = introduce(admin, launcher.topology.shards, record, on_progress)
         _await_users_and_settings(launcher, admin, shard, on_progress)
         _check_modules(launcher, shard)
         if launcher.config.modules:
             await_modules(launcher, on_progress)
+        commit_step(admin, launcher.topology.shards[0], ShardStep.FINISH_ADDING, shard.id)
         if is_planned_here:
             launcher.note_begun(ADD, {})
     return Added(shard, time.monotonic() - begin, behind)
@@ -147,10 +174,12 @@ def plan_shard(launcher: Launcher, shard_id: str | None, hosts: Hosts) -> tuple[
         if not (answers := ask(topology, admin, launcher.node_ids())):
             launcher.check_unsupervised()  # says how to start the nodes
             raise ConfigError(f"no node of the cluster in {launcher.directory} answers")
+        check_can_commit_steps(answers.values())
         _check_databases(launcher, admin)
         records = read_records(admin, topology)
         listed = next((shard for shard in topology.shards if shard.id == wanted), None)
-        shard = listed or _begun(launcher, admin)
+        reserved = _reserved(launcher, admin)
+        shard = listed or _begun(launcher, admin, reserved)
         if (record := records.get(wanted or ShardId(""))) is not None and record.version == GONE_VERSION:
             raise ConfigError(
                 f"shard {wanted} was removed, and an id is never used again: choose a higher one"
@@ -158,7 +187,12 @@ def plan_shard(launcher: Launcher, shard_id: str | None, hosts: Hosts) -> tuple[
         if shard is None:
             check_can_add_shard(reported_requirements(answers.values()))
             supervised = bool(hosts or launcher.supervised())
-            shard = _plan(launcher, admin, wanted, hosts)
+            if reserved is None:
+                shard = _plan(launcher, _choose_id(launcher, admin, wanted), hosts)
+            else:  # the log lacks the bind and announce addresses that `hosts` may have
+                shard = _plan(launcher, reserved.id, hosts) if hosts else reserved
+                if wanted not in (None, reserved.id) or _members(shard) != _members(reserved):
+                    raise still_being_added(reserved.id)
             topology = replace(topology, shards=(*topology.shards, shard))
         else:
             # A new node that answers proves nothing: an interrupted command may have started it here.
@@ -168,9 +202,7 @@ def plan_shard(launcher: Launcher, shard_id: str | None, hosts: Hosts) -> tuple[
             _check_same_request(shard, wanted, hosts)
         if shard.id not in records and not shard.slots:
             check_new_shard(launcher.config, topology, shard.nodes)
-        if supervised:
-            check_upgraded(admin, launcher.topology, CANNOT_STORE)
-        elif needed := reported_requirements(answers.values()):
+        if not supervised and (needed := reported_requirements(answers.values())):
             check_none_removed(needed, configured_modules(launcher))
     return shard, supervised
 
@@ -179,7 +211,30 @@ def is_half_added(launcher: Launcher) -> bool:
     """Return whether an attempt to add the cluster's newest shard was interrupted. Calling `add_shard` again
     finishes that attempt."""
     with launcher.admin() as admin:
-        return _begun(launcher, admin) is not None
+        return (_reserved(launcher, admin) or _begun(launcher, admin, None)) is not None
+
+
+def _members(shard: ShardSpec) -> bytes:
+    return members_of(node for node in shard.nodes if not node.joining).encode()
+
+
+def _first_record(launcher: Launcher, admin: AdminClient) -> SlotRecord:
+    """Return the newest slot record that a node of the first shard has committed."""
+    replies = admin.slots([node.id for node in launcher.topology.shards[0].nodes]).values()
+    records = (decode_record(reply.record) for reply in replies if reply.record)
+    return max(records, key=lambda record: record.version, default=SlotRecord())
+
+
+def _reserved(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
+    """Return the shard that is being added according to the first shard's log, or None."""
+    found = _first_record(launcher, admin).reservation
+    return None if found is None else ShardSpec(found.shard, (), decode_nodes(found.members).nodes)
+
+
+def _is_known(launcher: Launcher, admin: AdminClient, shard: ShardId) -> bool:
+    """Return whether the cluster has had `shard` from its start, or its nodes have been notified of it."""
+    is_original = shard in dict(_first_record(launcher, admin).first_owners)
+    return is_original or shard in read_records(admin, launcher.topology)
 
 
 def _parse_id(text: str) -> ShardId:
@@ -227,14 +282,15 @@ def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
             )
 
 
-def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
-    """Return the shard that an interrupted `azimuth shard add` did not finish adding, or None.
+def _begun(launcher: Launcher, admin: AdminClient, reserved: ShardSpec | None) -> ShardSpec | None:
+    """Return the shard in cluster.toml that an interrupted `azimuth shard add` did not finish, or None.
 
-    That is the shard that state.json names. Otherwise it is the newest shard in cluster.toml, if some node
-    has never been notified of it. An interrupted removal is not mistaken for this, because nodes remember the
-    ids of removed shards.
+    That is the `reserved` shard. A command of an earlier release has named it in state.json instead, or it is
+    the newest shard, of which some node has never been notified.
     """
     shards, noted = launcher.topology.shards, launcher.state().begun.get(ADD, {})
+    if reserved is not None:
+        return next((shard for shard in shards if shard.id == reserved.id), None)
     if (shard := next((shard for shard in shards if shard.id in noted), None)) is not None:
         return shard
     last = shards[-1]
@@ -245,9 +301,9 @@ def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
 
 def _check_same_request(shard: ShardSpec, wanted: ShardId | None, hosts: Hosts) -> None:
     """Raise ConfigError if the id `wanted` or the `hosts` contradict `shard`, which cluster.toml has."""
-    way_out = f"finish it with `azimuth shard add --id {shard.id}`, or run `azimuth shard remove {shard.id}`"
+    way_out = finish_or_cancel(shard.id)
     if wanted not in (None, shard.id):
-        raise ConfigError(f"shard {shard.id} is still being added: {way_out}")
+        raise still_being_added(shard.id)
     for node in shard.nodes:
         if node.az in hosts and not any(_matches(node, text) for text in hosts[node.az]):
             raise ConfigError(f"{node.id} is already planned at {node.host}, port {node.port}: {way_out}")
@@ -261,12 +317,8 @@ def _matches(node: NodeSpec, host_text: str) -> bool:
     return all(getattr(node, key) == name for key, name in names.items())
 
 
-def _plan(launcher: Launcher, admin: AdminClient, wanted: ShardId | None, hosts: Hosts) -> ShardSpec:
-    """Return the spec of a new shard with the id `wanted`, by default the next unused one.
-
-    The new shard has as many full nodes and journal-only nodes as the first shard. Each runs on a host of its
-    zone.
-    """
+def _choose_id(launcher: Launcher, admin: AdminClient, wanted: ShardId | None) -> ShardId:
+    """Return `wanted`, by default the next unused shard id. Raises ConfigError if it may have been used."""
     topology = launcher.topology
     for shard in topology.shards:
         if find_primary(admin, launcher, shard.id) is None:
@@ -277,7 +329,14 @@ def _plan(launcher: Launcher, admin: AdminClient, wanted: ShardId | None, hosts:
         raise ConfigError("all shard ids have been used: restore a snapshot into a new cluster")
     if wanted is not None and int(wanted) < number:
         raise ConfigError(f"shard ids only increase, and are never used again: the next one is {number:04}")
-    shard_id, first_port = wanted or ShardId(f"{number:04}"), min(node.port for node in topology.nodes)
+    return wanted or ShardId(f"{number:04}")
+
+
+def _plan(launcher: Launcher, shard_id: ShardId, hosts: Hosts) -> ShardSpec:
+    """Return the spec of a new shard that has as many full nodes and journal-only nodes as the first shard.
+    Each runs on a host of its zone."""
+    topology = launcher.topology
+    first_port = min(node.port for node in topology.nodes)
     first = [node for node in topology.shards[0].nodes if not node.joining]
     unplaced = plan_nodes(
         shard=shard_id,
@@ -304,7 +363,7 @@ def _await_started(
     """Wait until a supervisor has started the nodes of `shard`, and the shard has a primary.
 
     If the other shards know the shard already, a node that is down does not matter. Raises LaunchError after
-    `timeout_s`, and ConfigError if the shard is removed from cluster.toml meanwhile.
+    `timeout_s`, and ConfigError if the shard is removed meanwhile.
     """
     nodes = [node.id for node in shard.nodes if not node.joining]
     waiter = Waiter(
@@ -326,7 +385,8 @@ def _await_started(
                 return
             if any(answer.engine_trouble for answer in answers.values()):
                 _check_modules(launcher, shard)
-            check_shard(Launcher(launcher.directory), shard.id)
+            if shard.id in _first_record(launcher, admin).closed:
+                raise ConfigError(f"`azimuth shard remove {shard.id}` has cancelled the addition")
             awaited = ", ".join(silent) or f"shard {shard.id} to form"
             waiter.sleep_or_raise(awaited, describe_states(late, answers))
 
@@ -352,6 +412,7 @@ def _await_users_and_settings(
         answers = admin.statuses([node.id for node in shard.nodes])
         pending = {
             **read_settings(launcher).pending,
+            **{node: "lacks the owners of slots" for node, it in answers.items() if it.awaits_slots},
             **{node: "lacks users" for node, it in answers.items() if it.access_version < version},
         }
         late = [
@@ -372,27 +433,21 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> Re
     still owns slots."""
     _check_can_change(launcher)
     with launcher.locked(on_progress), launcher.admin() as admin:
-        topology = launcher.topology
-        if all(shard.id != shard_id for shard in topology.shards) and launcher.supervised():
-            record = read_records(admin, topology).get(ShardId(shard_id))
-            if record is not None and record.version == GONE_VERSION:
-                behind = introduce(admin, topology.shards, record, on_progress)
-                launcher.change(launcher.config)  # the file may be older than the cluster
-                return Removed((), behind=behind)
-        shard = topology.shard(check_shard(launcher, shard_id))
-        if shard is topology.shards[0]:
+        record = read_records(admin, launcher.topology).get(ShardId(shard_id))
+        is_removed = record is not None and record.version == GONE_VERSION
+        others = [other for other in launcher.topology.shards if other.id != shard_id]
+        gone = MembersRecord(ShardId(shard_id), GONE_VERSION, Members((), 0).encode())
+        if len(others) == len(launcher.topology.shards):
+            return _remove_unlisted(launcher, admin, gone, on_progress, is_removed=is_removed)
+        shard = launcher.topology.shard(gone.shard)
+        if shard is launcher.topology.shards[0]:
             raise ConfigError(f"shard {shard.id} keeps the cluster's users and functions: it stays")
-        others = [other for other in topology.shards if other is not shard]
         supervised = launcher.supervised(node.id for node in shard.nodes)
-        if launcher.supervised():
-            check_upgraded(admin, topology, CANNOT_STORE)
-        _complete_archive_of(launcher, admin, shard, on_progress)
-        owners = _disconnect_empty_shard(launcher, admin, shard, supervised)
-        gone = MembersRecord(shard.id, GONE_VERSION, Members((), 0).encode())
-        behind = introduce(admin, others, gone, on_progress)
-        for node in sorted(admin.statuses(supervised)):  # so that it sends its clients to the other shards
-            with suppress(Unreachable):
-                admin.introduce(node, gone)
+        if not is_removed:
+            _close_and_archive(launcher, admin, shard, on_progress)
+        launcher.stop([node.id for node in shard.nodes])
+        behind = _announce_removal(admin, others, gone, supervised, on_progress)
+        owners = _owners_without(launcher, admin, shard.id)
         launcher.change_shards([replace(other, slots=tuple(owners.slots_of(other.id))) for other in others])
         for spec in shard.nodes:
             if spec.id not in supervised:
@@ -401,82 +456,94 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> Re
     return Removed(shard.nodes, supervised, behind)
 
 
-def _complete_archive_of(
+def _remove_unlisted(
+    launcher: Launcher, admin: AdminClient, gone: MembersRecord, on_progress: Progress, *, is_removed: bool
+) -> Removed:
+    """Remove a shard that this directory does not list, because it was removed earlier or another directory
+    has begun to add it. Raises ConfigError if there never was such a shard."""
+    reserved, nodes = _reserved(launcher, admin), tuple[NodeSpec, ...]()
+    if reserved is not None and reserved.id == gone.shard:
+        admin.learn(nodes := reserved.nodes)
+    elif not is_removed and gone.shard not in _first_record(launcher, admin).closed:
+        check_shard(launcher, gone.shard)
+    if not is_removed:
+        _close(launcher, admin, gone.shard, on_progress)
+    supervised = [node.id for node in nodes]
+    behind = _announce_removal(admin, launcher.topology.shards, gone, supervised, on_progress)
+    launcher.change(launcher.config)  # the file may be older than the cluster
+    return Removed(nodes, supervised, behind)
+
+
+def _close_and_archive(
     launcher: Launcher, admin: AdminClient, shard: ShardSpec, on_progress: Progress
 ) -> None:
-    """Archive the end of the log of a shard that is to be removed. Without it, the times just before the
-    shard gave its slots away could not be restored. Raises ConfigError."""
-    if shard.id in launcher.state().begun.get(REMOVE, {}):
-        return  # an interrupted attempt has done this, and has cut the shard off
-    if any(status.slots for status in admin.statuses([node.id for node in shard.nodes]).values()):
-        return  # it will not be removed, so its writes must not be held
+    """Close `shard` to slots, and archive the end of its log. Without that end, the times just before the
+    shard gave its slots away could not be restored. Raises AzimuthError."""
+    statuses = ask(launcher.topology, admin, launcher.node_ids()).values()
+    check_can_commit_steps(statuses)
+    archives = any(it.archive_enabled for it in statuses) and _is_known(launcher, admin, shard.id)
+    # An interrupted attempt has stopped the nodes only after it had completed the archive.
+    was_closed = shard.id in _first_record(launcher, admin).closed
+    archives &= not (was_closed and launcher.state().begun.get(REMOVE, {}).get(shard.id))
+    silent = ArchiveIncomplete(f"no node of shard {shard.id} answers")
     try:
-        complete_archive(admin, [shard], on_progress)
+        if archives and all(it.shard != shard.id for it in statuses):
+            raise silent  # before the closing, which cannot be undone
+        _close(launcher, admin, shard.id, on_progress)
+        if archives and complete_archive(admin, [shard], on_progress) is None:
+            raise silent
     except ArchiveIncomplete as error:
         raise ConfigError(
             f"the log archive is incomplete ({error}): fix that and try again, or turn the archive off with "
             "`azimuth snapshot schedule --archive-days 0`"
         ) from None
+    launcher.note_begun(REMOVE, {shard.id: 1})  # earlier releases note 0, without having closed the shard
 
 
-def _disconnect_empty_shard(
-    launcher: Launcher, admin: AdminClient, shard: ShardSpec, supervised: Sequence[NodeId]
-) -> ShardMap:
-    """Check that `shard` owns no slots, make sure that it cannot receive any, and return all slots' owners.
+def _close(launcher: Launcher, admin: AdminClient, gone: ShardId, on_progress: Progress) -> None:
+    """Make the shards close the shard `gone`, until every slot has been with one that has done so.
 
-    The shard's nodes are stopped. Those that are `supervised` are cut off from all other nodes instead.
-    Records the removal as begun. If the function raises AzimuthError, the shard is running and connected
-    again, unless an earlier attempt had begun to remove it.
+    `gone` is asked first, because it can still refuse a move without any other shard having changed. Raises
+    ConfigError if it owns slots, or if a shard with slots has no primary.
     """
-    stopped: list[NodeId] = []
-    try:
-        _owners_without(launcher, admin, shard.id, launcher.node_ids())
-        stopped = launcher.stop([node.id for node in shard.nodes])
-        for node in sorted(admin.statuses(supervised)):
-            admin.isolate(node, launcher.topology.azs)
-        # Check again, now that no shard can move slots to it. The remaining nodes must know every owner.
-        remaining = [node.id for node in launcher.topology.nodes if node.shard != shard.id]
-        owners = _owners_without(launcher, admin, shard.id, remaining)
-        launcher.note_begun(REMOVE, {shard.id: 0})
-        return owners
-    except AzimuthError:
-        launcher.start(stopped)
-        if supervised and shard.id not in launcher.state().begun.get(REMOVE, {}):
-            launcher.apply_isolation()  # also undoes the cuts of an interrupted attempt
-        raise
-
-
-def _owners_without(
-    launcher: Launcher, admin: AdminClient, gone: ShardId, asked: Sequence[NodeId]
-) -> ShardMap:
-    """Check that the shard `gone` owns no slots, and return the map of slots to shards as the nodes `asked`
-    know it.
-
-    Raises ConfigError if it owns slots. Also raises ConfigError if another shard is moving slots or has no
-    reachable primary, because that shard may just have given slots to `gone`.
-    """
-    others = [shard.id for shard in launcher.topology.shards if shard.id != gone]
-    of_primaries = [_settled_ownership(launcher, admin, other, gone) for other in others]
-    owners = read_owners(launcher, admin, asked)
-    for ownership in of_primaries:  # only stale nodes may have answered the last request
-        owners.learn_slots(ownership)
-    owned = SLOT_COUNT - sum(last - first + 1 for other in others for first, last in owners.slots_of(other))
-    if owned:
-        raise ConfigError(f"shard {gone} owns {owned:,} slots: `azimuth slots rebalance --without` it first")
-    return owners
-
-
-def _settled_ownership(launcher: Launcher, admin: AdminClient, other: ShardId, gone: ShardId) -> Ownership:
-    """Return the owners of slots as the primary of `other` knows them, once it has learned the end of its
-    last move from `gone`. No other shard could report that later. Raises ConfigError."""
-    waiter = Waiter(MOVE_END_S * slowness(), error=ConfigError, advice=f"try again while shard {gone} serves")
+    shards, owners = launcher.topology.shards, _owners_without(launcher, admin, gone)
+    serving = []
+    for shard in sorted(shards, key=lambda it: it.id != gone):
+        if find_primary(admin, launcher, shard.id) is not None:
+            serving.append(shard)
+        elif owners.slots_of(shard.id) or shard is shards[0]:
+            raise ConfigError(f"shard {shard.id} has no primary to say whether it gave slots to shard {gone}")
+    waiter = Waiter(CLOSE_S * slowness(), advice="see `azimuth status`", on_progress=on_progress)
+    unseen = set(range(SLOT_COUNT))
     while True:
-        primary = find_primary(admin, launcher, other)
-        answer = None if primary is None else admin.slots([primary]).get(primary)
-        if answer is None:
-            raise ConfigError(f"shard {other} has no primary to say whether it gave slots to shard {gone}")
-        if answer.moving:
-            raise ConfigError(f"slots of shard {other} are moving to another: wait until they have arrived")
-        if answer.incoming_from != gone:
-            return decode_ownership(answer.ownership)
-        waiter.sleep_or_raise(f"shard {gone} to end its move of slots", f"shard {other} still expects slots")
+        for shard in serving:
+            for first, last in commit_step(admin, shard, ShardStep.CLOSE, gone):
+                unseen.difference_update(range(first, last + 1))
+        if not unseen:
+            return
+        waiter.sleep_or_raise(f"the owner of slot {min(unseen)} to close shard {gone}")
+
+
+def _announce_removal(
+    admin: AdminClient,
+    others: Sequence[ShardSpec],
+    gone: MembersRecord,
+    supervised: Sequence[NodeId],
+    on_progress: Progress,
+) -> list[NodeId]:
+    """Notify the shards `others`, and the `supervised` nodes of a removed shard, that it is `gone`. Returns
+    the nodes of `others` that do not answer."""
+    nodes = [node.id for shard in others for node in shard.nodes]
+    running = {others[0].id, *(it.shard for it in admin.statuses(nodes).values())}
+    behind = introduce(admin, [shard for shard in others if shard.id in running], gone, on_progress)
+    for node in sorted(admin.statuses(supervised)):  # so that it sends its clients to the other shards
+        with suppress(Unreachable):
+            admin.introduce(node, gone)
+    return sorted([*behind, *(node.id for it in others if it.id not in running for node in it.nodes)])
+
+
+def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> ShardMap:
+    """Return the owners of slots as the nodes know them. Raises ConfigError if `gone` is one of them."""
+    owners = read_owners(launcher, admin)
+    check_has_no_slots(owners, gone)
+    return owners

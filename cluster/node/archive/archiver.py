@@ -128,7 +128,7 @@ class Archiver(Part):
 
     def _work(self, worker: ArchiveWorker) -> None:
         setup, now_us = self._setup, self._now_us()
-        if self._worker is not worker or setup is None:
+        if self._worker is not worker or setup is None or self._context.moves.awaits_owners:
             return
         self.marker.on_timer()
         is_hurried = now_us < self._hurry_until_us

@@ -6,7 +6,7 @@ Decoding does not trust the peer: input that no correct peer of this version sen
 from typing import Final, assert_never
 
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
-from azimuth.cluster.shard.routing.slot_ownership import MoveId, decode_ownership
+from azimuth.cluster.shard.routing.slot_ownership import MoveId, checked_shard_id, decode_ownership
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.shard.slot_moves.messages import (
     Item,
@@ -49,9 +49,9 @@ def _move(move: MoveId) -> pb.MoveId:
 def _request(request: MoveRequest) -> pb.MoveRequest:
     out = pb.MoveRequest(move=_move(request.move), number=request.number)
     match request.body:
-        case MoveOffer(slots):
+        case MoveOffer(slots, closed):
             spans = [pb.SlotSpan(first=first, last=last) for first, last in ranges_of(slots)]
-            out.offer.CopyFrom(pb.MoveOffer(slots=spans))
+            out.offer.CopyFrom(pb.MoveOffer(slots=spans, closed=sorted(closed)))
         case MovePiece(items):
             packed = [pb.MoveItem(key=key, expires_ms=expires, value=value) for key, expires, value in items]
             out.piece.CopyFrom(pb.MovePiece(items=packed))
@@ -87,7 +87,7 @@ def _body(request: pb.MoveRequest) -> MoveOffer | MovePiece | MoveGiven | MoveOv
                 if not span.first <= span.last < SLOT_COUNT:
                     raise ValueError(f"slots {span.first}-{span.last} are no range of slots")
                 slots.update(Slot(slot) for slot in range(span.first, span.last + 1))
-            return MoveOffer(frozenset(slots))
+            return MoveOffer(frozenset(slots), frozenset(map(checked_shard_id, request.offer.closed)))
         case "piece":
             items = request.piece.items
             return MovePiece(tuple(Item(one.key, _number(one.expires_ms), one.value) for one in items))

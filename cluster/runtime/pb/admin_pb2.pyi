@@ -11,7 +11,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "tells_slots", "slots", "voters", "learners", "members", "members_committed", "version", "problems", "blocked", "installed_modules", "needed_modules", "loaded_modules", "replication")
+    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "shard_changes", "tells_slots", "slots", "voters", "learners", "members", "members_committed", "version", "problems", "blocked", "installed_modules", "needed_modules", "loaded_modules", "replication")
     class CountersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -60,6 +60,7 @@ class StatusReply(_message.Message):
     ENGINE_TROUBLE_FIELD_NUMBER: _ClassVar[int]
     ENGINE_DEATHS_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    SHARD_CHANGES_FIELD_NUMBER: _ClassVar[int]
     TELLS_SLOTS_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +94,7 @@ class StatusReply(_message.Message):
     engine_trouble: str
     engine_deaths: int
     confirmed: bool
+    shard_changes: ShardChanges
     tells_slots: bool
     slots: _containers.RepeatedScalarFieldContainer[str]
     voters: _containers.RepeatedScalarFieldContainer[str]
@@ -106,7 +108,19 @@ class StatusReply(_message.Message):
     needed_modules: _containers.ScalarMap[str, int]
     loaded_modules: _containers.ScalarMap[str, int]
     replication: ReplicationStatus
-    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., members: _Optional[bytes] = ..., members_committed: _Optional[bool] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., installed_modules: _Optional[_Mapping[str, int]] = ..., needed_modules: _Optional[_Mapping[str, int]] = ..., loaded_modules: _Optional[_Mapping[str, int]] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., shard_changes: _Optional[_Union[ShardChanges, _Mapping]] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., members: _Optional[bytes] = ..., members_committed: _Optional[bool] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., installed_modules: _Optional[_Mapping[str, int]] = ..., needed_modules: _Optional[_Mapping[str, int]] = ..., loaded_modules: _Optional[_Mapping[str, int]] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
+
+class ShardChanges(_message.Message):
+    __slots__ = ("reserved", "closed", "awaits_slots", "lacks_slots")
+    RESERVED_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    LACKS_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    reserved: str
+    closed: _containers.RepeatedScalarFieldContainer[str]
+    awaits_slots: bool
+    lacks_slots: bool
+    def __init__(self, reserved: _Optional[str] = ..., closed: _Optional[_Iterable[str]] = ..., awaits_slots: _Optional[bool] = ..., lacks_slots: _Optional[bool] = ...) -> None: ...
 
 class EngineInfoRequest(_message.Message):
     __slots__ = ()
@@ -323,7 +337,7 @@ class SlotsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class SlotsReply(_message.Message):
-    __slots__ = ("ownership", "moving", "left", "over", "trouble", "refused", "incoming_from")
+    __slots__ = ("ownership", "moving", "left", "over", "trouble", "refused", "incoming_from", "record")
     OWNERSHIP_FIELD_NUMBER: _ClassVar[int]
     MOVING_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
@@ -331,6 +345,7 @@ class SlotsReply(_message.Message):
     TROUBLE_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     INCOMING_FROM_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FIELD_NUMBER: _ClassVar[int]
     ownership: bytes
     moving: int
     left: int
@@ -338,17 +353,42 @@ class SlotsReply(_message.Message):
     trouble: str
     refused: bool
     incoming_from: str
-    def __init__(self, ownership: _Optional[bytes] = ..., moving: _Optional[int] = ..., left: _Optional[int] = ..., over: _Optional[int] = ..., trouble: _Optional[str] = ..., refused: _Optional[bool] = ..., incoming_from: _Optional[str] = ...) -> None: ...
+    record: bytes
+    def __init__(self, ownership: _Optional[bytes] = ..., moving: _Optional[int] = ..., left: _Optional[int] = ..., over: _Optional[int] = ..., trouble: _Optional[str] = ..., refused: _Optional[bool] = ..., incoming_from: _Optional[str] = ..., record: _Optional[bytes] = ...) -> None: ...
+
+class ChangeShardsRequest(_message.Message):
+    __slots__ = ("step", "shard", "expected")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_FIELD_NUMBER: _ClassVar[int]
+    step: str
+    shard: str
+    expected: bytes
+    def __init__(self, step: _Optional[str] = ..., shard: _Optional[str] = ..., expected: _Optional[bytes] = ...) -> None: ...
+
+class ChangeShardsReply(_message.Message):
+    __slots__ = ("accepted", "reason", "waits_for", "slots")
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    accepted: bool
+    reason: str
+    waits_for: str
+    slots: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., waits_for: _Optional[str] = ..., slots: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class IntroduceRequest(_message.Message):
-    __slots__ = ("shard", "version", "members")
+    __slots__ = ("shard", "version", "members", "is_committed")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    IS_COMMITTED_FIELD_NUMBER: _ClassVar[int]
     shard: str
     version: int
     members: bytes
-    def __init__(self, shard: _Optional[str] = ..., version: _Optional[int] = ..., members: _Optional[bytes] = ...) -> None: ...
+    is_committed: bool
+    def __init__(self, shard: _Optional[str] = ..., version: _Optional[int] = ..., members: _Optional[bytes] = ..., is_committed: _Optional[bool] = ...) -> None: ...
 
 class IntroduceReply(_message.Message):
     __slots__ = ()

@@ -99,6 +99,11 @@ class AdminStub:
                 request_serializer=admin__pb2.ChangeMembersRequest.SerializeToString,
                 response_deserializer=admin__pb2.ChangeMembersReply.FromString,
                 _registered_method=True)
+        self.ChangeShards = channel.unary_unary(
+                '/azimuth.admin.Admin/ChangeShards',
+                request_serializer=admin__pb2.ChangeShardsRequest.SerializeToString,
+                response_deserializer=admin__pb2.ChangeShardsReply.FromString,
+                _registered_method=True)
         self.Introduce = channel.unary_unary(
                 '/azimuth.admin.Admin/Introduce',
                 request_serializer=admin__pb2.IntroduceRequest.SerializeToString,
@@ -237,6 +242,12 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ChangeShards(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Introduce(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -370,6 +381,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ChangeMembers,
                     request_deserializer=admin__pb2.ChangeMembersRequest.FromString,
                     response_serializer=admin__pb2.ChangeMembersReply.SerializeToString,
+            ),
+            'ChangeShards': grpc.unary_unary_rpc_method_handler(
+                    servicer.ChangeShards,
+                    request_deserializer=admin__pb2.ChangeShardsRequest.FromString,
+                    response_serializer=admin__pb2.ChangeShardsReply.SerializeToString,
             ),
             'Introduce': grpc.unary_unary_rpc_method_handler(
                     servicer.Introduce,
@@ -778,6 +794,33 @@ class Admin:
             '/azimuth.admin.Admin/ChangeMembers',
             admin__pb2.ChangeMembersRequest.SerializeToString,
             admin__pb2.ChangeMembersReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ChangeShards(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/azimuth.admin.Admin/ChangeShards',
+            admin__pb2.ChangeShardsRequest.SerializeToString,
+            admin__pb2.ChangeShardsReply.FromString,
             options,
             channel_credentials,
             insecure,

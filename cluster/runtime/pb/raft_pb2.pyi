@@ -363,10 +363,12 @@ class SlotSpan(_message.Message):
     def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ...) -> None: ...
 
 class MoveOffer(_message.Message):
-    __slots__ = ("slots",)
+    __slots__ = ("slots", "closed")
     SLOTS_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_FIELD_NUMBER: _ClassVar[int]
     slots: _containers.RepeatedCompositeFieldContainer[SlotSpan]
-    def __init__(self, slots: _Optional[_Iterable[_Union[SlotSpan, _Mapping]]] = ...) -> None: ...
+    closed: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, slots: _Optional[_Iterable[_Union[SlotSpan, _Mapping]]] = ..., closed: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MoveItem(_message.Message):
     __slots__ = ("key", "expires_ms", "value")

@@ -26,7 +26,15 @@ from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.messages import Membership
 from azimuth.cluster.shard.routing.gossip import MembersRecord
-from azimuth.cluster.shard.routing.members import Members, decode_nodes, in_membership, members_of, number_of
+from azimuth.cluster.shard.routing.members import (
+    GONE_VERSION,
+    Members,
+    decode_nodes,
+    in_membership,
+    members_of,
+    number_of,
+)
+from azimuth.cluster.shard.routing.slot_ownership import FirstOwners, with_first_owners
 from azimuth.cluster.types import Index, Log, NodeId, ShardId, Slot, Subscribers
 
 
@@ -41,6 +49,7 @@ class Roster:
         self._own: tuple[Index, tuple[NodeSpec, ...]] = (Index(0), self._configured)
         self._followed: Membership | None = None
         self.was_removed = False
+        self.first_owners: FirstOwners = tuple((it.id, slots) for it in topology.shards for slots in it.slots)
         self.orphans: frozenset[Slot] = frozenset()  # initial slots of removed shards; all have new owners
         self.on_records_changed = Subscribers[[list[MembersRecord]]]()
         self._announced = {node.id: (node.announce_host, node.announce_port) for node in topology.nodes}
@@ -101,6 +110,16 @@ class Roster:
             self._rebuild_topology()
             self.on_records_changed.notify(self.records())
 
+    def set_first_owners(self, owners: FirstOwners) -> None:
+        """Use the first owners of slots that the log names, in place of the configured ones."""
+        if owners != self.first_owners:
+            self.first_owners = owners
+            self._rebuild_topology()
+
+    def is_removed(self, shard: ShardId) -> bool:
+        """Return whether `shard` is known to have been removed from the cluster."""
+        return shard in self._records and self._records[shard].version == GONE_VERSION
+
     def records(self) -> list[MembersRecord]:
         """Return the newest known record of each shard that has one, sorted by shard."""
         return [self._records[shard] for shard in sorted(self._records)]
@@ -156,10 +175,9 @@ class Roster:
         configured = {shard.id for shard in updated}
         new = [ShardSpec(shard, (), ()) for shard in self._records if shard not in configured]
         updated += [replace(shard, nodes=self._nodes(shard)) for shard in new]
-        orphans = tuple(slots for shard in updated if not shard.nodes for slots in shard.slots)
-        self.orphans |= {Slot(slot) for low, high in orphans for slot in range(low, high + 1)}
-        first, *others = sorted((shard for shard in updated if shard.nodes), key=lambda shard: shard.id)
-        shards = (replace(first, slots=(*first.slots, *orphans)), *others)
+        remaining = sorted((shard for shard in updated if shard.nodes), key=lambda shard: shard.id)
+        shards, orphans = with_first_owners(remaining, self.first_owners)
+        self.orphans = frozenset(Slot(slot) for low, high in orphans for slot in range(low, high + 1))
         if shards != self.topology.shards or was_removed != self.was_removed:
             try:
                 self.topology = replace(self.topology, shards=shards)

@@ -100,7 +100,10 @@ class ShardMap:
     def slots_of(self, shard: ShardId) -> list[SlotRange]:
         """Return the slot ranges that `shard` currently owns, in ascending order. The list may be empty."""
         if not self.ownership.runs:
-            return sorted(self.topology.shard(shard).slots)
+            try:
+                return sorted(self.topology.shard(shard).slots)
+            except KeyError:  # it is being added, or was removed
+                return []
         rules = self.topology, self.ownership
         if self._ranges is None or any(a is not b for a, b in zip(self._ranges[0], rules, strict=True)):
             owned: dict[ShardId, list[SlotRange]] = {}

@@ -1,7 +1,7 @@
 """The owner and epoch of each moved slot, and the slot record that a shard keeps in its log. Pure data.
 
-The cluster's configuration (`Topology`) assigns each slot its first owner, with epoch 0. Each move gives the
-slot to another shard with the next epoch. Rules:
+Each slot has a first owner, with epoch 0 (node/first_slots.py). Each move gives the slot to another shard
+with the next epoch. Rules:
 
 1. Only the owner gives a slot away, and it commits that once in its own log. So each epoch of a slot names
    exactly one shard.
@@ -13,21 +13,29 @@ slot to another shard with the next epoch. Rules:
 A record also names the slots whose keys may be present although the shard does not own them. The slots in
 `incoming` belong to a move whose outcome is not known yet, and no node may delete their keys. The keys of
 `leftovers` are to be deleted.
+
+Format 2 adds the first owners, and the shards that are added or removed (node/shard_changes.py). A record
+without any of these is written in format 1, which every release reads.
 """
 
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from enum import IntEnum
 from itertools import pairwise
-from typing import Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgpack
 
-from azimuth.cluster.shard.routing.slots import ranges_of
+from azimuth.cluster.az.topology import SHARD_ID_PATTERN, ShardSpec
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.shard.routing.members import decode_nodes
+from azimuth.cluster.shard.routing.slots import SlotRange, check_coverage, ranges_of
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot, Term
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+FirstOwners = tuple[tuple[ShardId, SlotRange], ...]
 
 
 class Since(NamedTuple):
@@ -131,6 +139,16 @@ class Ownership:
             runs.append(Run(slot, slot, Since(1 if since is None else since.epoch + 1, to)))
         return self.merged(Ownership(runs))
 
+    def without(self, slots: frozenset[Slot]) -> "Ownership":
+        """Return a copy of this ownership map that says nothing about `slots`."""
+        if not slots:
+            return self
+        return Ownership(
+            Run(*kept, since)
+            for first, last, since in self.runs
+            for kept in ranges_of(slot for slot in range(first, last + 1) if slot not in slots)
+        )
+
     def encode(self) -> bytes:
         if self._data is None:
             self._data = bytes(msgpack.packb([(first, last, *since) for first, last, since in self.runs]))
@@ -185,37 +203,105 @@ class Incoming:
     slots: frozenset[Slot]
 
 
+def with_first_owners(
+    shards: Sequence[ShardSpec], owners: FirstOwners
+) -> tuple[tuple[ShardSpec, ...], list[SlotRange]]:
+    """Return `shards` with the slots that `owners` give them, and the slots of any other shards. The first
+    shard lists those too, because a topology needs an owner for every slot."""
+    owned: dict[ShardId, list[SlotRange]] = {shard.id: [] for shard in shards}
+    orphans: list[SlotRange] = []
+    for shard, slots in owners:
+        owned.get(shard, orphans).append(slots)
+    owned[shards[0].id] += orphans
+    return tuple(replace(shard, slots=tuple(owned[shard.id])) for shard in shards), orphans
+
+
+class Awaited(IntEnum):
+    """The shards from which a new log must learn the owners of slots, before its shard serves any."""
+
+    NOTHING = 0
+    FIRST_SHARD = 1
+    ALL_SHARDS = 2
+
+
+class Reservation(NamedTuple):
+    """The id and the encoded members of a shard that is being added."""
+
+    shard: ShardId
+    members: bytes
+
+
 @dataclass(frozen=True, slots=True)
 class SlotRecord:
     version: int = 0
     ownership: Ownership = NOTHING_MOVED  # complete for the moves that involve this shard
     incoming: Incoming | None = None
     leftovers: frozenset[Slot] = frozenset()
+    first_owners: FirstOwners = ()  # empty as long as cluster.toml names them
+    awaited: Awaited = Awaited.NOTHING
+    closed: frozenset[ShardId] = frozenset()  # the shards that this one never gives a slot
+    reservation: Reservation | None = None  # only in the first shard
+    reserved_ids: frozenset[ShardId] = frozenset()  # of all its reservations so far
+
+    def in_old_format(self) -> "SlotRecord":
+        """Return this record without the fields of format 2."""
+        return SlotRecord(self.version, self.ownership, self.incoming, self.leftovers)
+
+    @property
+    def has_new_format(self) -> bool:
+        return self != self.in_old_format()
 
     def encode(self) -> bytes:
         incoming = None
         if self.incoming is not None:
             incoming = [list(self.incoming.move), _packed(self.incoming.slots)]
-        record = [
-            FORMAT_VERSION, self.version, self.ownership.encode(), incoming, _packed(self.leftovers)
-        ]  # fmt: skip
-        return bytes(msgpack.packb(record))
+        fields = [self.version, self.ownership.encode(), incoming, _packed(self.leftovers)]
+        if not self.has_new_format:
+            return bytes(msgpack.packb([1, *fields]))
+        shards = [sorted(self.closed), self.reservation, sorted(self.reserved_ids)]
+        return bytes(msgpack.packb([FORMAT_VERSION, *fields, self.first_owners, self.awaited, *shards]))
 
 
 def decode_record(data: bytes) -> SlotRecord:
     """Decode a shard's slot ownership and migration state from its Raft log format. Raises ValueError if the
     data is malformed or has another format version."""
     try:
-        format_version, version, ownership, incoming, leftovers = msgpack.unpackb(data)
-        if format_version != FORMAT_VERSION:
+        format_version, version, ownership, incoming, leftovers, *more = msgpack.unpackb(data)
+        if format_version != (FORMAT_VERSION if more else 1):
             raise ValueError(f"format {format_version}, and this version reads {FORMAT_VERSION}")
         found = None
         if incoming is not None:
             (source, term, number), slots = incoming
             found = Incoming(MoveId(ShardId(source), Term(term), int(number)), _unpacked(slots))
-        return SlotRecord(int(version), decode_ownership(ownership), found, _unpacked(leftovers))
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        record = SlotRecord(int(version), decode_ownership(ownership), found, _unpacked(leftovers))
+        return _with_new_fields(record, more) if more else record
+    except (ValueError, TypeError, ConfigError, msgpack.UnpackException) as error:
         raise ValueError(f"not a record of slots: {error}") from None
+
+
+def _with_new_fields(record: SlotRecord, fields: Sequence[Any]) -> SlotRecord:
+    rows, awaited, closed, reservation, reserved_ids = fields
+    owners = tuple((checked_shard_id(shard), SlotRange(*slots)) for shard, slots in rows)
+    if owners:
+        check_coverage([slots for _, slots in owners])
+    if reservation is not None:
+        shard, members = reservation
+        reservation = Reservation(checked_shard_id(shard), decode_nodes(members).encode())
+    return replace(
+        record,
+        first_owners=owners,
+        awaited=Awaited(awaited),
+        closed=frozenset(map(checked_shard_id, closed)),
+        reservation=reservation,
+        reserved_ids=frozenset(map(checked_shard_id, reserved_ids)),
+    )
+
+
+def checked_shard_id(text: str) -> ShardId:
+    """Return `text`, which an untrusted sender calls a shard id. Raises ValueError if it is none."""
+    if not SHARD_ID_PATTERN.fullmatch(text):
+        raise ValueError("a shard id is not four digits")
+    return ShardId(text)
 
 
 def _packed(slots: Iterable[Slot]) -> list[tuple[int, int]]:

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
+    Ownership,
     SlotRecord,
 )
 from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
@@ -43,7 +44,12 @@ class SlotsHost(Protocol):
         """The longest network round trip between two nodes, as configured."""
         ...
 
+    def members_not_upgraded(self) -> list[NodeId]:
+        """Return the members of this shard that are not known to read slot records of format 2."""
+        ...
+
     def now_us(self) -> int: ...
+    def is_removed(self, shard: ShardId) -> bool: ...
     def primary_of(self, shard: ShardId) -> NodeId | None:
         """Return the last known primary of `shard`, or None."""
         ...
@@ -132,6 +138,21 @@ class SlotLedger:
         term, version = self._proposed
         return term == self.host.served_term() and version > self.record.version
 
+    @property
+    def missing(self) -> frozenset[Slot]:
+        """The slots that other shards say they have given to this one, although its log has no such move.
+        On a primary, their keys went to another log with the same shard id, or to disks that are lost."""
+        return self.unclaimed if self.record.incoming is None else self.unclaimed - self.record.incoming.slots
+
+    def recordable_ownership(self) -> Ownership:
+        """Return the newest known owners of slots, except for the slots that this shard has yet to claim."""
+        return self.record.ownership.merged(self.shard_map.ownership.without(self.unclaimed))
+
+    def why_old_format(self) -> str:
+        """Return why the log cannot take a slot record of format 2 yet, or "" if it can."""
+        old = "" if self.record.has_new_format else ", ".join(self.host.members_not_upgraded())
+        return old and f"the upgrade must finish first: upgrade {old}, or replace what cannot start"
+
     def change(self, **fields: Any) -> bool:
         """Propose a Raft entry that updates the shard's slot ownership and migration state. The keyword
         arguments are the `SlotRecord` fields to change.
@@ -153,7 +174,7 @@ class SlotLedger:
     def give(self, slots: frozenset[Slot], to: ShardId) -> bool:
         """Propose a Raft entry that transfers `slots` to shard `to`, which owns them once the entry commits.
         Return whether the entry was proposed."""
-        given = self.record.ownership.merged(self.shard_map.ownership).given(slots, to)
+        given = self.recordable_ownership().given(slots, to)
         return self.change(ownership=given, leftovers=self.record.leftovers | slots)
 
     def delete_leftovers(self, keys: Iterable[bytes], on_done: Callable[[bool], None]) -> None:

@@ -4,7 +4,9 @@ The protocol is in source.py and target.py. The record in the shard's log is def
 routing/slot_ownership.py and context.py. This module drives both sides and owns:
 
 * **held slots** (`held`), whose commands wait: slots that are being copied to another shard, and slots that
-  were given to this shard while its log does not record that yet or its engine has not caught up;
+  were given to this shard while its log does not record that yet or its engine has not caught up. The log
+  records only slots that it has accepted as incoming, whatever gossip says. A new log holds all its slots
+  until it has their first owners;
 * **ownership updates**: every node learns the new owner at once from the primary that commits the change, or
   later by gossip;
 * **leftovers**: keys in slots that the shard does not own, after an outgoing move or an aborted incoming
@@ -15,15 +17,17 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.errors import clipped
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
+    Awaited,
     MoveId,
     Ownership,
     Since,
     decode_ownership,
     decode_record,
 )
-from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
 from azimuth.cluster.shard.slot_moves.context import SlotLedger, SlotsHost
 from azimuth.cluster.shard.slot_moves.messages import (
     MoveAnswer,
@@ -34,7 +38,7 @@ from azimuth.cluster.shard.slot_moves.messages import (
     SlotUpdate,
 )
 from azimuth.cluster.shard.slot_moves.source import SCAN_KEYS, Export, Phase, parsed
-from azimuth.cluster.shard.slot_moves.target import Import
+from azimuth.cluster.shard.slot_moves.target import Import, being_removed
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot
 
 SLOTS_MAX: Final = 1_024  # per move, because the names of their keys are kept in memory
@@ -54,6 +58,7 @@ class SlotMoves(SlotLedger):
             None  # newly owned slots, and the offset that the engine must reach to serve them
         )
         self._sweeping: object = None
+        self.awaits_owners = False  # the log is new, and does not say yet which slots are this shard's
         self.incoming = Import(self, self.learn_update)
 
     # -- the record ------------------------------------------------------------------------------------
@@ -68,7 +73,7 @@ class SlotMoves(SlotLedger):
         if record.version <= self.record.version:
             return
         news = record.ownership.news(self.record.ownership)
-        self.record = record
+        self.record, self.awaits_owners = record, bool(record.awaited)
         self.emptied &= record.leftovers
         self.shard_map.learn_slots(record.ownership)
         new = frozenset(slot for change in news if change.since.shard == self.own for slot in change.slots)
@@ -126,8 +131,24 @@ class SlotMoves(SlotLedger):
     def _claim(self) -> None:
         """Propose a Raft entry that records this shard as the owner of newly migrated slots. Does nothing
         while migrated keys are still being written to the engine."""
-        if self.unclaimed and not self.incoming.executing:
-            self.change(ownership=self.record.ownership.merged(self.shard_map.ownership))
+        if self.unclaimed and not self.incoming.executing and self.unclaimed != (missing := self.missing):
+            self.change(ownership=self.record.ownership.merged(self.shard_map.ownership.without(missing)))
+
+    def await_owners(self, awaited: Awaited) -> None:
+        """Hold all slots of this shard from now on, until its new log has learned their owners."""
+        if self.change(awaited=awaited):
+            self.awaits_owners = True
+            self.update_held()
+
+    def problems(self) -> list[str]:
+        """Describe, for `azimuth status`, the slots that this primary does not serve for lack of keys."""
+        if not (self.missing and self.host.served_term()) or self.awaits_owners:
+            return []
+        return [
+            f"slots {clipped(', '.join(map(str, ranges_of(self.missing))), 80)} were moved to its shard, but "
+            "its log does not have them: check the shard's volumes, and its addresses in cluster.toml; else "
+            f"restore a snapshot, or give up their keys with `azimuth shard accept-loss {self.own}`"
+        ]
 
     def update_held(self) -> None:
         news = self.shard_map.ownership.news(self.record.ownership)
@@ -137,6 +158,9 @@ class SlotMoves(SlotLedger):
         held = self.unclaimed | {
             slot for slot in self.host.orphans if self.shard_map.ownership.since(slot) is None
         }
+        if self.awaits_owners:
+            owned = self.shard_map.slots_of(self.own)
+            held |= {Slot(slot) for first, last in owned for slot in range(first, last + 1)}
         if self.export is not None:
             held |= self.export.step
         if self._behind is not None:
@@ -159,13 +183,14 @@ class SlotMoves(SlotLedger):
 
     @property
     def shard_numbers_named(self) -> int:
-        """The highest shard number in the ownership records of migrated slots, or 0 if there are none.
+        """The highest shard number in the slot record and among the owners of moved slots, or 0.
 
         The number may belong to a removed shard, because the local log can still list that shard as an owner
         long after its removal.
         """
         runs = (*self.record.ownership.runs, *self.shard_map.ownership.runs)
-        return max((int(run.since.shard) for run in runs), default=0)
+        named = {run.since.shard for run in runs} | self.record.closed | self.record.reserved_ids
+        return max(map(int, named), default=0)
 
     @property
     def busy(self) -> bool:
@@ -203,6 +228,10 @@ class SlotMoves(SlotLedger):
             raise ValueError(
                 f"shard {to} is not known here: was `azimuth shard add` or `remove` interrupted?"
             )
+        if to in self.record.closed:
+            raise ValueError(f"shard {to}: {being_removed(to)}")
+        if self.awaits_owners:
+            raise ValueError(f"shard {self.own} has not learned yet which slots it owns")
         if to == self.own:
             raise ValueError(f"shard {to} owns them already")
         foreign = [slot for slot in sorted(wanted) if self.shard_map.owner(slot) != self.own]

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from azimuth.cluster.shard.routing.slot_ownership import MoveId
-from azimuth.cluster.types import Slot
+from azimuth.cluster.types import ShardId, Slot
 
 
 class Item(NamedTuple):
@@ -25,6 +25,7 @@ class MoveOffer:
     incoming."""
 
     slots: frozenset[Slot]
+    closed: frozenset[ShardId] = frozenset()  # the shards to which it must never pass them on
 
 
 @dataclass(frozen=True, slots=True)

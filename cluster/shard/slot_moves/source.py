@@ -127,7 +127,8 @@ class Export:
         self._on_answer: Callable[[], None] | None = None
         self._resend_us = 0
         self._until_us = self._host.now_us() + OFFER_US
-        self._ask(MoveOffer(slots), self._find)
+        self._closed = ledger.record.closed
+        self._ask(MoveOffer(slots, self._closed), self._find)
 
     @property
     def can_stop(self) -> bool:
@@ -365,7 +366,11 @@ class Export:
     def _decide(self) -> None:
         """Propose the log entry that transfers the copied slots to the receiving shard. That shard must
         already have committed all their keys."""
-        if not self._proposed:
+        if self._proposed:
+            return
+        if self._ledger.record.closed != self._closed:  # the target has not committed the same
+            self.give_up("the removal of a shard has begun meanwhile")
+        else:
             self._proposed = self._ledger.give(self.step, self.to)
 
     def on_record(self) -> None:

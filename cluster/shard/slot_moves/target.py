@@ -32,10 +32,15 @@ from azimuth.cluster.shard.slot_moves.messages import (
     MoveQuestion,
     MoveRequest,
 )
-from azimuth.cluster.types import NodeId
+from azimuth.cluster.types import NodeId, ShardId
 
 SILENCE_US: Final = 1_000_000  # ask the source after it has been silent for this long
 QUESTION_INTERVAL_US: Final = 300_000
+
+
+def being_removed(shard: ShardId) -> str:
+    """Return why the closed `shard` gets no slots."""
+    return f"it is being removed and takes no slots; `azimuth shard remove {shard}` finishes that"
 
 
 class Import:
@@ -128,10 +133,19 @@ class Import:
             self._answer("")
         elif self._ledger.refusal:
             self._answer(self._ledger.refusal)
+        elif self._ledger.own in record.closed:
+            self._answer(being_removed(self._ledger.own))
+        elif offer.closed and (reason := self._ledger.why_old_format()):
+            self._answer(reason)
+        elif record.awaited:
+            return  # `on_record` repeats the request
+        elif self._ledger.missing:
+            self._answer("it lacks slots that were moved to it before: see `azimuth status`")
         elif any(self._ledger.shard_map.owner(slot) == self._ledger.own for slot in offer.slots):
             self._answer("it owns some of them already")
         elif record.incoming is None and not record.leftovers & offer.slots:
-            self._saw_offer = self._ledger.change(incoming=Incoming(request.move, offer.slots))
+            incoming = Incoming(request.move, offer.slots)
+            self._saw_offer = self._ledger.change(incoming=incoming, closed=record.closed | offer.closed)
             self._has_keys = self._has_keys and not self._saw_offer
         # Otherwise another move must end first, or its leftovers must be deleted.
 
@@ -188,7 +202,13 @@ class Import:
         incoming = ledger.record.incoming
         if incoming is None or incoming.move != request.move:
             self._answer("")
-        elif not ledger.unclaimed and not self.executing and self._settling is None:
+        else:
+            self._end_move(incoming)
+
+    def _end_move(self, incoming: Incoming) -> None:
+        """Propose that the `incoming` move is over, once the slots that it has delivered are recorded."""
+        ledger = self._ledger
+        if ledger.unclaimed == ledger.missing and not self.executing and self._settling is None:
             left = {slot for slot in incoming.slots if ledger.shard_map.owner(slot) != ledger.own}
             ledger.change(incoming=None, leftovers=ledger.record.leftovers | left)
 
@@ -201,6 +221,8 @@ class Import:
         incoming = self._ledger.record.incoming
         if incoming is not None and now_us >= self._ask_us:
             self._ask_us = now_us + QUESTION_INTERVAL_US
-            primary = self._host.primary_of(incoming.move.source)
-            if primary is not None:
+            source = incoming.move.source
+            if source in self._ledger.record.closed and self._host.is_removed(source):
+                self._end_move(incoming)  # before the removal, every slot was in its owner's log
+            elif (primary := self._host.primary_of(source)) is not None:
                 self._host.send_slots(primary, MoveQuestion(incoming.move))

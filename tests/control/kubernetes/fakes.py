@@ -52,6 +52,7 @@ class FakeKubernetes:
         self.settings: dict[str, str] = {}
         self.access = acl.Access()
         self.version = "0.1.0"
+        self.shard_changes: Any = {}  # None for a release that cannot close a shard
         self.sign: Any = None  # returns the status of a CertificateRequest
         for name in (
             "add_shard",
@@ -144,7 +145,13 @@ class FakeKubernetes:
 
     def ask(self, topology: Any, admin: Any, nodes: Any) -> dict[str, NodeStatus]:
         return {
-            node.id: node_status(node=node.id, shard=node.shard, serving="primary", version=self.version)
+            node.id: node_status(
+                node=node.id,
+                shard=node.shard,
+                serving="primary",
+                version=self.version,
+                shard_changes=self.shard_changes,
+            )
             for node in topology.nodes
             if self._runs(node.shard)
         }
@@ -168,7 +175,7 @@ class FakeKubernetes:
         owners = self.read_owners(launcher, None)
         assert not owners.slots_of(shard)
         left = [it for it in launcher.topology.shards if it.id != shard]
-        assert all(self._runs(it.id) for it in left), "a removal needs a primary in every other shard"
+        assert all(self._runs(it.id) for it in left if owners.slots_of(it.id)), "an owner has no primary"
         self.removed.add(shard)
         with launcher.locked():
             launcher.change_shards([replace(it, slots=tuple(owners.slots_of(it.id))) for it in left])

@@ -1,6 +1,7 @@
 """Removing a shard deletes only nodes that are no longer needed. The nodes run in memory."""
 
 from contextlib import nullcontext
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -9,9 +10,10 @@ import pytest
 from azimuth.cluster.control import waiting
 from azimuth.cluster.control.operations import shards
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.node.shard_changes import ShardStep, take_step
 from azimuth.cluster.shard.slot_moves import manager, source
 from azimuth.cluster.types import SLOT_COUNT
-from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, with_shards
+from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, stop, with_shards
 
 pytestmark = pytest.mark.nightly
 
@@ -20,7 +22,7 @@ class WorldAdmin:
     """An admin client that reads the nodes of a world. The `late` ones miss requests to several nodes."""
 
     def __init__(self, world):
-        self.world, self.late = world, set()
+        self.world, self.late, self.archives = world, set(), False
 
     def running(self, names):
         return {name: self.world.members[name].node for name in names if self.world.members[name].alive}
@@ -36,19 +38,28 @@ class WorldAdmin:
                 confirmed=node.raft.lease_valid(self.world.now),
                 serving=node.replica.serving.value,
                 version="1",
-                archive_enabled=False,
+                shard=node.shard.id,
+                closed_shards=node.moves.record.closed,
+                archive_enabled=self.archives,
                 slots=node.shard_map.slots_of(node.shard.id),
                 voters=sorted(node.raft.membership.voters),
             )
             for name, node in self.running(names).items()
         }
 
+    def layouts(self, names):
+        return {}
+
+    def change_shards(self, name, request):
+        node = self.world.members[name].node
+        waits_for = take_step(node, ShardStep(request.step), request.shard, request.expected)
+        return SimpleNamespace(accepted=True, waits_for=waits_for, slots=node.moves.owned())
+
     def slots(self, names):
         return {
             name: SimpleNamespace(
                 ownership=node.shard_map.ownership.encode(),
-                moving=node.moves.export is not None,
-                incoming_from=node.moves.incoming.source,
+                record=node.moves.record.encode(),
             )
             for name, node in self.running(names).items()
             if len(names) == 1 or name not in self.late
@@ -59,6 +70,7 @@ def control(world, monkeypatch):
     """Return a launcher and an admin client for `world`, which runs while a command waits."""
     admin, launcher = WorldAdmin(world), MagicMock(topology=world.topology)
     launcher.config.plain = False
+    launcher.electable_shards = lambda answers: {it.shard for it in answers.values()}
     launcher.admin, launcher.locked = lambda: nullcontext(admin), lambda *_: nullcontext()
     launcher.node_ids = lambda: list(world.members)
     launcher.supervised = launcher.answering_elsewhere = lambda *_: []
@@ -67,6 +79,7 @@ def control(world, monkeypatch):
     def introduce(admin, others, record, on_progress):
         for node in admin.running(world.members).values():
             node.on_members_record(record)
+        return []
 
     monkeypatch.setattr(shards, "introduce", introduce)
     monkeypatch.setattr(waiting.Waiter, "sleep_or_raise", lambda *_, **__: world.run(SECOND // 10))
@@ -87,30 +100,81 @@ def test_shard_that_has_just_received_a_slot_stays_although_a_stale_node_reports
     world.run(SECOND)
     stale = next(name for name in world.members if name.startswith(FIRST) and name != world.primary().id)
     world.isolate(stale)
-    stop = launcher.stop
-
-    def move_and_stop(names):
-        move(world, key_of(world, FIRST), FIRST, SECOND_SHARD)
-        admin.late = set(world.members) - {stale}
-        return stop(names)
-
-    launcher.stop = move_and_stop
+    move(world, key_of(world, FIRST), FIRST, SECOND_SHARD)
+    admin.late = set(world.members) - {stale}
     with pytest.raises(ConfigError, match="owns 1 slots"):
         shards.remove_shard(launcher, SECOND_SHARD, print)
     launcher.delete_node.assert_not_called()
 
 
-def test_shard_is_removed_only_after_it_has_reported_the_end_of_its_last_move(monkeypatch):
+def test_shard_that_was_down_during_its_closing_gets_no_slot_while_the_command_is_suspended(monkeypatch):
     world = with_shards()
     launcher, _ = control(world, monkeypatch)
-    old, export = world.primary(SECOND_SHARD), give_all(world, SECOND_SHARD, FIRST)
+    give_all(world, SECOND_SHARD, FIRST)
+    world.run(SECOND)
+    stop(world, SECOND_SHARD)
+
+    def start_and_move(names):
+        for name in names:
+            world.start(name)
+        world.run(SECOND)
+        move(world, key_of(world, FIRST), FIRST, SECOND_SHARD)
+
+    launcher.stop = start_and_move
+    with pytest.raises(ValueError, match="being removed"):
+        shards.remove_shard(launcher, SECOND_SHARD, print)
+
+
+def test_shard_stays_while_an_owner_that_the_file_lacks_has_not_closed_it(monkeypatch):
+    world = with_shards(3)
+    launcher, _ = control(world, monkeypatch)
+    give_all(world, SECOND_SHARD, THIRD)
+    world.run(SECOND)
+    first, second, third = world.topology.shards
+    launcher.topology = replace(
+        world.topology, shards=(replace(first, slots=first.slots + third.slots), second)
+    )
+
+    def wait(self, waiting_for):
+        if "the owner of slot" in waiting_for:
+            raise TimeoutError
+        world.run(SECOND // 10)
+
+    monkeypatch.setattr(waiting.Waiter, "sleep_or_raise", wait)
+    with pytest.raises(TimeoutError):
+        shards.remove_shard(launcher, SECOND_SHARD, print)
+    launcher.delete_node.assert_not_called()
+
+
+def test_shard_whose_archive_cannot_be_completed_is_neither_closed_nor_deleted(monkeypatch):
+    world = with_shards()
+    launcher, admin = control(world, monkeypatch)
+    first = world.primary().node
+    first.moves.change(first_owners=first.roster.first_owners)
+    give_all(world, SECOND_SHARD, FIRST)
+    world.run(SECOND)
+    stop(world, SECOND_SHARD)
+    admin.archives = True
+    with pytest.raises(ConfigError, match="no node of shard 0002 answers"):
+        shards.remove_shard(launcher, SECOND_SHARD, print)
+    assert not first.moves.record.closed
+    launcher.delete_node.assert_not_called()
+
+
+def test_last_move_of_a_removed_shard_ends_although_nobody_reports_its_end(monkeypatch):
+    world = with_shards()
+    launcher, _ = control(world, monkeypatch)
+    key = key_of(world, SECOND_SHARD)
+    world.client(world.primary(SECOND_SHARD)).call("SET", key, "kept")
+    export = give_all(world, SECOND_SHARD, FIRST)
     world.run_until(lambda: export.phase is source.Phase.TELL)
-    world.crash(old.id)
+    stop(world, SECOND_SHARD)
     world.run(SECOND // 2)
     moves = world.primary(FIRST).node.moves
     assert moves.record.incoming is not None
     shards.remove_shard(launcher, SECOND_SHARD, print)
-    assert moves.record.incoming is None
+    world.run_until(lambda: not moves.busy)
+    assert world.client(world.primary(FIRST)).call("GET", key) == b"kept"
 
 
 def test_first_shard_does_not_claim_the_slots_that_a_removed_shard_has_given_to_another(monkeypatch):

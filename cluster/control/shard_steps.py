@@ -1,0 +1,84 @@
+"""Commits the steps of node/shard_changes.py in the shards' logs, and reads which changes are unfinished."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from azimuth.cluster.az.topology import ShardSpec, SlotRange, Topology
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.cluster_status import primaries_by_shard
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.unfinished import Unfinished
+from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.node.shard_changes import ShardStep
+from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.runtime.pb.admin_pb2 import ChangeShardsRequest
+from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.types import ShardId
+
+COMMIT_S: Final = 30.0
+
+
+class UpgradeUnfinished(ConfigError):
+    """A command needs records in the logs that not all nodes can read yet."""
+
+
+def nodes_without_steps(statuses: Iterable[NodeStatus]) -> list[str]:
+    """Return the nodes that run a release that does not know these steps."""
+    return sorted(it.node for it in statuses if it.closed_shards is None)
+
+
+def check_can_commit_steps(statuses: Iterable[NodeStatus]) -> None:
+    """Raise UpgradeUnfinished if one of the nodes runs a release that does not know these steps."""
+    if old := ", ".join(nodes_without_steps(statuses)):
+        raise UpgradeUnfinished(
+            f"the version on {old} cannot change shards safely, so the upgrade must finish first: run "
+            "`azimuth upgrade`"
+        )
+
+
+def commit_step(
+    admin: AdminClient, at: ShardSpec, step: ShardStep, shard: ShardId, expected: bytes = b""
+) -> list[SlotRange]:
+    """Commit a `step` for `shard` in the log of the shard `at`, and return slots that `at` has owned since.
+    Raises ConfigError if its primary refuses, and AzimuthError at the timeout."""
+    request = ChangeShardsRequest(step=step, shard=shard, expected=expected)
+    waiter = Waiter(COMMIT_S * slowness(), advice="see `azimuth status`, then run the command again")
+    while True:
+        leaders = [it for it in admin.statuses([node.id for node in at.nodes]).values() if it.is_leader]
+        leader = max(leaders, key=lambda it: it.term, default=None)
+        if leader is None or (reply := admin.change_shards(leader.node, request)) is None:
+            waiter.sleep_or_raise(f"a primary in shard {at.id}")
+        elif not reply.accepted:
+            raise ConfigError(reply.reason)
+        elif reply.waits_for:
+            waiter.sleep_or_raise(reply.waits_for)
+        else:
+            return [parse_slot_range(text) for text in reply.slots]
+
+
+def accept_missing_slots(admin: AdminClient, shard: ShardSpec) -> bool:
+    """Let `shard` serve, without keys, the slots that were moved to a log that it has lost. Returns whether
+    there were any. Raises AzimuthError."""
+    lacking = [it.node for it in admin.statuses([node.id for node in shard.nodes]).values() if it.lacks_slots]
+    replies = admin.slots(lacking)
+    for reply in replies.values():
+        commit_step(admin, shard, ShardStep.ACCEPT_MISSING_SLOTS, shard.id, reply.ownership)
+    return bool(replies)
+
+
+def unfinished_shard_changes(topology: Topology, statuses: Iterable[NodeStatus]) -> list[Unfinished]:
+    """Return the additions and removals of shards that the primaries among `statuses` report as begun."""
+    primaries = primaries_by_shard(statuses).values()
+    closed = {shard for it in primaries for shard in it.closed_shards or ()}
+    adding = {it.reserved_shard for it in primaries if it.reserved_shard}
+    found = []
+    for shard in sorted(adding | (closed & {it.id for it in topology.shards})):
+        add, remove = f"azimuth shard add --id {shard}", f"azimuth shard remove {shard}"
+        if shard not in closed:
+            found.append(Unfinished(shard, f"shard {shard} is being added", add, remove))
+            continue
+        if any(it.shard == shard and it.slots for it in primaries):
+            remove = f"azimuth slots rebalance --without {shard} && {remove}"
+        found.append(Unfinished(shard, f"shard {shard} is being removed", remove))
+    return found
