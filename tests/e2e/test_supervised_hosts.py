@@ -46,6 +46,8 @@ def test_added_shard_survives_an_interruption_old_files_and_a_restart_of_everyth
         waiting = hosts.run("shard add --timeout 0 --host az-a=127.0.0.5")
         assert waiting.returncode == 1 and "waiting for 0002-001 on 127.0.0.3" in waiting.stderr
         assert "0002-003 is already planned at 127.0.0.5" in hosts.refusal("shard add --host az-a=127.0.0.6")
+        assert hosts.ask("status", old_copy)["unfinished"][0]["finish"] == "azimuth shard add --id 0002"
+        assert "still being added" in hosts.run("shard add --host az-a=127.0.0.6", old_copy).stderr
         hosts.kill(["0001-003"])
         added = hosts.ask("shard add")
         assert (added["shard"], added["behind"]) == ("0002", ["0001-003"])

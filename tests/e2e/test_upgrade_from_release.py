@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from azimuth import __version__
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.router import TemporaryRouter
@@ -15,7 +16,7 @@ from tests.support.load_balancer import load_balancer
 from tests.support.programs import AZIMUTH, json_output, run_azimuth
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 
@@ -27,7 +28,7 @@ LIBRARY = (
 
 @pytest.mark.parametrize(
     "release",
-    ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.feature("operate/upgrade")), "0.4.0", "0.5.0"],
+    ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.feature("operate/upgrade")), "0.4.0", "0.5.0", "0.6.0"],
 )
 def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
     old = install_release(release, tmp_path)
@@ -64,20 +65,66 @@ def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
             with cluster.client(**login) as client:
                 load.verify(client)
                 assert client.fcall("add", 1, "counter") == 2
-            if release in ("0.4.0", "0.5.0"):  # these read every format that the current release writes
+            if release in ("0.5.0", "0.6.0"):
                 run(AZIMUTH, "snapshot", "create", "after")
-                assert run_azimuth(launcher.directory, "down").returncode == 0
-                run(old, "up")
-                assert __version__ not in versions()
                 run(old, "snapshot", "verify", "after")
-                with cluster.client(**login) as client:
-                    load.verify(client)
-                    assert client.fcall("add", 1, "counter") == 3
+                check_is_refused_unharmed(old, launcher)
         finally:
             cluster.close()
 
 
-@pytest.fixture(scope="module", params=["0.4.0", "0.5.0"])
+def check_is_refused_unharmed(old, launcher):
+    """Stop the cluster, and check that a node of the release `old` refuses its data and changes nothing."""
+    assert run_azimuth(launcher.directory, "down").returncode == 0
+    data = launcher.node_directory("0001-001")
+
+    def files():
+        return {path: path.read_bytes() for name in ("wal", "snapshots") for path in (data / name).glob("*")}
+
+    before = files()
+    command = [*old, "node", "run", "--config", launcher.config_path, "--node", "0001-001"]
+    refused = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
+    assert refused.returncode == 64 and "newer" in refused.stderr, refused.stderr
+    assert before and files() == before
+
+
+@pytest.mark.feature("operate/upgrade")
+def test_cluster_with_moved_slots_a_removed_shard_and_an_interrupted_command_upgrades(tmp_path):
+    old = install_release("0.6.0", tmp_path)
+    with TemporaryClusters() as temporary, ExitStack() as stack:
+        directory = temporary.launcher().directory
+
+        def run(program, *words):
+            command = [*program, *words, "--dir", directory, "--json"]
+            return json_output(subprocess.run(command, capture_output=True, text=True))
+
+        def slots():
+            return {it["id"]: it["slots"] for it in run(AZIMUTH, "status", "--wait")["shards"]}
+
+        run(old, "up", "--shards", "2", "--port", str(free_base_port(2, 2, DEFAULT_AZS)))
+        run(old, "slots", "rebalance", "--without", "0002", "--pause-ms", "10000")
+        run(old, "shard", "remove", "0002")
+        stack.callback((cluster := RunningCluster(Launcher(directory))).close)
+        with subprocess.Popen([*old, "shard", "add", "--dir", directory]) as adding:
+            wait_until(lambda: len(Launcher(directory).topology.shards) == 2, "the shard is planned")
+            adding.kill()
+        run(old, "up")
+        assert "the upgrade must finish first" in run_azimuth(directory, "shard", "add").stderr
+        with cluster.client() as client, CheckedLoad.through(client) as load:
+            load.wait_for_progress()
+            run(AZIMUTH, "upgrade")
+            assert run(AZIMUTH, "shard", "add")["shard"] == "0003"
+            run(AZIMUTH, "slots", "move", "7000-9000", "--to", "0003", "--pause-ms", "10000")
+            load.wait_for_progress()
+        assert run_azimuth(directory, "down").returncode == 0
+        run(AZIMUTH, "up")
+        assert slots() == {"0001": ["0-6999", "9001-16383"], "0003": ["7000-9000"]}
+        with cluster.client() as client:
+            load.verify(client)
+        check_is_refused_unharmed(old, Launcher(directory))
+
+
+@pytest.fixture(scope="module", params=["0.4.0", "0.5.0", "0.6.0"])
 def release_with_routers(request, tmp_path_factory):
     return install_release(request.param, tmp_path_factory.mktemp("release"))
 
