@@ -338,6 +338,9 @@ class ClusterConfig:
     restored: Annotated[
         bool, Option("true: the shards start from a snapshot's data, never empty (`node plan --restore`)")
     ] = False
+    formed_shards: Annotated[
+        str, Option("ids of shards that have served and must not start empty, separated by spaces")
+    ] = ""
     allow_unsafe_placement: Annotated[
         bool, Option("true: a zone or a region may hold a majority of a shard")
     ] = False

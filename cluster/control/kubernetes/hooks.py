@@ -11,6 +11,8 @@ Either may be killed at any point, and may be followed by a Job with other value
 3. A volume is deleted only after the cluster has removed its shard, which requires that it owns no slots.
 4. A removal is recorded before it starts, and is completed even if the next values keep that position. The
    position then gets a new shard with a new id and new volumes.
+5. Before a shard gets data, its StatefulSet is marked to be kept, and cluster.toml records that it has
+   formed. So an upgrade without the Jobs does not delete its pods, and it never starts again empty by itself.
 """
 
 import secrets
@@ -24,7 +26,7 @@ from typing import Final
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.cluster_status import primaries_by_shard
 from azimuth.cluster.control.kubernetes import preflight
-from azimuth.cluster.control.kubernetes.api import KubernetesApi
+from azimuth.cluster.control.kubernetes.api import KubernetesApi, Resource
 from azimuth.cluster.control.kubernetes.credentials import (
     download_certificates,
     first_user,
@@ -46,6 +48,11 @@ from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, render
 from azimuth.cluster.types import ShardId, Slot
 
 ATTEMPTS_MAX: Final = 3  # of an operation that a failover can interrupt
+# An upgrade looks for these in the live resource. An uninstall looks in the chart, so it still deletes it.
+KEEP_ANNOTATIONS: Final = {
+    "helm.sh/resource-policy": "keep",
+    "argocd.argoproj.io/sync-options": "Prune=false",
+}
 
 
 class Hooks:
@@ -106,7 +113,7 @@ class Hooks:
     def _with_values(self, old: ClusterConfig) -> ClusterConfig:
         """Return `old` with the release's values. Raft's timeouts are kept even if a newer image has other
         defaults, because nodes with different timeouts can return stale data."""
-        return replace(self._release.config(old.topology), raft=old.raft)
+        return replace(self._release.config(old.topology), raft=old.raft, formed_shards=old.formed_shards)
 
     def _store(self, config: ClusterConfig) -> None:
         """Store `config`, after making sure that each of its nodes has a certificate."""
@@ -151,7 +158,8 @@ class Hooks:
         """Remove the shards in `state.removing`, last first, and delete the volumes of removed shards."""
         state = self._state
         while state.removing:
-            shard, position = state.removing[-1], len(self._stored.launcher().topology.shards)
+            shard = state.removing[-1]
+            position = [it.id for it in self._stored.launcher().topology.shards].index(ShardId(shard)) + 1
             try:
                 self._retry(partial(self._remove_shard, shard))
             except UpgradeUnfinished:  # the Job of an earlier release has not removed it, so it can stay
@@ -178,17 +186,28 @@ class Hooks:
             return bool(nodes_without_steps(ask(launcher.topology, admin, launcher.node_ids()).values()))
 
     def _delete_pods_and_volumes(self, position: int) -> None:
-        """Delete the StatefulSet at `position` and its volumes, and wait until they are gone."""
+        """Delete the StatefulSet at `position` and its volumes, and wait until they are gone.
+
+        A later Job may have given the position to a new shard while this one was suspended. So this deletes
+        only resources that existed while the stored state still asked for their deletion.
+        """
         api, release = self._api, self._release
+        statefulset = api.get("statefulsets", release.statefulset(position))
+        claims = [api.get("persistentvolumeclaims", name) for name in release.volume_claims(position)]
+        self._stored.check_unchanged()
+
+        def delete(kind: str, resource: Resource | None) -> None:
+            if resource is not None:
+                api.delete(kind, resource["metadata"]["name"], resource["metadata"]["uid"])
 
         def remaining(kind: str, names: list[str]) -> str:
             found = ", ".join(name for name in names if api.get(kind, name))
             return found and f"the deletion of {found}"
 
-        api.delete("statefulsets", release.statefulset(position))
+        delete("statefulsets", statefulset)
         self._waiter.until(partial(remaining, "pods", release.pods(position)))
-        for claim in release.volume_claims(position):
-            api.delete("persistentvolumeclaims", claim)
+        for claim in claims:
+            delete("persistentvolumeclaims", claim)
         self._waiter.until(partial(remaining, "persistentvolumeclaims", release.volume_claims(position)))
         self._log(f"deleted {release.statefulset(position)} and its volumes")
 
@@ -199,6 +218,8 @@ class Hooks:
         state, stored = self._state, self._stored
         if not stored.exists:
             raise ConfigError(f"ConfigMap {stored.name} does not exist: restore it")
+        for position in range(1, len(stored.launcher().topology.shards) + 1):
+            self._api.annotate("statefulsets", self._release.statefulset(position), KEEP_ANNOTATIONS)
         self._refresh_mounted_files()
         Rollout(self._api, stored.launcher(), self._release.selector("node"), self._waiter).run()
         self._record_version()
@@ -207,6 +228,7 @@ class Hooks:
             self._retry(partial(self._add_shard, state.adding[0]))
             self._log(f"added shard {state.adding.pop(0)}")
             stored.save()
+        self._record_formed_shards()
         if self._release.modules:
             await_modules(stored.launcher())
         self._retry(self._apply_settings)  # first, so that no client logs in before the network rules apply
@@ -234,10 +256,28 @@ class Hooks:
         self._state.version, self._state.engine_version = answer.version, answer.engine_version
         self._stored.save()
 
+    def _record_formed_shards(self) -> None:
+        """List all shards as formed in cluster.toml. Older nodes refuse that key, so call this after the
+        rollout."""
+        config = self._stored.launcher().config
+        formed = " ".join(shard.id for shard in config.topology.shards)
+        if formed != config.formed_shards:
+            self._stored.set_config(render(replace(config, formed_shards=formed)))
+            self._stored.save()
+            self._refresh_mounted_files()
+
     def _check_has_users(self) -> None:
-        """Raise AzimuthError if the cluster has forgotten its users. That happens only if all its nodes lose
-        their volumes at once: they then form a new, empty cluster, and cannot detect that themselves."""
-        if self._state.has_first_user and not read_access(self._stored.launcher()).version:
+        """Handle a cluster that has lost its users with all its volumes. If an operator has accepted that,
+        plan to create the first user and the settings again. Raises AzimuthError if the nodes have formed an
+        empty cluster by themselves, because cluster.toml listed no formed shards yet."""
+        state, launcher = self._state, self._stored.launcher()
+        if not state.has_first_user or read_access(launcher).version:
+            return
+        if launcher.config.formed_shards:
+            self._log("the cluster has lost its users and settings: applying the values again")
+            state.has_first_user, state.settings = False, {}
+            self._stored.save()
+        else:
             raise AzimuthError(
                 "the cluster has lost all its volumes and has started again empty: restore them, or "
                 "delete the release as in docs/operate/kubernetes.md, install it again and restore a snapshot"

@@ -66,6 +66,11 @@ class StoredCluster:
         """Replace the local copy of cluster.toml."""
         (self.directory / CONFIG_NAME).write_text(text, encoding="utf-8")
 
+    def check_unchanged(self) -> None:
+        """Raise ConfigError if the ConfigMap has changed since it was read or saved."""
+        if self._api.get("configmaps", self.name) != self._resource:
+            raise ConfigError(f"another Job has changed ConfigMap {self.name}: run Helm again")
+
     def save(self) -> None:
         """Store the state and the local copy of cluster.toml atomically. Raises ApiError if the ConfigMap has
         changed since it was read."""

@@ -59,6 +59,7 @@ class HistoryFiles:
         self._log = log
         self._run_blocking = run_blocking
         formed_before = any(map(os.path.exists, (self._own, self._shared, data / BAD_NAME)))
+        formed_before |= shard in config.formed_shards.split()
         has_slots = bool(config.topology.shard(shard).slots)  # a shard that is added later has no seed
         self.history = ShardHistory(formed_before=formed_before, needs_seed=config.restored and has_slots)
         self._founder_id = _read_number(self._own)

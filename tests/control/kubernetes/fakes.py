@@ -84,9 +84,9 @@ class FakeKubernetes:
         assert len(shards) == release.shards
         for position, shard in enumerate(shards, start=1):
             self.step()
-            self.objects["statefulsets", release.statefulset(position)] = {}
+            self.objects["statefulsets", release.statefulset(position)] = {"uid": shard}
             for claim in release.volume_claims(position):
-                self.objects["persistentvolumeclaims", claim] = {}
+                self.objects["persistentvolumeclaims", claim] = {"uid": shard}
                 assert self.volumes.setdefault(claim, shard) == shard, "a node got another shard's volume"
         self.run_job(release, "finish")
 
@@ -111,7 +111,9 @@ class FakeKubernetes:
 
     def get(self, kind: str, name: str) -> Any:
         found = self.objects.get((kind, name))
-        return None if found is None else {"metadata": {"name": name}, **copy.deepcopy(found)}
+        if found is None:
+            return None
+        return {"metadata": {"name": name, "uid": found.get("uid")}, **copy.deepcopy(found)}
 
     def find(self, kind: str, selector: str) -> list[Any]:
         return [self.get(*key) for key in self.objects if key[0] == kind]
@@ -128,10 +130,13 @@ class FakeKubernetes:
         return self.get(kind, name)
 
     def annotate(self, kind: str, name: str, annotations: Any) -> None:
-        pass
+        if kind == "statefulsets":
+            self.objects[kind, name]["annotations"] = annotations
 
-    def delete(self, kind: str, name: str) -> None:
+    def delete(self, kind: str, name: str, uid: str | None = None) -> None:
         self.step()
+        if uid not in (None, self.objects.get((kind, name), {}).get("uid")):
+            return
         if name in self.volumes:
             assert self.volumes.pop(name) in self.removed, "the volume of a shard in use was deleted"
         self.objects.pop((kind, name), None)

@@ -120,9 +120,44 @@ def test_reinstall_needs_all_shards_and_their_volumes(kubernetes) -> None:
 
 def test_upgrade_of_a_cluster_that_has_started_again_empty_fails(kubernetes) -> None:
     kubernetes.helm()
+    data = kubernetes.objects["configmaps", "db-cluster"]["data"]
+    data["cluster.toml"] = data["cluster.toml"].replace('formed_shards = "0001"', "")  # as in older releases
     kubernetes.access = Access()
     with pytest.raises(AzimuthError, match="lost all its volumes"):
         kubernetes.helm()
+
+
+def test_upgrade_after_an_accepted_loss_restores_the_first_user_and_the_settings(kubernetes) -> None:
+    kubernetes.helm(parameters={"hz": 20})
+    kubernetes.access, kubernetes.settings = Access(), {}
+    kubernetes.helm(parameters={"hz": 20})
+    assert list(kubernetes.access.users) == ["admin"] and kubernetes.settings == {"parameters.hz": "20"}
+
+
+def test_shards_are_kept_and_listed_as_formed_only_once_they_have_served(kubernetes) -> None:
+    kubernetes.helm(shards=2)
+    kubernetes.run_job(make_release(shards=3), "prepare")
+    assert 'formed_shards = "0001 0002"' in kubernetes.get("configmaps", "db-cluster")["data"]["cluster.toml"]
+    assert kubernetes.get("statefulsets", "db-shard-2")["annotations"]["helm.sh/resource-policy"] == "keep"
+
+
+@pytest.mark.parametrize("request_name", ["get", "delete"])
+def test_suspended_job_does_not_delete_the_next_shard_at_its_position(kubernetes, request_name) -> None:
+    kubernetes.helm(shards=2)
+    send = getattr(kubernetes, request_name)
+
+    def send_after_another_job(kind, *arguments):
+        if kind == "statefulsets" and kubernetes.state()["deleting"]:
+            setattr(kubernetes, request_name, send)
+            kubernetes.helm(shards=2)
+        return send(kind, *arguments)
+
+    setattr(kubernetes, request_name, send_after_another_job)
+    with pytest.raises(AzimuthError):
+        kubernetes.helm(shards=1)
+    assert list(kubernetes.volumes.values()).count("0003") == 3 and kubernetes.get(
+        "statefulsets", "db-shard-2"
+    )
 
 
 def test_unknown_volumes_are_neither_used_nor_deleted(kubernetes) -> None:

@@ -46,7 +46,7 @@ rules:
     verbs: [get, delete]
   - apiGroups: [apps]
     resources: [statefulsets]
-    verbs: [get, list, delete]
+    verbs: [get, list, patch, delete]
   - apiGroups: [batch]
     resources: [jobs]
     resourceNames: [{{ .Release.Name }}-finish, {{ .Release.Name }}-hook]
