@@ -11,8 +11,8 @@ from azimuth.cli.cluster.host_steps import last_steps, print_how_to_start, print
 from azimuth.cli.options import complete_shard, dir_option, json_option
 from azimuth.cli.output import print_json, progress
 from azimuth.cluster.az.topology import ShardSpec
-from azimuth.cluster.control.local.bootstrap import accept_loss
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.operations.accept_loss import accept_loss
 from azimuth.cluster.control.operations.move_slots import known_owners
 from azimuth.cluster.control.operations.placement import hosts_by_zone
 from azimuth.cluster.control.operations.shards import add_shard, plan_shard, remove_shard
@@ -164,13 +164,24 @@ def accept_loss_command(shard: str, directory: Path, as_json: bool) -> None:
     command refuses unless every node of the shard answers and has no log. If the shard has already started
     again empty, the command only clears the warning of `azimuth status`.
 
+    The shard takes its slots, members, functions, indexes, users and settings from the other shards. The
+    command lists what no shard has any more.
+
     \b
     Example:
         azimuth shard accept-loss 0002
     """
     with progress(f"starting shard {shard} empty") as on_progress:
-        formed = accept_loss(Launcher(directory), shard, on_progress)
+        accepted = accept_loss(Launcher(directory), shard, on_progress)
     if as_json:
-        print_json({"shard": shard, "formed": formed})
+        print_json(
+            {"shard": shard, "formed": accepted.formed, "lost": accepted.lost, "warnings": accepted.warnings}
+        )
     else:
-        click.echo(f"shard {shard} serves again, empty" if formed else f"shard {shard}: the loss is accepted")
+        serves = accepted.formed and not accepted.warnings
+        click.echo(f"shard {shard} serves again, empty" if serves else f"shard {shard}: the loss is accepted")
+        for line in (
+            *(f"lost: {it}" for it in accepted.lost),
+            *(f"warning: {it}" for it in accepted.warnings),
+        ):
+            click.echo(line, err=True)

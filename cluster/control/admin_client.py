@@ -283,10 +283,11 @@ class AdminClient:
                 self.foreign_replies[self._addresses[node]] = replies.pop(node)
         return replies
 
-    def accept_loss(self, node: NodeId, timeout_s: float = 5.0) -> None:
+    def accept_loss(self, node: NodeId, incarnation: int, timeout_s: float = 5.0) -> bool:
         """Allow `node`, whose shard has lost all its disks, to bootstrap that shard again without data.
-        Raises Unreachable."""
-        self._ask(node, lambda stub: stub.AcceptLoss, admin_pb2.AcceptLossRequest(), timeout_s)
+        Returns False if the node has restarted since it reported `incarnation`. Raises Unreachable."""
+        request = admin_pb2.AcceptLossRequest(incarnation=incarnation)
+        return not self._ask(node, lambda stub: stub.AcceptLoss, request, timeout_s).has_restarted
 
     def move_slots(
         self, node: NodeId, slots: Sequence[str], to: ShardId, hold_ms: int = 0, timeout_s: float = 5.0

@@ -32,6 +32,15 @@ def primaries_by_shard(
     return {shard: it for shard in members if (it := primary_of(members[shard], confirmed=confirmed))}
 
 
+def lacks_functions(statuses: Iterable[NodeStatus], shard: ShardId, first: ShardId) -> bool:
+    """Return whether `shard` may lack the functions or index definitions of the `first` shard, judging by the
+    `statuses` of the nodes of both. Primaries of releases up to 0.6.0 never report that."""
+    primaries = primaries_by_shard(statuses)
+    return any(
+        it not in primaries or shard in primaries[it].shards_lacking_functions for it in (first, shard)
+    )
+
+
 def commit_offsets(statuses: Iterable[NodeStatus]) -> dict[ShardId, int]:
     """Return the commit offset of each shard that has a primary among `statuses`."""
     return {shard: primary.commit_offset for shard, primary in primaries_by_shard(statuses).items()}

@@ -14,6 +14,7 @@
 | `features` | the features that each peer has announced |
 | `gossip` | periodic exchange of leaders, health and record versions, and side messages |
 | `grace` | grace periods for large commands |
+| `history` | the history id, and the stored versions of functions and indexes |
 | `legacy` | the encodings of releases without feature lists |
 | `member_features` | the durable record of the log formats that each member can read |
 | `native_handoff` | handing the log to the native path and reclaiming it |

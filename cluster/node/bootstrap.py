@@ -1,8 +1,8 @@
 """A node's part in forming its shard: it collects the evidence that cluster/raft/bootstrap.py asks for.
 
-A shard that has lost all its disks looks new to its own voters. Two other sources may know better: the
-node's `HistoryStore`, and the nodes of other shards, which remember each shard's last leader. Both can only
-prevent the shard from forming. So the timeout for other shards never allows a vote that Raft would not allow.
+A shard that has lost all its disks looks new to its own voters. Other sources may know better: the node's
+`HistoryStore`, the log archive, and the nodes of other shards, which remember each shard's last leader. They
+can only prevent the shard from forming. So their timeouts never allow a vote that Raft would not allow.
 """
 
 from collections.abc import Callable
@@ -18,6 +18,7 @@ from azimuth.cluster.types import NodeId
 
 WITNESS_TIMEOUT_US = 2_000_000  # other shards may not run yet, or may not know a shard that is being added
 WITNESS_RETRY_US = 100_000
+ARCHIVE_TIMEOUT_US = 20_000_000
 
 
 class ShardBootstrap:
@@ -36,6 +37,7 @@ class ShardBootstrap:
         self._unanswered = _witnesses(context)
         self._deadline_us: int | None = None
         self._next_question_us = 0
+        self._archive_deadline_us = 0  # 0 unless the archive's answer is awaited
         self._was_founder = False
         self._recorded = False
         if self.history is not None:
@@ -55,7 +57,8 @@ class ShardBootstrap:
         self._was_founder = not self._context.raft.recovering
         if self._deadline_us is None:
             self._deadline_us = now_us + WITNESS_TIMEOUT_US
-        history.complete |= now_us >= self._deadline_us
+        has_witnesses = not self._unanswered or now_us >= self._deadline_us
+        history.complete |= has_witnesses and now_us >= self._archive_deadline_us
         if now_us >= self._next_question_us:
             self._next_question_us = now_us + WITNESS_RETRY_US
             # Including those that answered: they may be waiting for this node
@@ -82,7 +85,25 @@ class ShardBootstrap:
         history.term = context.shard_map.term(context.shard.id)
         history.formed_before |= history.term > 0
         self._unanswered = [witness for witness in self._unanswered if witness != sender]
-        history.complete |= not self._unanswered
+        history.complete |= not self._unanswered and not self._archive_deadline_us
+
+    def maybe_await_archive(self) -> bool:
+        """Keep a shard that looks new from forming until `on_archive_answer`, and return whether it waits."""
+        history = self.history
+        if history is None or history.needs_seed or self.phase is not BootstrapPhase.EMPTY:
+            return False
+        history.complete = False
+        self._archive_deadline_us = self._context.host.now_us() + ARCHIVE_TIMEOUT_US
+        return True
+
+    def on_archive_answer(self, has_data: bool | Exception) -> None:
+        """Learn whether the log archive has data of this shard. A store that fails is no evidence."""
+        assert self.history is not None, "it has awaited the archive"
+        self._archive_deadline_us = 0
+        if isinstance(has_data, Exception):
+            self._context.log.warning("archive_not_consulted", reason=str(has_data))
+        else:
+            self.history.formed_before |= has_data
 
     def on_leader_known(self) -> None:
         if self._store is not None and not self._recorded:

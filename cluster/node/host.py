@@ -210,4 +210,5 @@ class NodeSettings:
     node_token: bytes = field(default=b"", repr=False)  # see front/engine/node_tokens.py
     # A secret that never leaves the process (tickets/). The simulator has none, and uses `node_token`.
     ticket_seed: bytes = field(default=b"", repr=False)
+    incarnation: int = 0  # a random id of this process; 0: it gives its shard no history id (history.py)
     features: frozenset[Feature] = ALL_FEATURES  # the simulator also runs nodes with fewer

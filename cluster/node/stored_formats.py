@@ -20,7 +20,7 @@ from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.node.migration import record as migration
 from azimuth.cluster.raft import membership
 from azimuth.cluster.raft.messages import Entry, EntryKind, Membership
-from azimuth.cluster.shard import acl, ledger, settings, stream
+from azimuth.cluster.shard import acl, history, ledger, settings, stream
 from azimuth.cluster.shard.envelope import Envelope, decode_envelope
 from azimuth.cluster.shard.routing import members, slot_ownership
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode_load
@@ -90,7 +90,11 @@ def _records_in(snapshot: Snapshot) -> list[tuple[_Format, bytes]]:
         EntryKind.SLOTS: snapshot.moves,
         NoopRecord.MIGRATION: snapshot.following,
     }
-    return [(_FORMATS[content], bytes.fromhex(text)) for content, text in fields.items() if text]
+    records = [(_FORMATS[content], bytes.fromhex(text)) for content, text in fields.items() if text]
+    if snapshot.history:
+        envelope = Envelope(history.TAG, bytes.fromhex(snapshot.history))
+        records.append((_FORMATS[EntryKind.RECORD], envelope.encode()))
+    return records
 
 
 def _validate(known: _Format, place: str, data: bytes) -> None:
@@ -114,6 +118,8 @@ def _validate_members(decoded: Membership) -> None:
 def _validate_envelope(envelope: Envelope) -> None:
     if envelope.tag == ledger.TAG:
         ledger.validate_records(envelope.body)
+    elif envelope.tag == history.TAG:
+        history.decode(envelope.body)
 
 
 def _check_effects(place: str, data: bytes) -> None:

@@ -52,6 +52,8 @@ class Admission(Part):
         self.has_caught_up = False  # since it started, the node has applied its leader's committed log once
         self._had_user_record = had_user_record
         self.access = Access()
+        self.inherited = Access()  # the newest users that peers sent while this node had no log
+        self.version_min = 0  # after an accepted loss, no client is admitted with older users
         self.is_open = True  # no login is needed; caches `access.is_open` for the hot path
         self.logins_refused = 0
         self._verify_token = verify_token
@@ -82,7 +84,7 @@ class Admission(Part):
     @property
     def is_known(self) -> bool:
         """Whether the users are at least as new as any that this node applied before it restarted."""
-        return self.has_caught_up or not (self._had_user_record or self.access.version)
+        return self.has_caught_up or not (self._had_user_record or self.access.version or self.version_min)
 
     def rules_of(self, name: str) -> str:
         """Return the access string of an admitted user, and "" for any other name."""

@@ -26,9 +26,16 @@ Learners take no part. Version 0.2.0 reports no phase: a voter of that version i
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from azimuth.cluster.raft.messages import BootstrapPhase, RecoveryRequest, RecoveryResponse, RequestVote
+from azimuth.cluster.raft.membership import MembershipLog
+from azimuth.cluster.raft.messages import (
+    BootstrapPhase,
+    Membership,
+    RecoveryRequest,
+    RecoveryResponse,
+    RequestVote,
+)
 from azimuth.cluster.raft.state import RaftState
-from azimuth.cluster.types import NodeId, Term
+from azimuth.cluster.types import Index, NodeId, Term
 
 NOT_STARTED = frozenset({BootstrapPhase.EMPTY, BootstrapPhase.PREPARED, BootstrapPhase.LOST})
 _NO_TERM = Term(0)
@@ -112,6 +119,16 @@ class Bootstrap:
     def missing(self) -> list[NodeId]:
         """Return the other voters that have not reported their bootstrap phase yet, sorted."""
         return [voter for voter in self._others() if voter not in self._answers]
+
+    def on_membership(self, membership: Membership) -> None:
+        """Replace the configured members of a voter without a log by a `membership` that the group has
+        committed. If all logs are lost, the group then forms again with its last voters."""
+        node = self._node
+        if not node.log.last_index and node.node_id in membership.voters and membership != node.membership:
+            self._history.formed_before = True
+            node.memberships = MembershipLog(membership, Index(0))
+            node.apply_newest_membership()
+            self._answers.clear()  # some may be from former members
 
     def on_answer(self, from_node: NodeId, answer: RecoveryResponse) -> None:
         """Record the bootstrap phase that `from_node` reports, and take the next bootstrap step if possible.

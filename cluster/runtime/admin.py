@@ -316,9 +316,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 if snapshot.moves:
                     moves = decode_record(bytes.fromhex(snapshot.moves)).in_old_format()
                     snapshot = replace(snapshot, moves=moves.encode().hex())
-                yield admin_pb2.SnapshotReply(
-                    manifest=replace(snapshot, access="", members="", members_index=0, following="").encode()
-                )
+                public = replace(snapshot, access="", members="", members_index=0, following="", history="")
+                yield admin_pb2.SnapshotReply(manifest=public.encode())
                 position = 0
                 while chunk := await asyncio.to_thread(file.read, position, CHUNK_BYTES):
                     position += len(chunk)
@@ -522,6 +521,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self, request: admin_pb2.AcceptLossRequest, context: Context
     ) -> admin_pb2.AcceptLossReply:
         await self._admit(context)
+        if request.incarnation not in (0, self._process.node.settings.incarnation):
+            return admin_pb2.AcceptLossReply(has_restarted=True)
         self._process.node.bootstrap.accept_loss()
         self._process.archive.accept_loss()
         return admin_pb2.AcceptLossReply()
@@ -534,6 +535,13 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         node = self._process.node
         if node.shard.id != node.topology.shards[0].id or not node.is_primary or node.users.engine is None:
             raise ConfigError(f"{node.node_id} is not the primary of shard {node.topology.shards[0].id}")
+        deadline = time.monotonic() + CHANGE_TIMEOUT_S
+        while not node.has_settled_users:
+            if time.monotonic() > deadline:
+                raise ConfigError(
+                    "an earlier change of users may still commit: nothing was changed, try again"
+                )
+            await asyncio.sleep(CHANGE_POLL_S)
         before = node.users.access
         wanted = users.change(before, action, fields)
         if wanted == before:
@@ -543,6 +551,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 reason: str = await _answer(partial(node.users.engine.probe, user.access), CHANGE_TIMEOUT_S)
                 if reason:
                     raise ConfigError(f"access string: {reason}")
+        if node.users.access is not before or not node.has_settled_users:
+            raise ConfigError("the users or the primary changed meanwhile: nothing was changed, try again")
         node.propose_access(wanted)
         async with asyncio.timeout(CHANGE_TIMEOUT_S):
             # Takes a few ms; there is no event to await

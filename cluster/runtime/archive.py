@@ -136,6 +136,10 @@ class ProcessArchive:
             self._applied = days, store
             open_worker = partial(WorkerProcess, partial(self._worker_config, store), self._loop)
             self._node.archiver.configure(ArchiveSetup(open_worker, days * DAY_MS) if days else None)
+            if days and self._node.bootstrap.maybe_await_archive():
+                worker = open_worker()
+                worker.run(ShardWriter.has_data, self._node.bootstrap.on_archive_answer)
+                worker.close()
 
     def _worker_config(self, store: str) -> WorkerConfig:
         config = self._settings.config

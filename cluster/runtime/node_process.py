@@ -381,6 +381,7 @@ class NodeProcess:
                 needs_users=config.needs_users,
                 contains_client_errors=True,
                 node_token=secrets.token_hex(32).encode(),
+                incarnation=secrets.randbits(52) + 1,  # exact as a number in JSON
                 ticket_seed=secrets.token_bytes(32),
             ),
             storage=self.wal,
@@ -766,6 +767,14 @@ class NodeProcess:
             **({} if self.checker is None else self.checker.counters()),
             **gray_failure_counters(self.node.health),
             **self.node.bootstrap.counters(),
+            "incarnation": self.node.settings.incarnation,
+            "history_id": self.node.history.record.history_id,
+            "inherited_access_version": self.node.users.inherited.version,
+            **{
+                f"lacks_functions_{shard}": 1
+                for sequencer in (self.node.functions, self.node.search.definitions)
+                for shard in sequencer.shards_behind()
+            },
             **self.replication.counters(),
             **self.node.psync.counters(),
             **self._history_files.counters(),

@@ -78,6 +78,9 @@ class NodeStatus:
     bootstrap_lacks_seed: bool
     bootstrap_unanswered: int  # voters that it has not reached
     founder_id: int | None
+    history_id: int  # of its shard's data (shard/history.py); 0 until one is committed
+    incarnation: int  # a random id of its process; 0 from releases up to 0.6.0
+    inherited_access_version: int  # of the users that it received while it had no log
     has_set_aside_log: bool | None  # whether it has a `wal.bad`; None from releases up to 0.4.0
 
     # Engine
@@ -114,6 +117,7 @@ class NodeStatus:
     shards_numbers_used: int  # the highest number that a shard has ever had
     members_numbers_used: int  # the highest number that a node of its shard has ever had
     access_version: int  # of the users and ACLs
+    shards_lacking_functions: frozenset[str]  # or index definitions, as far as this primary knows
     users_in_engine: bool  # its engine has those users
     awaits_router_leases: bool | None  # a router may still use earlier users (node/router_leases.py)
     tls_expires: int | None  # Unix time
@@ -164,6 +168,9 @@ class NodeStatus:
             bootstrap_lacks_seed=bool(counters.get("bootstrap_lacks_seed")),
             bootstrap_unanswered=counters.get("bootstrap_unanswered", 0),
             founder_id=counters.get("founder_id"),
+            history_id=counters.get("history_id", 0),
+            incarnation=counters.get("incarnation", 0),
+            inherited_access_version=counters.get("inherited_access_version", 0),
             has_set_aside_log=None if (has_log := counters.get("has_set_aside_log")) is None else has_log > 0,
             applied_offset=reply.applied_offset,
             engine_version=reply.engine_version,
@@ -196,6 +203,9 @@ class NodeStatus:
             shards_numbers_used=counters.get("shards_numbers_used", 0),
             members_numbers_used=counters.get("members_numbers_used", 0),
             access_version=counters.get("access_version", 0),
+            shards_lacking_functions=frozenset(
+                name.rpartition("_")[2] for name in counters if name.startswith("lacks_functions_")
+            ),
             users_in_engine=bool(counters.get("users_in_engine", 1)),
             awaits_router_leases=None if awaits_leases is None else bool(awaits_leases),
             tls_expires=counters.get("tls_expires"),

@@ -31,12 +31,14 @@ from azimuth.cluster.shard.sequencer import (
     Sequencer,
     SequencerHost,
     Task,
+    VersionStore,
     bulk_content,
     limit_size,
 )
 from azimuth.cluster.types import ShardId
 
 ROUND_US: Final = 60_000_000
+DUMP_FOOTER_BYTES: Final = 10  # the RDB version and a checksum
 _LIST: Final = (b"FUNCTION", b"LIST", b"WITHCODE")
 
 
@@ -68,9 +70,14 @@ class ClusterFunctions(Sequencer):
     _host: FunctionsHost
 
     def __init__(
-        self, host: FunctionsHost, shards: Sequence[ShardId], own: ShardId, first_number: int
+        self,
+        host: FunctionsHost,
+        shards: Sequence[ShardId],
+        own: ShardId,
+        first_number: int,
+        versions: VersionStore,
     ) -> None:
-        super().__init__(host, shards, own, first_number)
+        super().__init__(host, shards, own, first_number, versions)
         self._done: dict[bytes, _Done] = {}  # keyed by the SHA-256 of the command
         self._reviewed = False
 
@@ -123,6 +130,9 @@ class ClusterFunctions(Sequencer):
     def _words_of(self, dump: bytes) -> tuple[bytes, ...]:
         return b"FUNCTION", b"RESTORE", dump, b"FLUSH"
 
+    def _is_empty(self, words: Sequence[bytes]) -> bool:
+        return len(words) < 3 or len(words[2]) <= DUMP_FOOTER_BYTES
+
     def _replace(self, change: FunctionsChange, on_reply: OnReply) -> None:
         def on_dumped(dump: bytes) -> None:
             if self._change is not change:
@@ -146,7 +156,11 @@ class ClusterFunctions(Sequencer):
     def _review_if_due(self) -> None:
         if self._reviewed or self._own != self._shards[0] or self._host.served_term() is None:
             return
-        if self._host.library_editor() is not None and all(task.asker for task in self._tasks):
+        if (
+            self._host.library_editor() is not None
+            and not self._must_collect
+            and all(task.asker for task in self._tasks)
+        ):
             self._queue(Task(None, self._own, 0, _LIST, self._host.now_us()))
 
     def _end_review(self, task: Task) -> None:

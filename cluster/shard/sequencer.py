@@ -5,12 +5,16 @@ Any node accepts a command that changes the state, and it is applied on all shar
 1. The primary of the first shard, the *sequencer*, executes all changes in order. After each change it sends
    the other shards the complete state, not the command. So all shards converge, even after concurrent or
    missed changes.
-2. A change carries the sequencer's term and a number. A shard ignores a change that is older than its last
-   one.
+2. A change has a version: a term and a number. The sequencer commits the version to its log before it sends
+   the change, so no two changes share one. Another shard commits it before it applies the change, so none of
+   its later primaries accepts an older one.
 3. Messages get lost and primaries change, so every message is resent until it is answered. If a shard does
    not apply a change in time, the client gets an INDOUBT error that names the shard, and the sequencer keeps
    retrying in the background. A new sequencer does not know which shards are up to date, so it sends its
    state to all of them.
+4. A shard without a stored version may have lost its log, so it asks for the state. If it is the first shard
+   and its state is empty, it *collects* the states of all others, and takes the newest that is not empty.
+   Until then it executes and sends nothing.
 
 A subclass defines how its state is changed, read and replaced. The messages are named after functions.
 """
@@ -22,6 +26,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from azimuth.cluster.errors import ClusterDown, InDoubt
+from azimuth.cluster.shard.history import NO_VERSION, Version
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.routing.gossip import (
     FunctionsChange,
@@ -37,6 +42,7 @@ REPLY_US: Final = 15_000_000  # timeout for the sequencer's reply
 PAUSE_US: Final = 2_000_000  # interval between background retries
 REMEMBERED_MAX: Final = 100
 STATE_BYTES_MAX: Final = 64 << 20  # an engine closes the connection that sends it a longer argument
+_STATE_REQUEST: Final = FunctionsChanged(Term(0), 0, b"")  # the sender has no version, and asks for the state
 OnReply = Callable[[bytes], None]
 
 
@@ -59,6 +65,30 @@ class SequencerHost(Protocol):
         """Execute a command on the local engine with all permissions. `on_reply` gets the reply after the
         command commits, and may never be called if the node stops serving."""
         ...
+
+
+class VersionStore(Protocol):
+    """The versions in the log of this node's shard."""
+
+    @property
+    def is_enabled(self) -> bool:
+        """False until all members of the shard are upgraded. Versions are then kept only in memory."""
+        ...
+
+    def version(self, subject: str) -> Version: ...
+    def runs_older_release(self, node: NodeId) -> bool: ...
+    def maybe_store(self, subject: str, version: Version, retry: Callable[[], None]) -> bool:
+        """Return True if at least `version` is committed, or the store is not enabled. Otherwise try to
+        propose the version, and call `retry` after the next commit of one."""
+        ...
+
+
+@dataclass(slots=True)
+class _Collection:
+    """The states that the first shard has received from the other shards."""
+
+    answered: set[ShardId]
+    newest: FunctionsChange | None = None  # of those that are not empty
 
 
 @dataclass(slots=True)
@@ -87,10 +117,15 @@ class Task:
 class Sequencer(ABC):
     """A node's part in keeping one kind of state equal on all shards."""
 
-    subject: str  # the name of the state in error messages, in the plural
+    subject: str  # the name of the state in error messages and in the log, in the plural
 
     def __init__(
-        self, host: SequencerHost, shards: Sequence[ShardId], own: ShardId, first_number: int
+        self,
+        host: SequencerHost,
+        shards: Sequence[ShardId],
+        own: ShardId,
+        first_number: int,
+        versions: VersionStore,
     ) -> None:
         """Create the service for a node of the shard `own`.
 
@@ -100,6 +135,10 @@ class Sequencer(ABC):
         self._host = host
         self._shards = shards
         self._own = own
+        self._versions = versions
+        self._highest_seen = NO_VERSION  # that another shard has reported
+        self._collection: _Collection | None = None
+        self._has_collected = False
         self._number = first_number
         self._asked: dict[int, _PendingRequest] = {}
         self._tasks: deque[Task] = deque()  # the first task is running
@@ -129,6 +168,10 @@ class Sequencer(ABC):
         """Return the words of the message that carries the state `dump` to the other shards."""
 
     @abstractmethod
+    def _is_empty(self, words: Sequence[bytes]) -> bool:
+        """Return whether the result `words` of `_words_of` holds nothing."""
+
+    @abstractmethod
     def _replace(self, change: FunctionsChange, on_reply: OnReply) -> None:
         """Replace the engine's state with the one in `change`, unless a newer change arrives first."""
 
@@ -141,6 +184,11 @@ class Sequencer(ABC):
 
     def _on_timeout(self) -> None:  # noqa: B027
         """Handle a command that not all shards have applied in time."""
+
+    @property
+    def _is_shared(self) -> bool:
+        """Whether there are other shards that need the state."""
+        return len(self._shards) > 1
 
     # -- events
 
@@ -160,12 +208,17 @@ class Sequencer(ABC):
             doubt = InDoubt(f"The {self.subject} may or may not have been changed").resp()
             self._answered[self._tasks[0].asker, self._tasks[0].number] = doubt
         self._tasks.clear()
-        self._missing = None
+        self._missing = self._collection = None
+        self._has_collected = False
         self._follows_until_us = 0
 
     def on_message(self, sender: NodeId, shard: ShardId, message: FunctionsMessage) -> None:
         """Handle a message from `sender`, a node of `shard`."""
         match message:
+            case FunctionsChanged() if self._own != self._shards[0]:
+                self._report_state(sender)
+            case FunctionsChange() if self._own == self._shards[0]:
+                self._on_state_reported(shard, message)
             case FunctionsRequest():
                 self.on_request(sender, shard, message)
             case FunctionsReply():
@@ -233,13 +286,15 @@ class Sequencer(ABC):
             # The requester has timed out
             self._end(task, InDoubt(f"The {self.subject} have not been changed in time").resp())
             return
-        if self._host.served_term() is None:  # a handover may be in progress
+        if self._host.served_term() is None or self._must_collect:  # a handover may be in progress
+            self._collect()
             self._host.call_later(RESEND_US, lambda: self._begin(task))
             return
         if (repeated := self._repeated_reply(task)) is not None:
             self._end(task, repeated)
             return
         self._host.call_later(FOLLOW_US, lambda: self._give_up(task))
+        self._has_collected |= self._is_shared  # the end of an upgrade must not undo this task
         shards, before, self._missing = self._shards, self._missing, None
 
         def on_reply(reply: bytes) -> None:  # a shard that was added meanwhile needs the state too
@@ -268,7 +323,9 @@ class Sequencer(ABC):
         if term is None or dump[:1] != b"$":
             return False
         words = self._words_of(bulk_content(dump))
-        self._change = FunctionsChange(term, self._change.number + 1, words)
+        self._has_collected = True
+        last_term, number = max(self._last_version, self._highest_seen)
+        self._change = FunctionsChange(Term(max(term, last_term)), number + 1, words)
         self._missing = dict.fromkeys(self._shards[1:], "it does not answer")
         return True
 
@@ -297,7 +354,10 @@ class Sequencer(ABC):
             why = f"it cannot receive more than {STATE_BYTES_MAX >> 20} MB of them, so delete some"
             self._missing = dict.fromkeys(self._missing, why)
             return
-        for shard in self._missing or ():
+        version = _version_of(self._change)
+        if not self._missing or not self._versions.maybe_store(self.subject, version, self._send_to_missing):
+            return
+        for shard in self._missing:
             primary = self._host.primary_of(shard)
             if primary is not None:
                 self._host.send_functions(primary, self._change)
@@ -308,8 +368,12 @@ class Sequencer(ABC):
         return sum(map(len, self._change.words))
 
     def on_changed(self, shard: ShardId, message: FunctionsChanged) -> None:
-        last = (self._change.term, self._change.number)
-        if self._missing is None or (message.term, message.number) != last:
+        version = _version_of(message)
+        self._highest_seen = max(self._highest_seen, version)
+        if self._missing is not None and message == _STATE_REQUEST and shard in self._shards:
+            self._missing.setdefault(shard, "it has a new log")
+            return
+        if self._missing is None or version != _version_of(self._change):
             return
         if message.error:
             self._missing[shard] = message.error.decode("utf-8", "replace").strip()
@@ -327,16 +391,29 @@ class Sequencer(ABC):
 
     def on_tick(self) -> None:
         """Resend the state to shards that missed a change. Call this about twice a second."""
-        self._propagate_in_background()
+        sequencer = self._host.primary_of(self._shards[0])
+        if self._own == self._shards[0]:
+            self._collect()
+            self._propagate_in_background()
+        elif self._lacks_version and self._host.served_term() is not None and sequencer is not None:
+            self._host.send_functions(sequencer, _STATE_REQUEST)
+
+    def shards_behind(self) -> list[ShardId]:
+        """Return the shards that may lack the current state, as far as this node knows as a primary."""
+        if not self._is_shared:
+            return []
+        if self._own != self._shards[0]:
+            return [self._own] if self._lacks_version or not self._followed else []
+        return list(self._shards if self._missing is None else self._missing)
 
     def _propagate_in_background(self) -> None:
-        if self._own != self._shards[0] or len(self._shards) == 1 or self._missing == {} or self._tasks:
+        if self._own != self._shards[0] or not self._is_shared or self._missing == {} or self._tasks:
             return
         now_us = self._host.now_us()
-        if now_us < self._next_attempt_us or self._host.served_term() is None:
+        if now_us < self._next_attempt_us or self._host.served_term() is None or self._must_collect:
             return
         self._next_attempt_us = now_us + PAUSE_US
-        if self._missing is None:
+        if self._missing is None or self._highest_seen > _version_of(self._change):
             self._dump(self._on_background_dump)
         else:
             self._send_to_missing()
@@ -363,6 +440,79 @@ class Sequencer(ABC):
             # Deferred, because thousands of queued tasks would overflow the stack.
             self._host.call_later(0, lambda: self._begin(following))
 
+    # -- without a stored version
+
+    @property
+    def _last_version(self) -> Version:
+        return max(_version_of(self._change), self._versions.version(self.subject))
+
+    @property
+    def _lacks_version(self) -> bool:
+        versions = self._versions
+        return self._is_shared and versions.is_enabled and versions.version(self.subject) == NO_VERSION
+
+    @property
+    def _must_collect(self) -> bool:
+        return self._lacks_version and not self._has_collected
+
+    def _collect(self) -> None:
+        """Take the next step of collecting the other shards' states, if this sequencer must do so."""
+        collection, now_us = self._collection, self._host.now_us()
+        if not self._must_collect or self._host.served_term() is None or now_us < self._follows_until_us:
+            return
+        if collection is None:
+            self._dump(self._on_own_state)
+        elif awaited := self._awaited_primaries(collection):
+            for primary in filter(None, awaited):
+                self._host.send_functions(primary, _STATE_REQUEST)
+        elif collection.newest is None:
+            self._end_collection(b"")
+        else:
+            self._change, self._follows_until_us = collection.newest, now_us + FOLLOW_US
+            self._replace(self._change, self._end_collection)
+
+    def _awaited_primaries(self, collection: _Collection) -> list[NodeId | None]:
+        """Return the primary, or None, of each shard that has yet to report its state and is able to."""
+        primaries = [self._host.primary_of(it) for it in self._shards[1:] if it not in collection.answered]
+        return [node for node in primaries if node is None or not self._versions.runs_older_release(node)]
+
+    def _on_own_state(self, dump: bytes) -> None:
+        if dump[:1] != b"$" or self._collection is not None or not self._must_collect:
+            return
+        if self._is_empty(self._words_of(bulk_content(dump))):
+            self._collection = _Collection(set())
+            self._collect()
+        else:
+            self._end_collection(b"")
+
+    def _on_state_reported(self, shard: ShardId, state: FunctionsChange) -> None:
+        collection, version = self._collection, _version_of(state)
+        if collection is None:
+            return
+        collection.answered.add(shard)
+        self._highest_seen = max(self._highest_seen, version)
+        is_newest = collection.newest is None or version > _version_of(collection.newest)
+        if is_newest and not self._is_empty(state.words):
+            collection.newest = state
+        if not self._awaited_primaries(collection):
+            self._collect()
+
+    def _end_collection(self, reply: bytes) -> None:
+        if reply[:1] != b"-":  # otherwise the replacement is retried
+            self._collection, self._has_collected = None, True
+            self.on_tick()
+
+    def _report_state(self, sequencer: NodeId) -> None:
+        """Send this shard's state to a `sequencer` that collects the states."""
+
+        def on_dumped(dump: bytes) -> None:
+            if dump[:1] == b"$" and len(dump) <= STATE_BYTES_MAX:
+                (term, number), words = self._last_version, self._words_of(bulk_content(dump))
+                self._host.send_functions(sequencer, FunctionsChange(Term(term), number, words))
+
+        if self._host.served_term() is not None:
+            self._dump(on_dumped)
+
     # -- as the primary of another shard
 
     def on_change(self, sequencer: NodeId, change: FunctionsChange) -> None:
@@ -371,13 +521,19 @@ class Sequencer(ABC):
         if sequencer != self._host.primary_of(self._shards[0]):
             # A former sequencer. This shard's previous primary may already have applied a newer change.
             return
-        version, last = (change.term, change.number), (self._change.term, self._change.number)
-        if version < last:
+        version, (term, number) = _version_of(change), self._last_version
+        if version < (term, number):
+            # A sequencer that still leads has lost entries of its log, and continues above this version.
+            self._host.send_functions(
+                sequencer, FunctionsChanged(Term(term), number, b"it has a newer version")
+            )
             return
-        if version == last and self._followed:
+        if not self._versions.maybe_store(self.subject, version, lambda: self.on_change(sequencer, change)):
+            return
+        if change == self._change and self._followed:
             self._host.send_functions(sequencer, FunctionsChanged(change.term, change.number, b""))
             return
-        if version == last and self._host.now_us() < self._follows_until_us:
+        if change == self._change and self._host.now_us() < self._follows_until_us:
             return
         self._change, self._followed = change, False
         self._follows_until_us = self._host.now_us() + FOLLOW_US
@@ -391,6 +547,10 @@ class Sequencer(ABC):
             self._host.send_functions(sequencer, FunctionsChanged(change.term, change.number, error))
 
         self._replace(change, on_executed)
+
+
+def _version_of(message: FunctionsChange | FunctionsChanged) -> Version:
+    return message.term, message.number
 
 
 def bulk_content(bulk: bytes) -> bytes:

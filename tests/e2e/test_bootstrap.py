@@ -10,11 +10,16 @@ from pathlib import Path
 import pytest
 import redis
 
+from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import identify, kill_families
 from azimuth.cluster.control.local.status import collect
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.operations.accept_loss import accept_loss
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts, write_out
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.config import load, save
+from tests.support.modules import SEARCH, needs_modules
 from tests.support.programs import AZIMUTH, run_azimuth
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -118,7 +123,9 @@ def test_status_detects_a_shard_that_formed_again_where_no_node_could_know(super
     supervisor.start(*NODES)
     assert not supervisor.wait_for("lost all its disks and has started again empty").startswith("ok")
     done = run_azimuth(supervisor.directory, "shard", "accept-loss", "0001", "--json")
-    assert json.loads(done.stdout) == {"shard": "0001", "formed": False}
+    accepted = json.loads(done.stdout)
+    assert (accepted["shard"], accepted["formed"]) == ("0001", False)
+    assert "clients now connect without a login" in " ".join(accepted["lost"])
     supervisor.wait_for("ok:")
 
 
@@ -146,6 +153,85 @@ def test_shard_that_lost_all_disks_waits_for_the_operator(
         wait_until(lambda: cluster.overview()["verdict"] == "ok", "all shards serve")
         with cluster.client() as client:
             assert cluster.try_until_acked(client, "GET", "a") is None
+
+
+def test_suspended_command_does_not_accept_a_later_loss(supervisor: Supervisor, monkeypatch) -> None:
+    """The only evidence that the shard has served is in cluster.toml, as with Helm."""
+    path = supervisor.etc / "cluster.toml"
+    save(replace(load(path), formed_shards="0001"), path)
+    send = AdminClient.accept_loss
+
+    def start_without_disks() -> None:
+        supervisor.start(*NODES)
+        supervisor.wait_for("lost all its disks: restore")
+
+    def send_after_another_loss(*arguments):
+        monkeypatch.setattr(AdminClient, "accept_loss", send)
+        supervisor.lose_disks(*NODES)
+        start_without_disks()
+        return send(*arguments)
+
+    start_without_disks()
+    monkeypatch.setattr(AdminClient, "accept_loss", send_after_another_loss)
+    with pytest.raises(ConfigError, match="0001-001 has restarted"):
+        accept_loss(supervisor.launcher, "0001", print)
+    supervisor.wait_for("lost all its disks: restore")
+
+
+@pytest.mark.nightly
+@needs_modules
+def test_lost_shard_takes_members_functions_and_indexes_from_the_other(make_cluster) -> None:
+    cluster = make_cluster(shards=2, replicas=1, modules=(SEARCH,))
+    directory = cluster.launcher.directory
+
+    def run(*words: str) -> None:
+        done = run_azimuth(directory, *words)
+        assert done.returncode == 0, done.stderr
+
+    def history_ids() -> set[int]:
+        launcher = Launcher(directory)
+        with launcher.admin() as admin:
+            return {it.history_id for it in admin.statuses(launcher.node_ids()).values()} - {0}
+
+    with cluster.node_client(cluster.primary()) as client:
+        client.function_load("#!lua name=shop\nredis.register_function('price', function() return 7 end)")
+        client.execute_command("FT.CREATE", "items", "SCHEMA", "name", "TEXT")
+    run("node", "replace", "0001-003")
+    for shard in ("0001", "0002"):
+        launcher, before = Launcher(directory), history_ids()
+        nodes = [node.id for node in launcher.topology.shard(shard).nodes]
+        launcher.kill(nodes)
+        for node in nodes:
+            shutil.rmtree(launcher.node_directory(node))
+        assert "lost all its disks" in run_azimuth(directory, "up").stderr
+        run("shard", "accept-loss", shard)
+        assert len(history_ids() - before) == 1
+        with cluster.node_client(cluster.primary(shard)) as client:
+            assert client.fcall("price", 0) == 7 and list(client.execute_command("FT._LIST")) == ["items"]
+    run("node", "replace", "0001-004")
+    before = history_ids()
+    run("snapshot", "create", "compacts")
+    run("down")
+    run("up")
+    run("status", "--wait")
+    assert history_ids() == before
+    manifests = [json.loads(it.read_text()) for it in directory.glob("nodes/*/snapshots/snapshot-*.json")]
+    assert manifests and all(it["history"] for it in manifests)
+
+
+@pytest.mark.nightly
+def test_two_lost_shards_are_accepted_one_after_the_other(make_cluster) -> None:
+    cluster = make_cluster(shards=2, replicas=1)
+    launcher = cluster.launcher
+    wait_until(lambda: len(list(launcher.directory.glob("markers/*.formed"))) == 2, "they are marked")
+    launcher.kill(launcher.node_ids())
+    for node in launcher.node_ids():
+        shutil.rmtree(launcher.node_directory(node))
+    assert "lost all its disks" in run_azimuth(launcher.directory, "up").stderr
+    first, second = (accept_loss(launcher, shard, print) for shard in ("0001", "0002"))
+    assert "accept-loss 0002" in first.warnings[0] and not second.warnings
+    assert "without a login" in " ".join(second.lost)
+    wait_until(lambda: cluster.overview()["verdict"] == "ok", "all shards serve")
 
 
 def test_logs_of_two_first_starts_are_never_mixed(supervisor: Supervisor) -> None:

@@ -13,9 +13,6 @@ from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.routing.gossip import (
     FunctionsChange,
-    FunctionsChanged,
-    FunctionsReply,
-    FunctionsRequest,
 )
 from azimuth.cluster.types import NodeId, ShardId, Term
 
@@ -56,21 +53,24 @@ class World:
 
 
 class Place:
+    is_enabled = False  # whether versions are stored, which they are not during an upgrade
+
     def __init__(self, world: World, name: ShardId) -> None:
         self.world, self.name = world, name
         self.library: bytes | None = None
         self.term: Term | None = Term(1)
+        self.stored = (0, 0)
         self.error = b""
         self.executed = self.restored = 0
         self.editor: Callable[[bytes], bytes] | None = None
         self.drops_replies = False  # if set, the engine's replies are lost
-        self.functions = ClusterFunctions(self, SHARDS, name, 0)
+        self.functions = ClusterFunctions(self, SHARDS, name, 0, self)
 
     def fail_over(self, term: int) -> None:
         """Simulate a failover to another node that has the committed data."""
         self.term = Term(term)
         self.functions.forget()
-        self.functions = ClusterFunctions(self, SHARDS, self.name, 0)
+        self.functions = ClusterFunctions(self, SHARDS, self.name, 0, self)
 
     def call(self, *words: bytes) -> list[bytes]:
         """Send a FUNCTION command and return a list that will receive the reply."""
@@ -100,6 +100,22 @@ class Place:
                 before, self.library = self.library, None
                 return NOT_FOUND if before is None else OK
 
+    def version(self, subject: str) -> tuple[int, int]:
+        return self.stored
+
+    def runs_older_release(self, node: NodeId) -> bool:
+        return False
+
+    def maybe_store(self, subject: str, version: tuple[int, int], retry: Callable[[], None]) -> bool:
+        def commit() -> None:
+            self.stored = max(self.stored, version)
+            retry()
+
+        if not self.is_enabled or version <= self.stored:
+            return True
+        self.call_later(1_000, commit)
+        return False
+
     def library_editor(self) -> Callable[[bytes], bytes] | None:
         return self.editor
 
@@ -118,15 +134,7 @@ class Place:
             self.call_later(1_000, partial(self.deliver, other, message))
 
     def deliver(self, other: ClusterFunctions, message: FunctionsMessage) -> None:
-        match message:
-            case FunctionsRequest():
-                other.on_request(NodeId(self.name), self.name, message)
-            case FunctionsReply():
-                other.on_reply(message)
-            case FunctionsChange():
-                other.on_change(NodeId(self.name), message)
-            case FunctionsChanged():
-                other.on_changed(self.name, message)
+        other.on_message(NodeId(self.name), self.name, message)
 
     def served_term(self) -> Term | None:
         return self.term
@@ -406,7 +414,7 @@ def test_change_from_a_former_sequencer_is_ignored() -> None:
 def test_single_shard_cluster_propagates_nothing_until_a_shard_is_added() -> None:
     world = World()
     only = world.nodes[SHARDS[0]]
-    only.functions = ClusterFunctions(only, SHARDS[:1], SHARDS[0], 0)
+    only.functions = ClusterFunctions(only, SHARDS[:1], SHARDS[0], 0, only)
     only.functions.on_tick()
     assert (only.executed, world.later) == (0, [])
     received = only.call(b"LOAD", b"v1")
@@ -437,3 +445,87 @@ def test_library_is_edited_whether_it_existed_or_was_loaded_or_restored() -> Non
     first.functions.set_shards(SHARDS[:1])
     world.run()
     assert first.library == b"Restored"
+
+
+# -- stored versions, and shards that have lost their logs
+
+OLD, NEW = b"the old library", b"the new library"
+
+
+@pytest.fixture
+def stored(monkeypatch: pytest.MonkeyPatch) -> World:
+    """Return a world whose shards store their versions and have the library OLD."""
+    monkeypatch.setattr(Place, "is_enabled", True)
+    world = World()
+    world.nodes["1"].fail_over(7)
+    received = world.nodes["1"].call(b"LOAD", OLD)
+    world.run()
+    assert received == [NAME]
+    return world
+
+
+def lose_log(place: Place) -> None:
+    place.library, place.stored = None, (0, 0)
+    place.fail_over(1)
+
+
+@pytest.mark.parametrize("lost", ["1", "2", "12"])
+@pytest.mark.parametrize("was_upgraded", [True, False])
+def test_shard_that_lost_its_log_gets_the_libraries_of_the_others(stored, lost, was_upgraded) -> None:
+    for place in () if was_upgraded else stored.nodes.values():
+        place.stored = (0, 0)
+        place.fail_over(8)
+    for shard in lost:
+        lose_log(stored.nodes[shard])
+        assert shard in stored.nodes[shard].functions.shards_behind()
+    stored.run_idle(5_000_000)
+    assert stored.libraries() == [OLD] * 3
+    assert not any(place.functions.shards_behind() for place in stored.nodes.values())
+
+
+def test_empty_first_shard_waits_for_the_shard_with_the_newest_libraries(stored) -> None:
+    first, second, third = stored.nodes.values()
+    second.term = None
+    first.call(b"LOAD", b"REPLACE", NEW)
+    stored.run()
+    lose_log(first)
+    second.term, third.term = Term(2), None
+    received = first.call(b"LOAD", b"another library")
+    stored.run_idle(5_000_000)
+    assert not received and stored.libraries() == [None, OLD, NEW]
+    third.term = Term(2)
+    stored.run_idle(5_000_000)
+    assert received == [EXISTS] and stored.libraries() == [NEW] * 3
+
+
+def test_deletion_that_a_shard_has_missed_is_not_undone_by_the_next_sequencer(stored) -> None:
+    first, second, _ = stored.nodes.values()
+    second.term = None
+    first.call(b"DELETE", b"l")
+    stored.run()
+    first.fail_over(8)
+    second.fail_over(2)
+    stored.run_idle(5_000_000)
+    assert stored.libraries() == [None] * 3
+
+
+def test_new_primary_refuses_the_delayed_change_of_a_deposed_sequencer(stored) -> None:
+    first, second, _ = stored.nodes.values()
+    delayed = FunctionsChange(*first.stored, (b"FUNCTION", b"RESTORE", OLD, b"FLUSH"))
+    first.fail_over(8)
+    first.call(b"LOAD", b"REPLACE", NEW)
+    stored.run()
+    second.fail_over(2)
+    first.send_functions(NodeId("2"), delayed)
+    stored.run()
+    assert stored.libraries() == [NEW] * 3
+
+
+def test_sequencer_on_older_copies_of_its_disks_can_still_change_the_libraries(stored) -> None:
+    first = stored.nodes["1"]
+    first.stored = (2, 1)
+    first.fail_over(3)
+    stored.run_idle(5_000_000)
+    received = first.call(b"LOAD", b"REPLACE", NEW)
+    stored.run()
+    assert received == [NAME] and stored.libraries() == [NEW] * 3

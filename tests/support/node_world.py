@@ -17,7 +17,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.session.native_client import Acceptor
-from azimuth.cluster.node import Node, NodeSettings, legacy
+from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup, legacy
 from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
 from azimuth.cluster.node.setting_names import FEATURES_PREFIX
 from azimuth.cluster.raft import MemoryStorage, RaftConfig, invariants
@@ -352,6 +352,12 @@ class World:
 
     # -- nodes -----------------------------------------------------------------------------------------
 
+    def new_incarnation(self) -> int:
+        return 0
+
+    def snapshot_setup(self, member: Member) -> SnapshotSetup | None:
+        return None
+
     def start(self, node_id: NodeId | str) -> None:
         member = self.members[NodeId(node_id)]
         assert not member.alive
@@ -374,12 +380,14 @@ class World:
                 primaries_return_after_us=self.primaries_return_after_us,
                 node_token=f"token of {member.id}, run {member.generation}".encode(),
                 features=member.features,
+                incarnation=self.new_incarnation(),
             ),
             storage=member.storage,
             make_engine=None if member.id in self.journal_only else make_engine,
             host=host,
             rng=random.Random(self.rng.random()),
             log=NullLog(),
+            snapshot_setup=self.snapshot_setup(member),
             make_native_path=partial(inline_path, host, self.command_bytes_max) if self.native else None,
             connect=(lambda to, *callbacks: FrontLane(member, self.members[to], *callbacks))
             if self.plain

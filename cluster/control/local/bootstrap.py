@@ -1,4 +1,4 @@
-"""The operator's view of shards that have no log: why one does not form, and `azimuth shard accept-loss`.
+"""The operator's view of shards that have no log: why one does not form, and whether it has lost its disks.
 
 A shard may lose all its disks where no node has evidence of that (cluster/node/bootstrap.py). It then forms
 again, empty. To detect this, `status` records each node's founder id beside the operator's cluster.toml. A
@@ -12,11 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from azimuth.cluster.az.topology import ShardSpec
-from azimuth.cluster.control.cluster_status import describe_states, primary_of
-from azimuth.cluster.control.local.cluster_directory import ClusterDirectory, LaunchError
-from azimuth.cluster.control.progress import Progress
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.control.local.cluster_directory import ClusterDirectory
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.bootstrap import NOT_STARTED
 from azimuth.cluster.raft.messages import BootstrapPhase
@@ -26,7 +22,6 @@ from azimuth.cluster.runtime.system.markers import FOUNDERS, shared_marker
 from azimuth.cluster.types import NodeId
 
 Answers = Mapping[NodeId, NodeStatus]
-FORM_TIMEOUT_S = 60.0
 _SALVAGE = "save its data with `azimuth snapshot salvage NAME`"
 
 
@@ -49,7 +44,7 @@ def formation_problem(
     bootstrap. A node gets a new id when its shard bootstraps again, so a later call can detect that the shard
     restarted without its data.
     """
-    if _has_formed_again(directory, shard, answers):
+    if has_formed_again(directory, shard, answers):
         return FormationProblem(
             f"shard {shard.id} lost all its disks and has started again empty: check that its volumes are "
             f"mounted; else restore a snapshot, or run `azimuth shard accept-loss {shard.id}`",
@@ -141,41 +136,14 @@ def _describe_set_aside_logs(shard: ShardSpec, answers: Answers) -> str:
     )
 
 
-def accept_loss(directory: ClusterDirectory, shard_id: str, on_progress: Progress) -> bool:
-    """Let a shard that lost all its disks serve again without data.
-
-    Returns True once the empty shard has a primary. If the shard had already restarted empty by itself, only
-    clears the warning in `azimuth status` and returns False. Raises ConfigError if a voter does not answer or
-    still has a log, even one that was set aside, and LaunchError if no primary is elected.
-    """
-    shard = next((one for one in directory.topology.shards if one.id == shard_id), None)
-    if shard is None:
-        known = ", ".join(one.id for one in directory.topology.shards)
-        raise ConfigError(f"there is no shard {shard_id!r}; there are {known}")
-    voters, record = _voters(shard), _record_path(directory, shard)
-    with directory.locked(on_progress), directory.admin() as admin:
-        answers = admin.statuses(voters)
-        archiving = [node for node, it in answers.items() if it.archive_history_lost]
-        for node in archiving:
-            admin.accept_loss(node)
-        if _has_formed_again(directory, shard, answers) or archiving:
-            record.unlink(missing_ok=True)
-            _has_formed_again(directory, shard, answers)
-            return False
-        _check_all_lost(shard, answers)
-        for node in voters:
-            admin.accept_loss(node)
-        record.unlink(missing_ok=True)
-        advice = "see `azimuth status`"
-        waiter = Waiter(
-            FORM_TIMEOUT_S * slowness(), error=LaunchError, advice=advice, on_progress=on_progress
-        )
-        while primary_of((answers := admin.statuses(voters)).values()) is None:
-            waiter.sleep_or_raise(f"a primary of shard {shard.id}", describe_states(voters, answers))
-    return True
+def record_founders(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> None:
+    """Take the founder ids in `answers` for the original ones, so that only a later loss is reported."""
+    founders = {str(node): it for node in answers if (it := _founder_id(answers[node])) is not None}
+    _write_record(_record_path(directory, shard), founders, lost=False)
 
 
-def _check_all_lost(shard: ShardSpec, answers: Answers) -> None:
+def check_all_lost(shard: ShardSpec, answers: Answers) -> None:
+    """Raise ConfigError unless `shard` has had data, and every voter reports that it has none."""
     voters = _voters(shard)
     if silent := [node for node in voters if node not in answers]:
         raise ConfigError(f"{', '.join(silent)} must answer first: a node that is down may have the data")
@@ -192,7 +160,7 @@ def _check_all_lost(shard: ShardSpec, answers: Answers) -> None:
     raise ConfigError(f"shard {shard.id} is forming, and no loss is known: there is nothing to accept")
 
 
-def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> bool:
+def has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> bool:
     """Return whether the shard has lost all its disks and bootstrapped again without data.
 
     A node gets a new id at every bootstrap. This function saves each node's first id in the cluster's
@@ -208,10 +176,14 @@ def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: An
     originals = sum(recorded[0].get(node) == founder_id for node, founder_id in now.items())
     lost = has_other_id or (recorded[1] and 2 * originals <= len(shard.nodes))
     if (founders, lost) != recorded:
-        with suppress(OSError):  # a read-only directory keeps no evidence
-            make_directories(path.parent)
-            save_atomically(path, json.dumps({"founders": founders, "lost": lost}).encode())
+        _write_record(path, founders, lost=lost)
     return lost
+
+
+def _write_record(path: Path, founders: Mapping[str, int], *, lost: bool) -> None:
+    with suppress(OSError):  # a read-only directory keeps no evidence
+        make_directories(path.parent)
+        save_atomically(path, json.dumps({"founders": founders, "lost": lost}).encode())
 
 
 def _founder_id(answer: NodeStatus | None) -> int | None:

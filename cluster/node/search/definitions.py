@@ -16,7 +16,7 @@ from azimuth.cluster.front.search.definition_store import command_to_change, com
 from azimuth.cluster.front.search.definitions import Change, Definitions, decode_definitions
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.shard.routing.gossip import FunctionsChange
-from azimuth.cluster.shard.sequencer import OnReply, Sequencer, SequencerHost, Task
+from azimuth.cluster.shard.sequencer import OnReply, Sequencer, SequencerHost, Task, VersionStore
 from azimuth.cluster.types import ShardId
 
 DROP_ALL: Final = (b"FLUSHALL",)  # as a request: remove all definitions, and no keys
@@ -38,9 +38,14 @@ class ClusterDefinitions(Sequencer):
     _host: DefinitionsHost
 
     def __init__(
-        self, host: DefinitionsHost, shards: Sequence[ShardId], own: ShardId, first_number: int
+        self,
+        host: DefinitionsHost,
+        shards: Sequence[ShardId],
+        own: ShardId,
+        first_number: int,
+        versions: VersionStore,
     ) -> None:
-        super().__init__(host, shards, own, first_number)
+        super().__init__(host, shards, own, first_number, versions)
         self._stamps = first_number
         self._is_reviewing = self._reviews_again = False
 
@@ -73,9 +78,9 @@ class ClusterDefinitions(Sequencer):
             self._is_reviewing = True
             self.ask(_REVIEW, on_done)
 
-    def on_tick(self) -> None:
-        if self._host.can_record_definitions():
-            super().on_tick()
+    @property
+    def _is_shared(self) -> bool:
+        return super()._is_shared and self._host.can_record_definitions()
 
     def resend(self) -> None:
         """Send the definitions to all shards again, because a search has found a shard with other ones. That
@@ -127,6 +132,9 @@ class ClusterDefinitions(Sequencer):
 
     def _words_of(self, dump: bytes) -> Words:
         return (dump,)
+
+    def _is_empty(self, words: Sequence[bytes]) -> bool:
+        return b"".join(words) == Definitions().encode()
 
     def _replace(self, change: FunctionsChange, on_reply: OnReply) -> None:
         try:

@@ -63,7 +63,7 @@ from azimuth.cluster.node.search.shard_queries import ShardQueries
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
 from azimuth.cluster.shard.messages import SearchMessage
 from azimuth.cluster.shard.routing.members import shard_of
-from azimuth.cluster.shard.sequencer import OnReply
+from azimuth.cluster.shard.sequencer import OnReply, VersionStore
 from azimuth.cluster.types import NodeId
 
 HOLDS_SHARED_STATE = False
@@ -109,6 +109,7 @@ class Search(Part):
         table: Callable[[], CommandTable | None],
         write_refusal: Callable[[], str],
         budget: Callable[[], MemoryBudget],
+        versions: VersionStore,
     ) -> None:
         """Create the service. `table` returns the node's current command table, `write_refusal` returns why
         the primary refuses writes, or "", and `budget` returns the clients' memory budget."""
@@ -117,7 +118,7 @@ class Search(Part):
         self._memory = SearchMemory(budget)
         host = self._host = SearchHost(context, lanes, table, self._receive, self._memory)
         shards = [shard.id for shard in context.topology.shards]
-        self.definitions = ClusterDefinitions(host, shards, context.shard.id, first_number=host.now_us())
+        self.definitions = ClusterDefinitions(host, shards, context.shard.id, host.now_us(), versions)
         self._fan_out = FanOut(host)
         self._queries = ShardQueries(host)
         self._cursors = Cursors(host.now_us, lambda: self._memory.share_bytes)

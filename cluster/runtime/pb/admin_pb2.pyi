@@ -423,12 +423,16 @@ class LayoutReply(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[IntroduceRequest, _Mapping]]] = ..., stored: _Optional[bool] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., bind_host: _Optional[str] = ..., bind_port: _Optional[int] = ..., bind_peer_port: _Optional[int] = ..., node: _Optional[str] = ..., members: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class AcceptLossRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("incarnation",)
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    incarnation: int
+    def __init__(self, incarnation: _Optional[int] = ...) -> None: ...
 
 class AcceptLossReply(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("has_restarted",)
+    HAS_RESTARTED_FIELD_NUMBER: _ClassVar[int]
+    has_restarted: bool
+    def __init__(self, has_restarted: _Optional[bool] = ...) -> None: ...
 
 class ArchiveRequest(_message.Message):
     __slots__ = ("pause_writes",)

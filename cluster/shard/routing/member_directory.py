@@ -21,12 +21,14 @@ the node itself reports one when it connects.
 
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import Final
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.messages import Membership
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import (
+    FIRST_VERSION,
     GONE_VERSION,
     Members,
     decode_nodes,
@@ -36,6 +38,10 @@ from azimuth.cluster.shard.routing.members import (
 )
 from azimuth.cluster.shard.routing.slot_ownership import FirstOwners, with_first_owners
 from azimuth.cluster.types import Index, Log, NodeId, ShardId, Slot, Subscribers
+
+# A record's version is the index of its log entry, with an epoch above these bits. The epoch grows when the
+# shard has lost its log, so that the indexes start again (node/history.py).
+INDEX_BITS: Final = 48
 
 
 class Roster:
@@ -48,6 +54,7 @@ class Roster:
         # The index and the nodes of the newest membership in the local log.
         self._own: tuple[Index, tuple[NodeSpec, ...]] = (Index(0), self._configured)
         self._followed: Membership | None = None
+        self.epoch = 0
         self.was_removed = False
         self.first_owners: FirstOwners = tuple((it.id, slots) for it in topology.shards for slots in it.slots)
         self.orphans: frozenset[Slot] = frozenset()  # initial slots of removed shards; all have new owners
@@ -88,7 +95,7 @@ class Roster:
             return None
         nodes = in_membership(self.members(membership), membership)
         numbers_used = self.members(membership).numbers_used
-        record = MembersRecord(self._me.shard, index, Members(nodes, numbers_used).encode())
+        record = MembersRecord(self._me.shard, self.version_at(index), Members(nodes, numbers_used).encode())
         self.hear(record)
         return record
 
@@ -136,7 +143,19 @@ class Roster:
         record = self._records.get(self._me.shard)
         if record is None or not (nodes := decode_nodes(record.data).nodes):
             return None
-        return Membership(frozenset(node.id for node in nodes if not node.joining)), Index(record.version)
+        voters = frozenset(node.id for node in nodes if not node.joining)
+        details = members_of(nodes, decode_nodes(record.data).numbers_used).encode()
+        return Membership(voters, details=details), Index(record.version % (1 << INDEX_BITS))
+
+    def version_at(self, index: Index) -> int:
+        """Return the version of the record for the membership at `index` of this shard's log."""
+        return self.epoch << INDEX_BITS | index
+
+    @property
+    def changed_members_version(self) -> int:
+        """The version of the last known change of this shard's members, or 0 if there is none."""
+        record = self._records.get(self._me.shard)
+        return record.version if record is not None and FIRST_VERSION < record.version < GONE_VERSION else 0
 
     @property
     def shard_numbers_used(self) -> int:
@@ -169,7 +188,7 @@ class Roster:
     def _rebuild_topology(self) -> None:
         """Rebuild `topology` from the newest known members of each shard."""
         own, was_removed = self._records.get(self._me.shard), self.was_removed
-        if own is not None and own.version >= self._own[0]:
+        if own is not None and own.version >= self.version_at(self._own[0]):
             self.was_removed = self._is_without_us(decode_nodes(own.data))
         updated = [replace(shard, nodes=self._nodes(shard)) for shard in self.topology.shards]
         configured = {shard.id for shard in updated}
@@ -209,7 +228,7 @@ class Roster:
         if shard.id != self._me.shard:
             return shard.nodes if record is None else decode_nodes(record.data).nodes
         nodes = self._own[1]
-        if record is not None and record.version > self._own[0]:
+        if record is not None and record.version > self.version_at(self._own[0]):
             nodes = decode_nodes(record.data).nodes or nodes  # a topology must have the node's own shard
         if all(node.id != self._me.id for node in nodes):
             nodes = tuple(sorted((*nodes, replace(self._me, joining=True)), key=lambda node: node.id))

@@ -57,6 +57,7 @@ class Origin:
     moves: str = ""  # the slot record in hex, as in a manifest
     modules: tuple[tuple[str, int], ...] = ()  # those that the snapshot's engine loads, as in a manifest
     following: str = ""  # the record of a migration from another server in hex, as in a manifest
+    history: str = ""  # the history record in hex, as in a manifest
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,6 +286,7 @@ class SnapshotJob(ABC):
             moves=origin.moves,
             modules=origin.modules,
             following=origin.following,
+            history=origin.history,
         )
 
     def _publish(self, snapshot: Snapshot) -> None:

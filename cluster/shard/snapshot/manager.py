@@ -631,6 +631,7 @@ class ShardSnapshots:
         return replace(
             manifest, cluster_id=origin.cluster_id, shard=origin.shard, slots=origin.slots,
             moves=origin.moves, access=self._host.access_record, members=members, members_index=since,
+            history=origin.history,
         )  # fmt: skip
 
     def _members_at(self, index: Index) -> tuple[str, int]:

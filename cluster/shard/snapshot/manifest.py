@@ -73,6 +73,7 @@ class Snapshot:
     moves: str = ""  # the shard's record of moved slots (shard/routing/slot_ownership.py) in hex
     following: str = field(default="", repr=False)  # node/migration/record.py in hex; may hold a password
     modules: tuple[tuple[str, int], ...] = ()  # name and version of those that the engine had loaded, sorted
+    history: str = ""  # the history record (shard/history.py) in hex; may be newer than `index`
 
     @property
     def name(self) -> str:
@@ -89,8 +90,9 @@ class Snapshot:
 
     def encode(self) -> bytes:
         record = {"format": FORMAT_VERSION, **asdict(self), "slots": list(self.slots)}
-        if not self.following:  # older releases refuse keys that they do not know
-            del record["following"]
+        for name in ("following", "history"):
+            if not record[name]:  # older releases refuse keys that they do not know
+                del record[name]
         del record["modules"]
         if self.modules:  # release 0.2.0 refuses a manifest with this key
             record["modules"] = dict(self.modules)
@@ -135,8 +137,8 @@ def decode(data: bytes) -> Snapshot:
     except ValueError as error:
         raise SnapshotInvalid(f"the manifest's 'modules' are {error}") from None
     # Older manifests lack these fields.
-    for name, empty in (("members", ""), ("members_index", 0), ("moves", ""), ("following", "")):
-        record.setdefault(name, empty)
+    for name in ("members", "members_index", "moves", "following", "history"):
+        record.setdefault(name, _KINDS[name]())
     for name, kind in _KINDS.items():
         if type(record.get(name)) is not kind:
             raise SnapshotInvalid(f"the manifest's {name!r} is missing or no {kind.__name__}")
@@ -146,7 +148,7 @@ def decode(data: bytes) -> Snapshot:
         raise SnapshotInvalid("the manifest's 'slots' are no strings")
     if not _HEX40.fullmatch(record["digest"]) or not _HEX64.fullmatch(record["sha256"]):
         raise SnapshotInvalid("the manifest's digests are no hex numbers of the right length")
-    for name in ("access", "members", "moves", "following"):
+    for name in ("access", "members", "moves", "following", "history"):
         if not _HEX.fullmatch(record[name]):
             raise SnapshotInvalid(f"the manifest's {name!r} is no hex number")
     return Snapshot(**{**record, "slots": tuple(record["slots"]), "modules": modules})
@@ -171,6 +173,7 @@ _KINDS: dict[str, type[Any]] = {
     "members_index": int,
     "moves": str,
     "following": str,
+    "history": str,
 }
 
 

@@ -1,8 +1,11 @@
 """The advice for a shard without a usable log. It never gives up data of which a node has a copy."""
 
+from unittest.mock import Mock
+
 import pytest
 
-from azimuth.cluster.control.local.bootstrap import _check_all_lost, why_not_formed
+from azimuth.cluster.control.local.bootstrap import check_all_lost, why_not_formed
+from azimuth.cluster.control.operations import accept_loss
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.messages import BootstrapPhase
 from tests.support.statuses import node_status
@@ -26,14 +29,35 @@ def test_log_that_was_set_aside_is_salvaged_and_not_given_up():
     assert problem.is_loss and "accept-loss" not in problem.text
     assert "wal.bad of 0001-002: save its data with `azimuth snapshot salvage" in problem.text
     with pytest.raises(ConfigError, match="snapshot salvage"):
-        _check_all_lost(SHARD, answers(0, 1, 0))
+        check_all_lost(SHARD, answers(0, 1, 0))
 
 
 def test_loss_may_be_accepted_once_no_node_has_a_log():
     assert "accept-loss" in why_not_formed(SHARD, answers(0, 0, 0)).text
-    _check_all_lost(SHARD, answers(0, 0, 0))
+    check_all_lost(SHARD, answers(0, 0, 0))
 
 
 def test_older_nodes_may_have_a_log_that_they_do_not_report():
     text = why_not_formed(SHARD, answers(None, None, None)).text
     assert text.index("wal.bad") < text.index("salvage") < text.index("accept-loss")
+
+
+@pytest.mark.parametrize(
+    ("other", "message"),
+    [
+        (None, "a primary of shard 0002"),
+        ({}, "upgrade must finish first"),
+        ({"incarnation": 1, "access_version": 2}, "to learn the users"),
+    ],
+)
+def test_loss_is_not_accepted_until_the_other_shard_can_give_its_state(monkeypatch, tmp_path, other, message):
+    monkeypatch.setattr(accept_loss, "ELECTION_TIMEOUT_S", 0)
+    topology, voters = make_topology(shards=2), [node.id for node in SHARD.nodes]
+    counters = {"bootstrap_phase": BootstrapPhase.LOST, "incarnation": 1}
+    found = {node: node_status(voters=voters, counters=counters) for node in voters}
+    if other is not None:
+        found["0002-001"] = node_status(shard="0002", serving="primary", confirmed=True, counters=other)
+    admin = Mock(["statuses"], statuses=lambda nodes: {node: found[node] for node in nodes if node in found})
+    launcher = Mock(directory=tmp_path, topology=topology)
+    with pytest.raises(ConfigError, match=message):
+        accept_loss._Acceptance(launcher, admin, topology.shards, topology.shards[0], print).run()

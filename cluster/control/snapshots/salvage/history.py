@@ -12,7 +12,7 @@ from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.node.migration import record
 from azimuth.cluster.node.migration.completeness import incomplete_reason_of
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard import ledger, modules, settings
+from azimuth.cluster.shard import history, ledger, modules, settings
 from azimuth.cluster.shard.archive.marks import MarkFormat, MarkKind
 from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
@@ -92,7 +92,7 @@ class History:
             first, manifest = decode_load(payload)
             self.start_from(manifest, lambda: (it.payload for it in self._entries(first, entry.index - 1)))
         elif entry.kind is EntryKind.RECORD:
-            if (tag := decode_envelope(payload).tag) != ledger.TAG:
+            if (tag := decode_envelope(payload).tag) not in (ledger.TAG, history.TAG):
                 raise ValueError(f"it needs the feature {tag!r} of a newer version")
         elif record_in_noop(entry) is NoopRecord.MIGRATION:
             self.following = self.following.after_entry(record.decode(payload))

@@ -1,0 +1,206 @@
+"""`azimuth shard accept-loss`: lets a shard that has lost all its disks form again, and lists what is gone.
+
+The nodes take the cluster-wide state from the other shards themselves. The command checks that those can give
+it, and waits until it has arrived. A node can lose its log only while it is stopped, so each request names
+the incarnation whose loss the command has seen, and cannot accept a later one.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from azimuth.cluster.az.topology import ShardSpec
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.cluster_status import (
+    describe_states,
+    lacks_functions,
+    primaries_by_shard,
+)
+from azimuth.cluster.control.layout import current_topology
+from azimuth.cluster.control.local.bootstrap import (
+    Answers,
+    check_all_lost,
+    has_formed_again,
+    record_founders,
+    why_not_formed,
+)
+from azimuth.cluster.control.local.cluster_directory import LaunchError
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.progress import Progress
+from azimuth.cluster.control.settings import effective_config, read_settings
+from azimuth.cluster.control.shard_steps import accept_missing_slots
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.types import ShardId
+
+FORM_TIMEOUT_S: Final = 60.0
+ELECTION_TIMEOUT_S: Final = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class AcceptedLoss:
+    """The result of accepting a shard's loss."""
+
+    formed: bool  # False if the shard had started again empty by itself
+    lost: list[str]  # describes everything that is gone
+    warnings: list[str]
+
+
+def accept_loss(launcher: Launcher, shard_id: str, on_progress: Progress) -> AcceptedLoss:
+    """Let a shard that lost all its disks serve again without its keys.
+
+    If the shard has already started again empty, this only clears the warning of `azimuth status`. Raises
+    ConfigError if a voter does not answer, has restarted or still has a log, or if another shard cannot give
+    its state. Raises LaunchError after a timeout.
+    """
+    with launcher.locked(on_progress), launcher.admin() as admin:
+        shards = current_topology(admin, launcher.topology).shards
+        shard = next((one for one in shards if one.id == shard_id), None)
+        if shard is None:
+            known = ", ".join(one.id for one in shards)
+            raise ConfigError(f"there is no shard {shard_id!r}; there are {known}")
+        return _Acceptance(launcher, admin, shards, shard, on_progress).run()
+
+
+class _Acceptance:
+    """One run of the command."""
+
+    def __init__(
+        self,
+        launcher: Launcher,
+        admin: AdminClient,
+        shards: tuple[ShardSpec, ...],
+        shard: ShardSpec,
+        on_progress: Progress,
+    ) -> None:
+        self._launcher, self._admin, self._on_progress = launcher, admin, on_progress
+        self._shard, self._first = shard, shards[0].id
+        self._others = [other for other in shards if other is not shard]
+        self._nodes = [node.id for one in shards for node in one.nodes]
+        self._voters = [node.id for node in shard.nodes if not node.joining]
+
+    def run(self) -> AcceptedLoss:
+        launcher, shard, seen = self._launcher, self._shard, self._admin.statuses(self._voters)
+        reporting = {node: it for node, it in seen.items() if it.archive_history_lost or it.lacks_slots}
+        is_empty = has_formed_again(launcher, shard, seen) or any(
+            it.archive_history_lost for it in seen.values()
+        )
+        if is_empty or reporting:
+            self._send(reporting)
+            if any(it.lacks_slots for it in seen.values()):
+                accept_missing_slots(self._admin, shard)
+            record_founders(launcher, shard, seen)
+            if not is_empty:
+                return AcceptedLoss(False, [f"the keys of the slots that shard {shard.id} lacked"], [])
+            return AcceptedLoss(False, self._describe_losses(has_survivor=bool(self._others)), [])
+        check_all_lost(shard, seen)
+        also_lost, has_survivor = self._await_other_shards()
+        self._send(seen)
+        self._await_primary(seen)
+        if not also_lost:
+            self._await_shared_state()
+        warnings = [
+            f"shard {other} has lost all its disks too, and shard {shard.id} does not serve "
+            f"until it is back: mount its volumes, or run `azimuth shard accept-loss {other}`"
+            for other in also_lost
+        ]
+        return AcceptedLoss(True, self._describe_losses(has_survivor=has_survivor), warnings)
+
+    def _await_other_shards(self) -> tuple[list[ShardId], bool]:
+        """Wait until each other shard has a primary or has lost all its disks too, and the voters have
+        received the users and members. Returns the shards whose loss is not accepted yet, and whether any
+        shard has kept its log. Raises ConfigError."""
+        advice = "nothing was changed: see `azimuth status`, then run the command again"
+        waiter = Waiter(ELECTION_TIMEOUT_S * slowness(), error=ConfigError, advice=advice)
+        while True:
+            answers = self._admin.statuses(self._nodes)
+            if self._others and (old := sorted(node for node, it in answers.items() if not it.incarnation)):
+                raise ConfigError(
+                    f"the release on {', '.join(old)} cannot pass slots and functions to a lost shard: the "
+                    "upgrade must finish first, so restart those nodes with this release"
+                )
+            lost = [it.id for it in self._others if (why := why_not_formed(it, answers)) and why.is_loss]
+            survivors = primaries_by_shard(
+                (it for it in answers.values() if not it.awaits_slots), confirmed=True
+            )
+            able = {*lost, *survivors, *(it.shard for it in answers.values() if it.awaits_slots)}
+            version = max((it.access_version for it in answers.values()), default=0)
+            uninformed = ", ".join(
+                node
+                for node in self._voters
+                if node not in answers
+                or answers[node].inherited_access_version < version
+                or set(answers[node].voters) != set(self._voters)
+            )
+            if down := ", ".join(it.id for it in self._others if it.id not in able):
+                waiter.sleep_or_raise(f"a primary of shard {down}", "it may have the newest slots and users")
+            elif uninformed:
+                waiter.sleep_or_raise(f"{uninformed} to learn the users and the shard's members")
+            else:
+                return lost, bool(survivors)
+
+    def _send(self, seen: Answers) -> None:
+        for node, status in seen.items():
+            if not self._admin.accept_loss(node, status.incarnation):
+                raise ConfigError(f"{node} has restarted: see `azimuth status` before you try again")
+
+    def _await_primary(self, seen: Answers) -> None:
+        """Wait until the processes in `seen` have formed the shard, and record them as its founders."""
+        waiter = self._new_waiter()
+        while True:
+            answers = self._admin.statuses(self._voters)
+            if any(it.is_primary or (it.awaits_slots and self._others) for it in answers.values()):
+                break
+            waiter.sleep_or_raise(
+                f"a primary of shard {self._shard.id}", describe_states(self._voters, answers)
+            )
+        same = {node: it for node, it in answers.items() if it.incarnation == seen[node].incarnation}
+        if not same:
+            raise ConfigError(f"all nodes of shard {self._shard.id} have restarted: see `azimuth status`")
+        record_founders(self._launcher, self._shard, same)
+
+    def _await_shared_state(self) -> None:
+        waiter, shard = self._new_waiter(), self._shard.id
+        while self._others:
+            answers = self._admin.statuses(self._nodes).values()
+            primary = primaries_by_shard(answers).get(shard)
+            if primary is None or primary.awaits_slots:
+                missing = "slots"
+            elif primary.access_version < max(it.access_version for it in answers):
+                missing = "users"
+            elif primary.node in read_settings(self._launcher).pending:
+                missing = "settings"
+            elif lacks_functions(answers, shard, self._first):
+                missing = "functions and indexes"
+            else:
+                return
+            waiter.sleep_or_raise(f"shard {shard} to take the {missing} from the other shards")
+
+    def _new_waiter(self) -> Waiter:
+        advice = "see `azimuth status`"
+        return Waiter(
+            FORM_TIMEOUT_S * slowness(), error=LaunchError, advice=advice, on_progress=self._on_progress
+        )
+
+    def _describe_losses(self, *, has_survivor: bool) -> list[str]:
+        """List what is gone. `has_survivor` is whether another shard has kept the cluster-wide state."""
+        lost = [f"the keys of shard {self._shard.id}"]
+        if has_survivor:
+            return lost
+        config = effective_config(self._launcher)
+        lost.append("any functions and search indexes: load and create them again")
+        if not any(it.access_version for it in self._admin.statuses(self._nodes).values()):
+            effect = (
+                "all clients are refused" if config.needs_users else "clients now connect without a login"
+            )
+            lost.append(f"any users and ACLs, so {effect}: run `azimuth user create`")
+        lost.append("any parameters, network rules and IAM keys that were only on the lost disks")
+        days = {
+            "log archive": config.snapshots.archive_days,
+            "daily snapshot": config.snapshots.retention_days,
+        }
+        return lost + [
+            f"any schedule for the {backup}, which is now off: run `azimuth snapshot schedule`"
+            for backup, kept_days in days.items()
+            if not kept_days
+        ]

@@ -1,0 +1,112 @@
+"""Keeps a shard's history record (shard/history.py) in its log.
+
+1. The first leader whose members can all read the record commits its own random incarnation as the history
+   id. That happens when the shard forms, or at the end of its upgrade.
+2. A sequencer's version is committed here before it is used (shard/sequencer.py).
+3. After the loss of all disks, other shards may hold a member list whose version is an index of the lost log.
+   The leader then commits a higher epoch, and its members again, so that its own lists supersede that one.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
+from azimuth.cluster.node.part import Part
+from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.shard.envelope import Envelope
+from azimuth.cluster.shard.history import TAG, HistoryRecord, Version, decode
+from azimuth.cluster.shard.routing.member_directory import INDEX_BITS
+from azimuth.cluster.types import NodeId, Term
+
+UPLOAD_PAUSE_US: Final = 5_000_000
+
+
+class HistoryLog(Part):
+    """A node's copy of the history record, and the leader's changes of it. Implements `VersionStore`."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self.record = HistoryRecord()
+        self._context = context
+        self._proposed = (Term(0), HistoryRecord())  # all that this node has proposed in that term
+        self._waiting: dict[str, Callable[[], None]] = {}  # by subject
+        self._paused_until_us = 0
+
+    @property
+    def encoded(self) -> str:
+        """The record in hex, for a snapshot's manifest, or "" if none is committed."""
+        return self.record.encode().hex() if self.record.history_id else ""
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the log has the record already, or all members can read it."""
+        context = self._context
+        return bool(self.record.history_id) or (
+            bool(context.settings.incarnation)
+            and context.features.all_have(context.raft.membership.members, Feature.OPERATIONS)
+        )
+
+    def learn(self, data: bytes) -> None:
+        """Apply a record from a committed entry or a snapshot."""
+        self.record = self.record.merged(decode(data))
+        self._context.roster.epoch = self.record.members_epoch
+        waiting, self._waiting = self._waiting, {}
+        for retry in waiting.values():
+            self._context.call_later(0, retry)
+
+    def pause_for_upload(self) -> None:
+        """Propose nothing for some seconds, because any other entry would abort the upload of a data file."""
+        self._paused_until_us = self._context.host.now_us() + UPLOAD_PAUSE_US
+
+    def on_start(self) -> None:
+        self._paused_until_us = 0
+
+    def on_tick(self, now_us: int) -> None:
+        if not self._may_propose():
+            return
+        raft, roster = self._context.raft, self._context.roster
+        version = roster.changed_members_version
+        if not self.record.history_id:
+            self._propose(HistoryRecord())
+        elif version > roster.version_at(raft.membership_index):
+            self._propose(HistoryRecord(members_epoch=(version >> INDEX_BITS) + 1))
+        elif (
+            version >> INDEX_BITS < roster.epoch
+            and raft.membership_index <= self._context.replica.stream.index
+        ):
+            details = roster.members(raft.membership).encode()
+            with suppress(ValueError):  # another change is in progress, which has the same effect
+                raft.change_membership(replace(raft.membership, outgoing=frozenset(), details=details))
+                self._context.touch()
+
+    def version(self, subject: str) -> Version:
+        return self.record.version(subject)
+
+    def maybe_store(self, subject: str, version: Version, retry: Callable[[], None]) -> bool:
+        if not self.is_enabled or version <= self.version(subject):
+            return True
+        self._waiting[subject] = retry
+        if self._may_propose():
+            self._propose(HistoryRecord(versions={subject: version}))
+        return False
+
+    def runs_older_release(self, node: NodeId) -> bool:
+        return bool(self._context.features.known_to_lack([node], Feature.HISTORY))
+
+    def _may_propose(self) -> bool:
+        context, raft = self._context, self._context.raft
+        leads = raft.is_leader and raft.transferring_to is None and not context.installing
+        is_due = leads and self.is_enabled and context.host.now_us() >= self._paused_until_us
+        return is_due and context.has_applied_entry_of_term()
+
+    def _propose(self, change: HistoryRecord) -> None:
+        """Append the record with `change` to the log, unless this leader has done so already."""
+        context, (term, proposed) = self._context, self._proposed
+        before = proposed if term == context.raft.term else self.record
+        wanted = before.merged(replace(change, history_id=context.settings.incarnation))
+        if wanted != before:
+            self._proposed = context.raft.term, wanted
+            context.raft.propose(EntryKind.RECORD, Envelope(TAG, wanted.encode()).encode())
+            context.touch()

@@ -1,0 +1,47 @@
+"""The record that identifies a shard's history, and holds the versions that must never decrease in it. Pure.
+
+A history begins when the shard forms, and ends only with the loss of all its disks. The first committed id
+stays, and the highest of each other value wins. So replaying an old entry changes nothing, and a snapshot may
+hold a record that is newer than its index. node/history.py writes the record.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgpack
+
+TAG: Final = "history"  # of its envelope
+Version = tuple[int, int]  # a sequencer's term and number (sequencer.py)
+NO_VERSION: Final[Version] = (0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryRecord:
+    """A shard's history id and versions, or a change of some of them."""
+
+    history_id: int = 0  # 0 until one is committed
+    members_epoch: int = 0  # see routing/member_directory.py
+    versions: Mapping[str, Version] = field(default_factory=dict)  # by `Sequencer.subject`
+
+    def version(self, subject: str) -> Version:
+        return self.versions.get(subject, NO_VERSION)
+
+    def merged(self, later: "HistoryRecord") -> "HistoryRecord":
+        """Return this record with the changes of a `later` one."""
+        raised = {name: max(version, self.version(name)) for name, version in later.versions.items()}
+        epoch = max(self.members_epoch, later.members_epoch)
+        return HistoryRecord(self.history_id or later.history_id, epoch, {**self.versions, **raised})
+
+    def encode(self) -> bytes:
+        return bytes(msgpack.packb([self.history_id, self.members_epoch, sorted(self.versions.items())]))
+
+
+def decode(data: bytes) -> HistoryRecord:
+    """Decode a history record. Raises ValueError if it is malformed."""
+    try:
+        history_id, epoch, rows = msgpack.unpackb(data)
+        versions = {str(name): (int(term), int(number)) for name, (term, number) in rows}
+        return HistoryRecord(int(history_id), int(epoch), versions)
+    except (ValueError, TypeError, msgpack.UnpackException) as error:
+        raise ValueError(f"not a history record: {error}") from None

@@ -1,0 +1,151 @@
+"""The history id, and what a shard takes from the other shards after it has lost all its disks."""
+
+import asyncio
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.node import SnapshotSetup
+from azimuth.cluster.node.features import ALL_FEATURES, Feature
+from azimuth.cluster.raft.messages import BootstrapPhase, EntryKind
+from azimuth.cluster.raft.storage import MemoryStorage
+from azimuth.cluster.runtime import admin
+from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.members import members_of
+from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
+from azimuth.cluster.shard.snapshot.store import Opened
+from azimuth.cluster.sim.faults.first_start import NoHistoryFiles
+from tests.support.node_world import Member, World
+
+SECOND = 1_000_000
+USERS = Access(3, {"app": User("app", "~* +@all", ("0" * 64,))})
+
+
+class FormingWorld(World):
+    """A world whose shards form like real ones. Its nodes store nothing but their logs."""
+
+    def new_incarnation(self) -> int:
+        return self.rng.getrandbits(52) + 1
+
+    def snapshot_setup(self, member: Member) -> SnapshotSetup:
+        shell = SimpleNamespace(
+            files=None, wall_ms=lambda: self.now // 1000, on_recovery_finished=lambda: None
+        )
+        is_empty = not member.storage.last_index
+        return SnapshotSetup(shell, SnapshotPolicy(), Opened([], None, False), is_empty, NoHistoryFiles())
+
+    def nodes(self, shard: str = "0001") -> list:
+        return [it.node for it in self.members.values() if it.id.startswith(shard) and it.alive]
+
+    def restart(self, *, loses_disks: bool = False) -> None:
+        """Restart the running nodes of the first shard."""
+        for node in self.nodes():
+            self.crash(node.node_id)
+            if loses_disks:
+                self.members[node.node_id].storage = MemoryStorage()
+            self.start(node.node_id)
+
+    def lose_and_accept(self) -> None:
+        self.restart(loses_disks=True)
+        self.run(SECOND // 2)
+        for node in self.nodes():
+            assert node.bootstrap.phase is BootstrapPhase.LOST
+            node.bootstrap.accept_loss()
+
+    def history_id(self, shard: str = "0001") -> int:
+        self.run_until(lambda: all(node.history.record.history_id for node in self.nodes(shard)))
+        (found,) = {node.history.record.history_id for node in self.nodes(shard)}
+        return found
+
+
+@pytest.fixture
+def world() -> FormingWorld:
+    world = FormingWorld(shards=2)
+    assert world.history_id() != world.history_id("0002")
+    return world
+
+
+def test_history_id_changes_only_with_the_loss_of_all_disks(world) -> None:
+    first = world.history_id()
+    world.restart()
+    history = world.primary().node.history
+    world.run_until(lambda: history.maybe_store("functions", (1, 1), lambda: None))
+    assert world.history_id() == first and history.version("functions") == (1, 1)
+    world.lose_and_accept()
+    assert world.history_id() != first
+
+
+def test_history_id_is_written_when_the_last_member_is_upgraded() -> None:
+    world = FormingWorld()
+    old = world.members["0001-003"]
+    old.features = ALL_FEATURES - {Feature.HISTORY, Feature.OPERATIONS}
+    world.restart()
+    world.primary()
+    world.run(SECOND)
+    assert not any(node.history.encoded for node in world.nodes())
+    old.features = ALL_FEATURES
+    world.crash(old.id)
+    world.start(old.id)
+    assert world.history_id()
+
+
+def test_lost_shard_admits_nobody_until_it_has_the_users_again(world) -> None:
+    world.primary().node.propose_access(USERS)
+    world.run_until(lambda: all(node.users.access == USERS for node in world.nodes("0002")))
+    world.lose_and_accept()
+    for node in world.nodes("0002"):
+        world.crash(node.node_id)
+
+    def has_users() -> bool:
+        assert not any(node.users.first_user() for node in world.nodes())
+        return all(node.users.is_known and node.users.access == USERS for node in world.nodes())
+
+    world.run_until(has_users)
+
+
+def test_lost_shard_forms_with_its_last_members_and_supersedes_their_record(world) -> None:
+    *kept, removed = world.topology.shards[0].nodes
+    record = MembersRecord("0001", 50_000, members_of(kept, 7).encode())
+    for node in world.nodes("0002"):
+        node.on_members_record(record)
+    world.crash(removed.id)
+    world.lose_and_accept()
+    leader, witness = world.primary().node, world.nodes("0002")[0]
+    world.run_until(lambda: dict(witness.roster.versions())["0001"] > record.version)
+    world.run(SECOND)
+    assert witness.roster.records()[0] == replace(record, version=1 << 48 | leader.raft.membership_index)
+    assert leader.raft.last_index < 20, "the members are committed once"
+
+
+@pytest.mark.parametrize("answer", [True, False, OSError("unreachable")])
+def test_shard_forms_only_after_its_archive_has_shown_no_data(answer) -> None:
+    world = FormingWorld()
+    node = world.nodes()[0]
+    assert node.bootstrap.maybe_await_archive()
+    world.run(3 * SECOND)
+    node.bootstrap.on_archive_answer(answer)
+    world.run(SECOND)
+    assert node.bootstrap.phase is (BootstrapPhase.LOST if answer is True else BootstrapPhase.NONE)
+
+
+def test_no_change_of_users_gets_the_version_of_one_that_may_still_commit(world, monkeypatch) -> None:
+    monkeypatch.setattr(admin, "CHANGE_TIMEOUT_S", 0)
+    node = world.primary().node
+    node.propose_access(replace(USERS, version=1))
+    service, last_index = admin.AdminService(SimpleNamespace(node=node)), node.raft.last_index
+    with pytest.raises(ConfigError, match="may still commit"):
+        asyncio.run(service._change_access("acl apply", {"name": "open-access"}))
+    assert node.raft.last_index == last_index
+    world.run_until(lambda: node.has_settled_users)
+
+
+def test_no_version_is_logged_between_the_pieces_of_an_upload(world) -> None:
+    node = world.primary().node
+    index = node.raft.propose(EntryKind.PIECE, b"piece")
+    world.run_until(lambda: node.replica.stream.index >= index)
+    last_index = node.raft.last_index
+    assert not node.history.maybe_store("functions", (1, 1), lambda: None)
+    assert node.raft.last_index == last_index
