@@ -148,3 +148,24 @@ def test_command_that_c_has_sent_delays_nobody_while_its_client_waits_for_python
     front.core.release_others(blocker)
     front.turn()
     assert front.sent(front.shared) == encode("INCR a; INCR a") + ROLE
+
+
+@pytest.mark.parametrize(("last", "keeps_place"), [("INCR k", False), ("WATCH k", True)])
+def test_commands_behind_a_select_that_awaits_replies_keep_their_place_only_to_observe(
+    front, last, keeps_place
+):
+    first, rest = front.client(), f"SELECT 0; {last}"
+    front.send(first, f"SELECT 1; INCR k; {rest}")
+    front.send(front.client(), "INCR k")
+    assert not front.sent(front.shared)
+    front.core.release_others(first, len(encode(rest)))
+    front.turn()
+    assert front.sent(front.shared) == (b"" if keeps_place else encode("INCR k") + ROLE)
+
+
+def test_select_does_not_wait_but_all_commands_behind_it_do(front):
+    blocker, first, second = front.client(), front.client(), front.client()
+    front.send(blocker, "ECHO e; INCR k")
+    front.send(first, "SELECT 1; INCR k")
+    front.send(second, "SELECT 1; INCR other; SELECT 0; INCR k")
+    assert (front.unread[first], front.unread[second]) == (encode("SELECT 1"), encode("SELECT 1; INCR other"))

@@ -35,9 +35,10 @@ struct Arrival {
     Arrival *blocker;   /* the arrival for which it waits, or NULL */
     int64_t start, end; /* positions in the client's input */
     bool may_publish;
-    bool is_admitted; /* Python may borrow the commands */
-    bool was_paused;  /* a forwarder has read the commands just after a pause, so they may be much older */
-    uint64_t shards;  /* on which the commands may depend, as in `Accesses` */
+    bool has_no_place; /* the commands wait for earlier ones, but delay no later ones */
+    bool is_admitted;  /* Python may borrow the commands */
+    bool was_paused;   /* a forwarder has read the commands just after a pause, so they may be much older */
+    uint64_t shards;   /* on which the commands may depend, as in `Accesses` */
     /* Later: */
     uint64_t lane, reply; /* the lane's id, and the number of the last reply */
     uint64_t batch;       /* the last one that C had flushed when Python wrote the commands */
@@ -177,7 +178,7 @@ typedef struct {
 } Candidate;
 
 static bool may_overtake(const Front *front, const Candidate *candidate, const Arrival *arrival) {
-    if (arrival->client == candidate->client || arrival->state == ARRIVAL_FINISHED)
+    if (arrival->client == candidate->client || arrival->state == ARRIVAL_FINISHED || arrival->has_no_place)
         return false;
     if (arrival->state == ARRIVAL_UNSENT)
         return arrival->number < candidate->number;
@@ -292,6 +293,39 @@ static size_t complete_size(Slice text, size_t limit, bool *is_cut) {
     return complete;
 }
 
+/* Return the part of whole `commands` that keeps its place. It begins behind any SELECT, which need not wait.
+   It ends at a SELECT that must wait for the client's replies, unless a command there observes later ones.
+   Each client would otherwise delay the next for a whole commit. */
+static Slice part_with_place(const Front *front, const Client *client, Slice commands) {
+    size_t begin = 0, end = commands.size;
+    bool is_queued = false;
+    Slice name;
+    int count;
+    long size;
+    for (size_t at = 0; (size = command_length(commands.data + at, commands.size - at, &name, 1, &count)) > 0;
+         at += (size_t)size) {
+        is_queued = is_queued ? !ends_transaction(name) : slice_is(name, "multi");
+        bool is_select = !is_queued && slice_is(name, "select");
+        if (is_select && at == begin && client->inflight == 0)
+            begin += (size_t)size;
+        else if (is_select && at < end)
+            end = at;
+        else if (at > end && observes_later_commands(front, name))
+            end = commands.size;
+    }
+    return (Slice){commands.data + begin, end - begin};
+}
+
+/* Give an arrival to the `commands` at the position `start`, if they access anything. */
+static void mark_commands(Front *front, Client *client, Slice commands, int64_t start, bool has_place) {
+    Accesses *accesses = accesses_begin(front);
+    accesses_add(front, accesses, commands, !client->needs_login);
+    if (buffer_size(&accesses->items) > 0 || accesses->may_publish) {
+        add_unsent(front, client, accesses, start, start + (int64_t)commands.size);
+        client->order.newest->has_no_place = !has_place;
+    }
+}
+
 /* Continue the marking at `position`, with the transaction that C has queued. */
 static void restart_marking(Client *client, int64_t position) {
     ClientOrder *own = &client->order;
@@ -321,11 +355,13 @@ static void mark_input(Front *front, Client *client) {
     }
     bool is_cut;
     size_t complete = complete_size(text, carried + (size_t)room, &is_cut);
-    Accesses *accesses = accesses_begin(front);
-    accesses_add(front, accesses, (Slice){text.data, complete}, !client->needs_login);
     int64_t end = start + (int64_t)complete - (int64_t)carried;
-    if (buffer_size(&accesses->items) > 0 || accesses->may_publish)
-        add_unsent(front, client, accesses, start - (int64_t)carried, end);
+    Slice placed = {text.data, complete};
+    if (front->route != ROUTE_SHARDS) /* shards have only one database */
+        placed = part_with_place(front, client, placed);
+    Slice unplaced = {placed.data + placed.size, (size_t)(text.data + complete - placed.data) - placed.size};
+    mark_commands(front, client, placed, end - (int64_t)(placed.size + unplaced.size), true);
+    mark_commands(front, client, unplaced, end - (int64_t)unplaced.size, false);
     Slice rest = {text.data + complete, is_cut ? text.size - complete : 0};
     Buffer incomplete = {0};
     own->marked_until = is_cut ? own->input_end : end;
