@@ -72,7 +72,8 @@ class UpstreamBinding(Guarded):
             if self._proxy.connections[index].is_open:
                 self.close_connection(index)
         state = self._state
-        free(state.farewell, state.to_flush, state.delayed, state.noted, state.uncommitted)
+        free(state.farewell, state.to_flush, state.delayed, state.noted, state.uncommitted, state.unreserved)
+        free(state.last_messages)
         free(self._proxy.ready, self._proxy.paused, self._openings.token, self._openings.keys)
 
     # -- upstreams -----------------------------------------------------------------------------------------

@@ -142,3 +142,15 @@ def test_first_message_follows_the_confirmation(monkeypatch) -> None:
     for upstream, event in delayed:
         upstream.on_event(event)
     assert [reply[0] for reply in replies(client, 2)] == [b"subscribe", b"message"]
+
+
+def test_large_message_for_many_subscribers_needs_far_less_than_a_copy_for_each() -> None:
+    world, message = NativeWorld(), bytes(range(250)) * 2000
+    primary = world.primary()
+    subscribers = [subscribe(world, primary, "SUBSCRIBE news") for _ in range(60)]
+    budget = primary.node.clients.memory_budget
+    budget.bytes_max = 16 * len(message)
+    world.run(1_100_000)
+    assert world.client(primary).call("PUBLISH", "news", message) == 60
+    world.run_until(lambda: budget.evicted or all(client.replies for client in subscribers))
+    assert not budget.evicted and all(texts(client) == [message] for client in subscribers)

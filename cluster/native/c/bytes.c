@@ -5,6 +5,14 @@
 enum { SMALLEST_CAPACITY = 512, DIGITS_MAX = 9 };
 
 char *buffer_make_room(Buffer *buffer, size_t size) {
+    if (buffer->references != NULL) {
+        Buffer own = {0};
+        buffer_reserve(&own, buffer_size(buffer) + size);
+        append_slice(&own, buffer_slice(buffer));
+        buffer_free(buffer);
+        *buffer = own;
+        return own.data + own.end;
+    }
     size_t held = buffer_size(buffer), capacity = buffer->capacity;
     /* Grow if more than half is in use, otherwise only compact. So each byte is moved a bounded number of times. */
     capacity = held > capacity / 2 ? capacity * 2 : capacity;
@@ -24,8 +32,21 @@ char *buffer_make_room(Buffer *buffer, size_t size) {
 }
 
 void buffer_free(Buffer *buffer) {
-    free(buffer->data);
+    if (buffer->references == NULL || --*buffer->references == 0) {
+        free(buffer->data);
+        free(buffer->references);
+    }
     memset(buffer, 0, sizeof *buffer);
+}
+
+Buffer buffer_share(Buffer *buffer) {
+    if (buffer->references == NULL) {
+        buffer->references = allocate_zeroed(sizeof *buffer->references);
+        *buffer->references = 1;
+        buffer->capacity = buffer->end;
+    }
+    ++*buffer->references;
+    return *buffer;
 }
 
 /* -- RESP ------------------------------------------------------------------------------------------------ */

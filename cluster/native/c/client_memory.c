@@ -52,6 +52,8 @@ static size_t commands_memory(const Client *client) {
 /* Return the memory of the client's output. The part that was sent stays in memory until the buffer shrinks.
    So does spare capacity, which has usually held other data, unless it belongs to a huge reply. */
 static size_t output_memory(const Buffer *out) {
+    if (out->references != NULL)
+        return out->end / *out->references;
     bool has_spare = out->end >= GROWTH_BYTES_MIN && out->capacity <= REUSED_BYTES_MAX;
     return has_spare ? out->capacity : out->end;
 }
@@ -231,7 +233,7 @@ void lane_take_delivered(const Front *front, Lane *lane, size_t size) {
 }
 
 static void shrink(Buffer *buffer, size_t kept) {
-    if (buffer->capacity <= kept || buffer_size(buffer) > buffer->capacity / 4)
+    if (buffer->capacity <= kept || buffer_size(buffer) > buffer->capacity / 4 || buffer->references != NULL)
         return;
     Buffer smaller = {0};
     append_slice(&smaller, buffer_slice(buffer));
@@ -326,8 +328,12 @@ void client_limit_capacity(const Front *front, Client *client) {
 }
 
 void front_shrink_buffers(Front *front) {
-    for (uint32_t place = 0; place < front->clients_capacity; place++)
-        if (front->clients[place] != NULL)
-            shrink_client(front->clients[place],
-                          exceeds_share(front, front->clients[place]) ? 0 : CAPACITY_KEPT);
+    buffer_free(&front->upstreams.last_messages);
+    for (uint32_t place = 0; place < front->clients_capacity; place++) {
+        Client *client = front->clients[place];
+        if (client != NULL)
+            shrink_client(client, exceeds_share(front, client) ? 0 : CAPACITY_KEPT);
+        if (client != NULL && client->out.references != NULL) /* its part grows as other subscribers finish */
+            client_report_growth(front, client);
+    }
 }

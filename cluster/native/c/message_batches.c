@@ -136,7 +136,8 @@ static bool maybe_share(Client *client, Slice messages) {
     return is_shared;
 }
 
-/* Send a forwarder the batch with `messages` (cluster/front/engine/message_batches.py). */
+/* Send a forwarder the batch with `messages`, which CRLF must follow
+ * (cluster/front/engine/message_batches.py). */
 static void send_to_forwarder(Front *front, const Upstream *upstream, Slice messages) {
     Client *client = upstream->client;
     append_header(&client->out, '*', messages.size > 0 ? 3 : 2);
@@ -144,9 +145,10 @@ static void send_to_forwarder(Front *front, const Upstream *upstream, Slice mess
     append_bulk(&client->out, buffer_slice(&upstream->position));
     if (messages.size > 0) {
         append_header(&client->out, '$', messages.size);
-        if (!maybe_share(client, messages))
-            append_slice(&client->out, messages);
-        append_text(&client->out, "\r\n");
+        if (maybe_share(client, messages))
+            append_text(&client->out, "\r\n");
+        else
+            pubsub_append(front, client, (Slice){messages.data, messages.size + 2});
     }
     client_has_events(front, client);
 }
@@ -156,15 +158,17 @@ static void send_batch(Front *front, Upstream *upstream) {
     Buffer *received = &upstream->lane.received;
     Slice messages = {buffer_start(received), batch->messages_size};
     advance_position(upstream);
+    memcpy(buffer_start(received) + messages.size, "\r\n", 2); /* replaces the start of the reply to ROLE */
     if (upstream->protocol == 2)
         convert_to_resp2(buffer_start(received), messages.size);
     if (upstream->is_for_forwarder)
         send_to_forwarder(front, upstream, messages);
     else
-        client_send(front, upstream->client, messages.data, messages.size);
+        pubsub_send(front, upstream->client, messages);
     buffer_take(received, messages.size + batch->role_size);
     batch->scanned -= messages.size + batch->role_size;
     batch->state = MESSAGES_NONE;
+    message_reads_release(front, upstream);
 }
 
 bool batches_deliver(Front *front, Upstream *upstream) {

@@ -173,7 +173,7 @@ static void read_upstream(Proxy *proxy, Front *front, Upstream *upstream) {
     const Stream *stream = lane->wire.stream;
     bool is_small = lane->received.capacity <= SMALL_READ_BYTES_MAX && lane->received.end <= SMALL_READ_BYTES_MAX / 2;
     size_t size = is_small ? SMALL_READ_BYTES_MAX - lane->received.end : UPSTREAM_READ_BYTES_MAX;
-    size = stream != NULL ? STREAM_WINDOW_BYTES : size;
+    size = stream != NULL ? STREAM_WINDOW_BYTES : message_reads_size(front, upstream, size);
     size_t before = buffer_size(&lane->received);
     WireState state = upstream->has_ended ? WIRE_ENDED : wire_receive(&lane->wire, &lane->received, size);
     zone_count(front, upstream->leader, 0, stream == NULL ? buffer_size(&lane->received) - before : 0);
@@ -189,13 +189,13 @@ static void set_reading(Proxy *proxy, const Upstream *upstream, bool is_reading)
     uint32_t events = is_reading ? EPOLLIN | (lane->awaits_writable ? EPOLLOUT : 0) : 0;
     if (lane->wire.socket >= 0)
         watch(proxy, EPOLL_CTL_MOD, lane->wire.socket, IS_UPSTREAM | upstream->id, events);
-    if (!is_reading)
-        buffer_append(&proxy->paused, &upstream->id, sizeof upstream->id);
 }
 
 void proxy_flush_upstreams(Proxy *proxy, Front *front) {
     for (Upstream *paused; !memory_is_full(front) && (paused = upstream_next(front, &proxy->paused)) != NULL;)
         set_reading(proxy, paused, true);
+    for (Upstream *admitted; (admitted = message_reads_admit_next(front)) != NULL;)
+        set_reading(proxy, admitted, true);
     for (Upstream *upstream; (upstream = upstream_next(front, &front->upstreams.to_flush)) != NULL;) {
         Lane *lane = &upstream->lane;
         lane->must_flush = false;
@@ -223,9 +223,11 @@ static void on_upstream(Proxy *proxy, Front *front, uint64_t id) {
 
 void proxy_on_event(Proxy *proxy, Front *front, uint64_t id, uint32_t events) {
     int index = (int)(id & (MULTIPLEXED_MAX - 1));
-    bool must_pause = id & IS_UPSTREAM && !(events & (EPOLLHUP | EPOLLERR)) && memory_is_full(front);
-    const Upstream *upstream = must_pause ? upstream_find(front, id & ~IS_UPSTREAM) : NULL;
-    if (upstream != NULL)
+    bool may_pause = id & IS_UPSTREAM && !(events & (EPOLLHUP | EPOLLERR));
+    Upstream *upstream = may_pause ? upstream_find(front, id & ~IS_UPSTREAM) : NULL;
+    if (upstream != NULL && memory_is_full(front))
+        buffer_append(&proxy->paused, &upstream->id, sizeof upstream->id);
+    if (upstream != NULL && (memory_is_full(front) || message_reads_maybe_wait(front, upstream)))
         set_reading(proxy, upstream, false);
     else if (id & IS_UPSTREAM)
         on_upstream(proxy, front, id);
@@ -269,7 +271,7 @@ bool proxy_has_work(const Proxy *proxy, const Front *front) {
         if (buffer_size(&connection->multiplexer.out) > 0 && !(connection->interest & EPOLLOUT))
             return true;
     }
-    return buffer_size(&proxy->ready) > 0 || buffer_size(&front->with_events) > 0;
+    return buffer_size(&proxy->ready) > 0 || buffer_size(&front->with_events) > 0 || message_reads_can_continue(front);
 }
 
 int proxy_connection_of(const Proxy *proxy, const Stream *stream) {

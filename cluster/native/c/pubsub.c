@@ -9,6 +9,8 @@
 
 #include "forward.h"
 
+enum { SHARED_BYTES_MIN = 16 << 10 };
+
 bool pubsub_is_message(Slice reply) {
     if (!starts_with(reply, "*") && !starts_with(reply, ">"))
         return false;
@@ -21,6 +23,26 @@ bool pubsub_is_message(Slice reply) {
 bool pubsub_may_send(const Client *client) { return client->holder == HERE && !client->backpressured; }
 
 bool pubsub_awaits_replies(const Client *client) { return client->inflight > 0 && !client->blocking.waits; }
+
+void pubsub_append(Front *front, Client *client, Slice data) {
+    Buffer *last = &front->upstreams.last_messages;
+    if (data.size < SHARED_BYTES_MIN || buffer_size(&client->out) > 0 || client->upstreams[UPSTREAM_SUBSCRIPTIONS] == NULL) {
+        append_slice(&client->out, data);
+        return;
+    }
+    if (!slices_are_equal(buffer_slice(last), data)) {
+        buffer_free(last);
+        append_slice(last, data);
+    }
+    buffer_free(&client->out);
+    client->out = buffer_share(last);
+}
+
+void pubsub_send(Front *front, Client *client, Slice messages) {
+    if (!client->gone && !client->must_close)
+        pubsub_append(front, client, messages);
+    client_has_events(front, client);
+}
 
 void pubsub_set_position(Upstream *upstream, Slice position) {
     buffer_clear(&upstream->position);
@@ -37,7 +59,7 @@ static bool maybe_unpack(Front *front, Upstream *upstream, Slice reply) {
         return false;
     pubsub_set_position(upstream, items[1]);
     if (count == 3)
-        client_send(front, upstream->client, items[2].data, items[2].size);
+        pubsub_send(front, upstream->client, items[2]);
     return true;
 }
 
@@ -47,7 +69,7 @@ static bool maybe_send(Front *front, Upstream *upstream, Slice reply) {
         return false;
     if (!pubsub_is_message(reply))
         return upstream->delivery == DELIVERY_UNPACKED && maybe_unpack(front, upstream, reply);
-    client_send(front, upstream->client, reply.data, reply.size);
+    pubsub_send(front, upstream->client, reply);
     return true;
 }
 
@@ -63,6 +85,7 @@ bool pubsub_deliver(Front *front, Client *client) {
     if (buffer_size(received) > 0 && pubsub_awaits_replies(client))
         return false;
     for (size_t size; (size = (size_t)reply_length(&upstream->lane.scan, buffer_start(received), buffer_size(received)));) {
+        message_reads_release(front, upstream);
         if (maybe_send(front, upstream, (Slice){buffer_start(received), size})) {
             buffer_take(received, size);
         } else {

@@ -528,7 +528,7 @@ void thread_write(DataThread *thread, Client *client, const char *data, size_t s
     /* epoll reports sockets in the order in which they became readable, but only from their registration on. */
     if (client->interest == 0)
         update_interest(thread, client);
-    buffer_append(&client->out, data, size);
+    pubsub_append(&thread->front, client, (Slice){data, size});
     send_replies(thread, client);
     update_interest(thread, client);
 }

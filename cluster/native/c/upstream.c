@@ -35,6 +35,7 @@ Upstream *upstream_open(Client *client, uint32_t place, uint64_t leader) {
 void upstream_close(Front *front, Upstream *upstream, const LostReplies *lost) {
     Lane *lane = &upstream->lane;
     *storage_of(upstream) = NULL;
+    message_reads_release(front, upstream);
     forward_drop_queries(front, upstream);
     if (upstream->kind == UPSTREAM_COMMANDS)
         forward_on_lost(front, upstream, lost);

@@ -16,6 +16,7 @@
 typedef struct {
     char *data;
     size_t begin, end, capacity;
+    size_t *references; /* NULL, or the number of buffers that share `data`. They are full, and copy it to append */
 } Buffer;
 
 enum { LARGEST_CAPACITY_KEPT = 1 << 20 }; /* by a buffer that is empty */
@@ -23,6 +24,7 @@ enum { LARGEST_CAPACITY_KEPT = 1 << 20 }; /* by a buffer that is empty */
 static inline size_t buffer_size(const Buffer *buffer) { return buffer->end - buffer->begin; }
 static inline char *buffer_start(const Buffer *buffer) { return buffer->data ? buffer->data + buffer->begin : ""; }
 void buffer_free(Buffer *buffer);
+Buffer buffer_share(Buffer *buffer); /* returns another buffer with the same bytes, which must not be empty */
 /* Compact or grow a buffer that lacks `size` free bytes at its end, and return those bytes. */
 char *buffer_make_room(Buffer *buffer, size_t size);
 /* Reserve `size` bytes at the end and return them. Call `buffer_added` with the number used. */
@@ -43,7 +45,7 @@ static inline void buffer_take(Buffer *buffer, size_t size) {
     buffer->begin += size;
     if (buffer->begin == buffer->end)
         buffer->begin = buffer->end = 0;
-    if (buffer->end == 0 && buffer->capacity > LARGEST_CAPACITY_KEPT)
+    if (buffer->end == 0 && (buffer->capacity > LARGEST_CAPACITY_KEPT || buffer->references != NULL))
         buffer_free(buffer);
 }
 static inline void buffer_clear(Buffer *buffer) { buffer_take(buffer, buffer_size(buffer)); }

@@ -60,6 +60,14 @@ void forward_on_lost(Front *front, Upstream *upstream, const LostReplies *lost);
    for it. */
 void forward_on_hangup(Front *front, Client *client);
 
+/* -- message_reads.c -- */
+/* Reserve memory before a read from the upstream's socket, if it needs that. Returns whether it must wait instead. */
+bool message_reads_maybe_wait(Front *front, Upstream *upstream);
+size_t message_reads_size(const Front *front, const Upstream *upstream, size_t usual_size); /* of the next read */
+Upstream *message_reads_admit_next(Front *front); /* returns a waiting upstream that has got its reservation, or NULL */
+bool message_reads_can_continue(const Front *front);         /* whether there is room for a waiting upstream */
+void message_reads_release(Front *front, Upstream *upstream); /* ends its reservation, if it has one */
+
 /* -- stream_positions.c -- */
 /* Send the queries for the IDs of a forwarded blocking XREAD with `$`. Returns false if the request needs none. */
 bool stream_positions_maybe_ask(Front *front, Client *client, const Request *request);
@@ -126,6 +134,9 @@ bool replica_read_take(Front *front, Client *client, Request *request); /* retur
 Slice replica_read_reply(const Front *front, const Reply *reply, Slice text, Buffer *out);
 
 /* -- pubsub.c -- */
+/* Append `data` to the client's output. Subscribers that have no other output share one copy of large messages. */
+void pubsub_append(Front *front, Client *client, Slice data);
+void pubsub_send(Front *front, Client *client, Slice messages); /* like `client_send`, but with `pubsub_append` */
 /* Pass on what has arrived on the client's subscription upstream, if it has one. Returns false if messages wait for the
    replies to the client's commands in flight; no further command may be accepted then. */
 bool pubsub_deliver(Front *front, Client *client);

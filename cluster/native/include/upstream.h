@@ -68,6 +68,8 @@ struct Upstream {
     int64_t progress_us; /* since when `lane.out` has waited without a reply from the leader; 0 after a pause */
     /* For UPSTREAM_SUBSCRIPTIONS: */
     Delivery delivery;
+    size_t reserved_bytes;   /* for the messages that it is reading from the engine (message_reads.c) */
+    bool awaits_reservation; /* queued in `unreserved` */
     Buffer position;       /* of the last batch that the client has got; empty if Python alone knows it */
     MessageBatch batch;    /* for DELIVERY_COMMITTED, like the next two */
     int protocol;          /* the subscriber's RESP version; also set if `is_at_replica` */
@@ -90,5 +92,8 @@ typedef struct {
     Buffer to_flush, noted; /* FIFO queues of ids: upstreams with bytes to send, and with events for Python */
     Buffer delayed;         /* the ids that return to `to_flush` with the next `forwards_until_us` */
     Buffer uncommitted;     /* the ids of upstreams whose batch of messages waits for a commit, oldest first */
+    Buffer unreserved;      /* the ids of those that are not read until they get a reservation, oldest first */
+    size_t reserved_bytes;  /* the sum of the reservations */
+    Buffer last_messages;   /* the last large output for a subscriber, which the next ones may share */
     uint64_t seen_scripts[SEEN_SCRIPTS_MAX]; /* hashes of the scripts that Python has had the chance to cache */
 } Upstreams;
