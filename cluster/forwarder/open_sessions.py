@@ -45,7 +45,7 @@ class OpenSessions:
     ) -> None:
         """Start without sessions. `forwarder` is None at a node in Redis cluster mode, and `own_log` at a
         router."""
-        self.memory_budget = MemoryBudget(memory_bytes_max, host, log, cached_bytes)
+        self.memory_budget = MemoryBudget(memory_bytes_max, host, log, cached_bytes, sessions.values())
         self.pending_logins = PendingLogins(host.now_us, log)
         self.connection_limit = ConnectionLimit(sessions_max, sessions, self.pending_logins)
         self.caches = CacheGuard(host, sessions, forwarder, own_log, self.memory_budget, lost_tracking)

@@ -196,7 +196,8 @@ class NodeSettings:
     unavailable_wait_us: int = 1_000_000  # how long a command waits for its shard to get a primary
     sessions_max: int = 10_000
     command_bytes_max: int = COMMAND_BYTES_MAX
-    client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX  # see front/clients/memory_budget.py
+    client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX  # the ceiling in front/clients/memory_budget.py
+    client_budget_bytes: int = CLIENT_MEMORY_BYTES_MAX  # the part of it that needs no headroom
     primaries_return_after_us: int = 30_000_000  # see balancing.py; 0: never
     auto_replace_after_us: int = 0  # see auto_replace.py; 0: never
     allow_unsafe_placement: bool = False  # see member_changes.py

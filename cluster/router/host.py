@@ -71,16 +71,20 @@ class RouterSettings:
     command_bytes_max: int = COMMAND_BYTES_MAX
     client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX
     keeps_memory_limit: bool = False  # the operator has chosen it, so the nodes' limit does not replace it
-    adopted_memory_bytes_max: int = 1 << 60  # otherwise the router's own memory caps it at this
+    adopted_memory_bytes_max: int = 1 << 60  # otherwise the router's own memory caps its budget
     needs_users: bool = False  # reachable from other machines, so a cluster without users is not served
     contains_client_errors: bool = False  # see front/engine/client_errors.py
 
-    def memory_budget_bytes(self, at_nodes: int = 0) -> int:
-        """Return the budget for the clients' memory, given that of the nodes, or 0 if that is unknown."""
+    def memory_ceiling_bytes(self, at_nodes: int = 0) -> int:
+        """Return the ceiling for the clients' memory, given that of the nodes, or 0 if that is unknown."""
         if self.keeps_memory_limit:
             return self.client_memory_bytes_max
-        wanted = at_nodes or self.client_memory_bytes_max or CLIENT_MEMORY_BYTES_MAX
-        return min(wanted, self.adopted_memory_bytes_max)
+        return at_nodes or self.client_memory_bytes_max or CLIENT_MEMORY_BYTES_MAX
+
+    def memory_budget_bytes(self, at_nodes: int = 0) -> int:
+        """Return the part of `memory_ceiling_bytes` that needs no headroom."""
+        ceiling = self.memory_ceiling_bytes(at_nodes)
+        return ceiling if self.keeps_memory_limit else min(ceiling, self.adopted_memory_bytes_max)
 
 
 class _NodePort(NamedTuple):

@@ -69,7 +69,7 @@ from azimuth.cluster.types import Log, NodeId, ShardId, Slot
 HOLDS_SHARED_STATE = False
 
 SWEEP_US: Final = 1_000_000
-READ_AHEAD_SHARE: Final = 2  # waiting clients are read until all clients hold 1/2 of the memory budget
+READ_AHEAD_SHARE: Final = 2  # waiting clients are read until all clients hold 1/2 of their memory limit
 _ORDER_HINT: Final = (
     "a pipeline waits for a commit whenever its shard changes; --pipeline-order slot sends to all shards at "
     "once, and keeps the order only within each slot"
@@ -114,7 +114,7 @@ class Router:
         self.forwarder = Forwarder(clock, view, self.sessions, self.turns, host)
         self.zone_reads = ZoneReads(settings, routes, view, host.now_us, log)
         self.forwarder.scripts = scripts = KnownScripts(
-            host.now_us, lambda: cast(CommandTable, self.table), lambda: self.memory_budget.bytes_max
+            host.now_us, lambda: cast(CommandTable, self.table), lambda: self.memory_budget.affordable_bytes
         )
         scripts.on_ready.add(self._learn_native_digest)
         scripts.on_outdated.add(self._forget_native_scripts)
@@ -329,7 +329,7 @@ class Router:
         A client that sends a whole pipeline before it reads times out if the router stops reading for some
         seconds, and may then repeat the pipeline. A pipeline that changes shards often runs that slowly.
         """
-        return self.memory_budget.held_bytes < self.memory_budget.bytes_max // READ_AHEAD_SHARE
+        return self.memory_budget.held_bytes < self.memory_budget.held_bytes_max // READ_AHEAD_SHARE
 
     # -- following the cluster -------------------------------------------------------------------------------
 
@@ -442,6 +442,7 @@ class Router:
         self.memory_budget.flow.links_max = max(1, len(self.routes.shards))
         reports = self.routes.reports.values()
         memory_bytes_max = max((one.client_memory_bytes_max or 0 for one in reports), default=0)
+        self.memory_budget.ceiling_bytes = self._settings.memory_ceiling_bytes(memory_bytes_max)
         if memory_bytes_max:
             self.memory_budget.bytes_max = self._settings.memory_budget_bytes(memory_bytes_max)
         command_bytes_max = max((one.command_bytes_max or 0 for one in reports), default=0)

@@ -42,7 +42,7 @@ from azimuth.cluster.errors import (
 )
 from azimuth.cluster.front.commands.key_guard import slots_text
 from azimuth.cluster.front.engine.client_errors import ClientErrors
-from azimuth.cluster.front.engine.memory_meter import log_share_bytes, spare_bytes
+from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX, log_share_bytes, spare_bytes
 from azimuth.cluster.front.engine.multiplexing import ROUTERS_MAX
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.lua import place_text
@@ -81,6 +81,7 @@ from azimuth.cluster.runtime.memory.clients import (
     release_client_memory,
 )
 from azimuth.cluster.runtime.memory.connections import NODE, ConnectionMemory
+from azimuth.cluster.runtime.memory.headroom import HeadroomMonitor
 from azimuth.cluster.runtime.memory.limits import memory_pools
 from azimuth.cluster.runtime.memory.node import NodeMemory, share_bytes
 from azimuth.cluster.runtime.migration.admin import MigrationAdmin
@@ -197,9 +198,9 @@ class NodeProcess:
             lambda delay_us, callback: self.loop.call_later(delay_us / 1e6, callback),
         )
         self._next_sync_marker_us = 0
-        self._client_memory_bytes_max = _client_memory_bytes_max(config, self.spec, self.topology)
-        limit_heaps(kept_bytes(self._client_memory_bytes_max))
-        self._log_cache_bytes = min(config.raft.cache_bytes_max, spare_bytes(self._client_memory_bytes_max))
+        self._client_budget_bytes = _client_budget_bytes(config, self.spec, self.topology)
+        limit_heaps(kept_bytes(self._client_budget_bytes))
+        self._log_cache_bytes = min(config.raft.cache_bytes_max, spare_bytes(self._client_budget_bytes))
         self._identity = caller(config, config_path.parent, node_id)
         self._binary = find_engine(config.engine_path)  # a journal-only node needs it too, for its snapshots
         self.modules = identify_modules(self._binary, find_modules(config.modules, config_path.parent))
@@ -239,7 +240,7 @@ class NodeProcess:
             log=self.log,
             identity=self._identity,
             errors=self._peer_errors,
-            queue_bytes_max=log_share_bytes(self._client_memory_bytes_max),
+            queue_bytes_max=log_share_bytes(self._client_budget_bytes),
         )
         self._resolver = self.transport.resolver
         self._fronts = FrontLinks(lambda: self.topology, self._identity, self._resolver, self.loop, self.log)
@@ -371,7 +372,8 @@ class NodeProcess:
                 unavailable_wait_us=config.limits.unavailable_wait_ms * 1000,
                 sessions_max=sessions_max,
                 command_bytes_max=config.limits.command_bytes_max,
-                client_memory_bytes_max=self._client_memory_bytes_max,
+                client_memory_bytes_max=config.limits.client_memory_bytes_max or CLIENT_MEMORY_BYTES_MAX,
+                client_budget_bytes=self._client_budget_bytes,
                 primaries_return_after_us=config.primaries_return_after_s * 1_000_000,
                 auto_replace_after_us=config.auto_replace_after_s * 1_000_000,
                 allow_unsafe_placement=config.allow_unsafe_placement,
@@ -426,6 +428,10 @@ class NodeProcess:
         self.settings = LiveSettings(config, self.node, self.engine, self._resolver)
         memory.start(self.node.parameters.memory, self.loop)
         keep_memory(kept_bytes(self.node.clients.memory_budget.bytes_max))
+        headroom = HeadroomMonitor(
+            lambda pools: share_bytes(self.spec, self.topology.nodes, pools), lambda: self.engine_pid
+        )
+        self.node.clients.memory_budget.use_headroom(headroom.measure)
         release_client_memory(self.node.clients.memory_budget, self.loop, self._expect_collection)
         self.snapshots.follow(self.node)
         self.node.disk_guard.on_refusal_changed.add(memory.refuse_writes)
@@ -837,7 +843,7 @@ def replication_id(cluster_id: str, shard: str) -> str:
     return hashlib.sha1(f"{cluster_id}/{shard}".encode()).hexdigest()
 
 
-def _client_memory_bytes_max(config: ClusterConfig, node: NodeSpec, topology: Topology) -> int:
+def _client_budget_bytes(config: ClusterConfig, node: NodeSpec, topology: Topology) -> int:
     """Return the budget for the memory of the node's clients: the configured one, or else the default."""
     limits, memory_bytes = config.limits, share_bytes(node, topology.nodes, memory_pools())
     return limits.client_memory_bytes_max or default_node_budget(memory_bytes, limits.command_bytes_max)

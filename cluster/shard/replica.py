@@ -84,7 +84,7 @@ def describe_oversized(entry_bytes_max: int) -> str:
     cause = f"A script or transaction changed more than {entry_bytes_max >> 20} MB at once"
     if entry_bytes_max == ENTRY_BYTES_MAX:
         return f"{cause}, more than the log can carry"
-    return f"{cause}, more than fits into the memory budget (raise client_memory_bytes_max)"
+    return f"{cause}, more than fits into the memory budget (add memory, or raise client_memory_bytes_max)"
 
 
 class ShardReplica:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 import hiredis
 import pytest
 
+from azimuth.cluster.front.clients.memory_budget import STALLED_SHARE
 from tests.e2e.raw import Connection, code
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -118,7 +119,7 @@ def test_huge_reply_reaches_a_client_that_reads_and_only_such_a_client(
     shard: RunningCluster, db: Connection
 ) -> None:
     value = bytes(6 * MB)
-    count = int(db.call("CONFIG", "GET", "maxmemory-clients")[1]) // 2 // len(value) + 8
+    count = int(db.call("CONFIG", "GET", "maxmemory-clients")[1]) // STALLED_SHARE // len(value) + 8
     db.call("SET", "k", value)
     assert db.call("MGET", *["k"] * count) == [value] * count
     db.call("READONLY")  # takes the connection out of the C core

@@ -1,4 +1,4 @@
-"""Whatever many clients do at once, the resident memory of a process grows by at most twice their budget."""
+"""Whatever many clients do at once, a process without headroom grows by at most twice their budget."""
 
 import ssl
 import threading
@@ -22,6 +22,7 @@ from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.types import NodeId
 from tests.e2e import client_loads
 from tests.e2e.client_loads import DOCUMENTS, KEY, LONG_ROWS, MB, SHORT_ROWS, VALUE, Load, Server, measure
+from tests.e2e.small_budget import without_headroom
 from tests.e2e.small_logs import NODES
 from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_in_cgroup
 from tests.support.modules import SEARCH, needs_modules
@@ -89,7 +90,7 @@ def serving(
     if place == "smallest router":
         router_budget = ROUTER_BUDGET_BYTES_MIN
     shards = {"sharded router": 3, "one of two shards": 2}.get(place, 1)
-    with TemporaryClusters() as temporary, ExitStack() as stack:
+    with without_headroom(), TemporaryClusters() as temporary, ExitStack() as stack:
         cluster = stack.enter_context(closing(RunningCluster(launcher := temporary.launcher())))
         options = UpOptions(shards=shards, plain=shards == 1, tls=tls, election_timeout_ms=(3000, 6000))
         options = replace(options, modules=(SEARCH,) if searches else ())

@@ -60,8 +60,8 @@ def command_in_cgroup(cgroup: Path, command: Iterable[str]) -> list[str]:
     return ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', str(cgroup), *command]
 
 
-def start_in_cgroup(launcher: Launcher, node: NodeId, cgroup: Path) -> None:
-    subprocess.run([sys.executable, "-c", _START, cgroup, launcher.directory, node], check=True)
+def start_in_cgroup(launcher: Launcher, node: NodeId, cgroup: Path, python: str = sys.executable) -> None:
+    subprocess.run([python, "-c", _START, cgroup, launcher.directory, node], check=True)
 
 
 def start_with_parent(launcher: Launcher, node: NodeId, cgroup: Path) -> "subprocess.Popen[bytes]":

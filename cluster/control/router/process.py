@@ -32,6 +32,7 @@ from azimuth.cluster.runtime.memory.clients import (
     release_client_memory,
 )
 from azimuth.cluster.runtime.memory.connections import ROUTER, ConnectionMemory
+from azimuth.cluster.runtime.memory.headroom import HeadroomMonitor
 from azimuth.cluster.runtime.memory.limits import memory_pools
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen, prepare
@@ -267,6 +268,7 @@ async def _serve(
             in_c = router.native_path if bound.family != socket.AF_UNIX else None
             acceptor = None if in_c is None else ThreadAcceptor(in_c)
             listeners.append(Listener(bound, connect, check, context, log, adopt, other=acceptor))
+        router.memory_budget.use_headroom(HeadroomMonitor().measure)
         release_client_memory(router.memory_budget, loop)
         gc.freeze()
         gc.set_threshold(50_000, 20, 50)

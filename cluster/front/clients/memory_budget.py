@@ -1,23 +1,29 @@
 """The budget for the memory that the clients of a process hold, such as unread replies and partial commands.
 
+The budget, `bytes_max`, fits even beside a full engine. Clients may exceed it, up to `ceiling_bytes`, while
+the process has `Headroom`. Their *limit* is the higher of the two amounts, so it is reached only when memory
+is short, or at the configured ceiling.
+
 The process slows clients down before it disconnects any. The steps are:
 
 1. The clients that hold memory share a quarter of `bytes_max` for their windows of commands in flight
    (front/session/read_window.py).
 2. A large command, or a read by a client whose last reply was large, first needs a reservation. It waits
-   while five eighths of the budget are held or reserved. Other commands are not delayed.
-3. Replies can be larger than expected. Beyond `bytes_max`, the process stops reading from the engine or the
+   while five eighths of the limit are held or reserved. Other commands are not delayed.
+3. Replies can be larger than expected. Beyond the limit, the process stops reading from the engine or the
    primary until clients have read their output. That delays all clients, so it may take only `PAUSE_US_MAX`.
 4. If that does not help, the clients that hold the most are disconnected until the rest fit.
 
-Stalled clients together may hold only a quarter of the budget. A client is stalled if it has transferred less
-than 1 % of what it holds in `STALL_S` seconds, and does not wait for the node. So a client that reads a huge
-reply never causes the disconnection of smaller clients that pause.
+Stalled clients together may hold only a quarter of the ceiling, and less if they would delay others in step
+2. A client is stalled if it has transferred less than 1 % of what it holds in `STALL_S` seconds, and does not
+wait for the node. So a client that reads a huge reply never causes the disconnection of smaller clients that
+pause.
 
 Memory that is charged to no client takes up to half of the budget first: cached scripts, the cursors and
 replies of search queries, and `fixed_bytes`. The fixed cost of the connections is subtracted as well
 (runtime/memory/connections.py), but only half of it: a process may grow by twice the budget because what
-clients hold is copied, and that cost is not. No client is disconnected for it.
+clients hold is copied, and that cost is not. Connections beyond the budget are closed only if the headroom is
+exhausted.
 
 Only clients that hold at least `flow.counted_bytes_min` are tracked, so the work does not grow with the
 number of ordinary clients. That threshold falls as connections are added, so that the untracked clients hold
@@ -26,12 +32,14 @@ little together.
 Time is counted in sweeps and polls, so a node that was suspended disconnects nobody for it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Reversible
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final, NamedTuple
 
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.memory_meter import (
+    CLIENT_MEMORY_BYTES_MAX,
     EXTRA_READS_MAX,
     GROWTH_BYTES_MIN,
     WINDOW_BYTES_MAX,
@@ -49,22 +57,31 @@ from azimuth.cluster.types import Log, Subscribers
 HOLDS_SHARED_STATE = True
 
 STALL_S: Final = 5
-STALLED_SHARE: Final = 4  # stalled clients get 1/4 of the budget
+STALLED_SHARE: Final = 4  # stalled clients get 1/4 of the ceiling
+STALLED_HEADROOM_SHARE: Final = 3  # but beyond 1/4 of the budget only 1/3 of the headroom
 PROGRESS_SHARE: Final = 100  # to transfer 1/100 of the held bytes is progress
 RECHECK_SHARE: Final = 32  # all clients are measured again at most once per 1/32 of the budget in growth
 WINDOWS_SHARE: Final = 4  # the windows of all clients get 1/4 of the budget
 WINDOWS_MIN: Final = 8  # among which that share is divided
 BYTES_PER_EXTRA_READ: Final = 4 << 20  # of the budget
-ADMITTED_FRACTION: Final = 5 / 8  # of the budget, up to which large transfers start
+ADMITTED_FRACTION: Final = 5 / 8  # of the limit, up to which large transfers start
 RESERVATION_SHARE: Final = 2  # one transfer reserves at most 1/2 of the budget, so that it can fit
 LARGEST_SHARE: Final = 4  # one client counts with at most 1/4 of the budget there, or it could block the rest
 ACCOUNTS_SHARE_MIN: Final = 16  # the accounts get at least 1/16 of the budget
-OVERRUN_FRACTION: Final = 9 / 8  # of the budget, beyond which clients are disconnected without a pause
+OVERRUN_FRACTION: Final = 9 / 8  # of the limit, beyond which clients are disconnected without a pause
 PAUSE_US_MAX: Final = 1_000_000
 PAUSE_US_PER_S: Final = 100_000  # how fast a used pause becomes available again
 POLL_US: Final = 2_000  # between measurements, while clients or lanes wait
 POLL_US_PER_ACCOUNT: Final = 100  # so that measuring takes a bounded share of the time
 TOO_MUCH_MEMORY: Final = "clients hold too much memory"
+TOO_MANY: Final = "the connections no longer fit into memory"
+
+
+class Headroom(NamedTuple):
+    """The memory that the system can give to a process (runtime/memory/headroom.py)."""
+
+    free_bytes: int = 0  # negative if the process has begun to use its reserve
+    total_bytes: int = 0  # includes the growth of the process since its start
 
 
 class Connections(NamedTuple):
@@ -73,6 +90,7 @@ class Connections(NamedTuple):
     number: int = 0
     fixed_bytes: int = 0  # their cost without what they hold
     command_bytes_max: int = 1 << 60  # the memory that they leave for one command while it is parsed
+    surplus: int = 0  # the sessions that would fit neither budget nor headroom in their largest state
 
 
 @dataclass(slots=True)
@@ -93,9 +111,22 @@ class _Account:
 class MemoryBudget:
     """The memory accounts of the clients of a node or a router."""
 
-    def __init__(self, bytes_max: int, host: Scheduler, log: Log, cached_bytes: Callable[[], int]) -> None:
-        """Start without accounts. `cached_bytes` returns the memory that is charged to no client."""
-        self.bytes_max = bytes_max
+    def __init__(
+        self,
+        bytes_max: int,
+        host: Scheduler,
+        log: Log,
+        cached_bytes: Callable[[], int],
+        sessions: Reversible[Session] = (),
+    ) -> None:
+        """Start without accounts. `cached_bytes` returns the memory that is charged to no client.
+        `sessions` is a view of the open sessions, oldest first."""
+        self.bytes_max = self.ceiling_bytes = bytes_max
+        self.measure_headroom: Callable[[], Headroom] = Headroom
+        self.headroom = Headroom()
+        self._usable_bytes = 0  # the free headroom plus the accounts, when all clients were last measured
+        self._headroom_limit_bytes = 0  # the limit on the accounts that followed from that measurement
+        self._sessions = sessions
         self.held_bytes = 0  # the sum of the accounts
         self.peak_bytes = 0  # of `held_bytes`, since the runtime last reset it
         self.evicted = 0  # clients since the node started
@@ -122,7 +153,7 @@ class MemoryBudget:
     def native_limits(self) -> MemoryLimits:
         return MemoryLimits(
             admitted_bytes=self._unclaimed_bytes,
-            readable_bytes=self._held_bytes_max - self.held_bytes,
+            readable_bytes=self.held_bytes_max - self.held_bytes,
             window_bytes=self.flow.window_bytes,
             extra_reads=self.flow.extra_reads_max,
             spare_bytes=spare_bytes(self.bytes_max),
@@ -130,22 +161,31 @@ class MemoryBudget:
         )
 
     @property
-    def free_bytes(self) -> int:
-        """The part of the budget that is not in use. It is negative beyond the budget."""
-        return self.bytes_max - self._cached_bytes() - self.held_bytes
+    def affordable_bytes(self) -> int:
+        """The largest budget that would fit now, from which the limits on log entries, searches and cached
+        scripts follow. It does not fall while the process allocates memory for those."""
+        left_bytes = self.headroom.total_bytes - self.held_bytes - self._connections.fixed_bytes
+        return max(self.bytes_max, min(left_bytes // 2, CLIENT_MEMORY_BYTES_MAX))
 
     @property
-    def _held_bytes_max(self) -> int:
-        """The part of the budget that is left for the accounts. One large client may use `fixed_bytes` too,
-        so that the largest commands and replies still fit."""
+    def free_bytes(self) -> int:
+        """The part of the affordable budget that is not in use. It is negative beyond that budget."""
+        return self.affordable_bytes - self._cached_bytes() - self.held_bytes
+
+    @property
+    def held_bytes_max(self) -> int:
+        """The limit on the accounts. One large client may use `fixed_bytes` of the budget too, so that the
+        largest commands and replies still fit."""
         taken_bytes = self._cached_bytes() + max(0, self.fixed_bytes - self._exempt_bytes)
         left_bytes = max(self.bytes_max - taken_bytes, self.bytes_max // 2)
         connection_bytes = max(0, self._connections.fixed_bytes - self.fixed_bytes) // 2
-        return max(left_bytes - connection_bytes, self.bytes_max // ACCOUNTS_SHARE_MIN)
+        return max(
+            left_bytes - connection_bytes, self.bytes_max // ACCOUNTS_SHARE_MIN, self._headroom_limit_bytes
+        )
 
     @property
     def _unclaimed_bytes(self) -> int:
-        return int(self._held_bytes_max * ADMITTED_FRACTION) + self._exempt_bytes - self._claimed_bytes
+        return int(self.held_bytes_max * ADMITTED_FRACTION) + self._exempt_bytes - self._claimed_bytes
 
     @property
     def _native_pending_bytes(self) -> int:
@@ -157,6 +197,11 @@ class MemoryBudget:
         return self._unclaimed_bytes - self._native_pending_bytes
 
     # -- events ------------------------------------------------------------------------------------------
+
+    def use_headroom(self, measure: Callable[[], Headroom]) -> None:
+        """Let the clients use the headroom that `measure` returns, from now on."""
+        self.measure_headroom = measure
+        self._schedule_check()
 
     def on_growth(self, session: Session) -> None:
         """Measure a client that may hold more memory than before."""
@@ -177,10 +222,13 @@ class MemoryBudget:
     def evict_if_overrun(self) -> None:
         """Disconnect clients now if they are far beyond the budget. The caller must call this between two
         clients if it handles many in one iteration of the event loop."""
-        if self.held_bytes > self._held_bytes_max * OVERRUN_FRACTION:
+        if self._connections.surplus:
+            self.headroom = self.measure_headroom()
+            self._evict_surplus()
+        if self.held_bytes > self.held_bytes_max * OVERRUN_FRACTION:
             self._measure(0)
-            if self.held_bytes > self._held_bytes_max * OVERRUN_FRACTION:
-                self._evict_largest(list(self._accounts), self._held_bytes_max, TOO_MUCH_MEMORY)
+            if self.held_bytes > self.held_bytes_max * OVERRUN_FRACTION:
+                self._evict_largest(list(self._accounts), self.held_bytes_max, TOO_MUCH_MEMORY)
 
     def on_closed(self, session: Session) -> None:
         session.memory.is_closed = True
@@ -230,7 +278,7 @@ class MemoryBudget:
         the client must wait; its pipeline is then resumed with `on_memory_reserved`."""
         if session.memory.is_closed:
             return True
-        size = min(size, self.bytes_max // RESERVATION_SHARE)
+        size = min(size, self.affordable_bytes // RESERVATION_SHARE)
         if session not in self._waiting and self._fits(session, size):
             self._reserve(session, size)
             return True
@@ -292,14 +340,18 @@ class MemoryBudget:
     def _enforce(self, *, seconds: int) -> None:
         """Measure the tracked clients after `seconds` more seconds, disconnect those beyond a limit, and
         resume the clients and lanes for which there is memory."""
-        self.update_connections()
         unsent_bytes, is_any_active = self._measure(seconds)
+        self._evict_surplus()
         stalled = [session for session, account in self._accounts.items() if account.stalled_s >= STALL_S]
-        self._evict_largest(stalled, self.bytes_max // STALLED_SHARE, "stalled clients hold too much memory")
-        bytes_max = self._held_bytes_max
+        stalled_bytes_max = max(
+            self.bytes_max // STALLED_SHARE,
+            min(self.ceiling_bytes // STALLED_SHARE, self._usable_bytes // STALLED_HEADROOM_SHARE),
+        )
+        self._evict_largest(stalled, stalled_bytes_max, "stalled clients hold too much memory")
+        bytes_max = self.held_bytes_max
         can_drain = self.held_bytes <= min(bytes_max + unsent_bytes, bytes_max * OVERRUN_FRACTION)
         if not (can_drain and self._pause_left_us):
-            self._evict_largest(list(self._accounts), self._held_bytes_max, TOO_MUCH_MEMORY)
+            self._evict_largest(list(self._accounts), self.held_bytes_max, TOO_MUCH_MEMORY)
         self._update_exemption()
         self._update_flow()
         if not self.flow.is_full:
@@ -316,6 +368,8 @@ class MemoryBudget:
     def _measure(self, seconds: int) -> tuple[int, bool]:
         """Update all accounts, and end the reservations that are not in use. Returns the size of the unsent
         output, and whether any client is in a transfer whose end will free memory."""
+        self.headroom = self.measure_headroom()
+        self.update_connections()
         unsent_bytes, is_any_active = 0, self._native_pending_bytes > self.bytes_max // RECHECK_SHARE
         for session, account in list(self._accounts.items()):
             session.release_answered()
@@ -332,23 +386,50 @@ class MemoryBudget:
             unsent_bytes += usage.unsent_bytes
             is_any_active |= is_in_transfer or usage.unsent_bytes > 0
         self._update_exemption()
+        self._apply_headroom()
         return unsent_bytes, is_any_active
 
+    def _apply_headroom(self) -> None:
+        """Update the limits that follow from the headroom. The accounts may grow by half of the free memory
+        until the next measurement, and must leave room for a copy of the largest."""
+        free_bytes, total_bytes = self.headroom
+        self._usable_bytes = min(self.held_bytes + free_bytes, total_bytes)
+        limit_bytes = self.held_bytes + (free_bytes - self._largest_bytes) // 2
+        self._headroom_limit_bytes = min(limit_bytes, self._usable_bytes, self.ceiling_bytes)
+
+    @property
+    def _largest_bytes(self) -> int:
+        return max((account.held_bytes for account in self._accounts.values()), default=0)
+
     def _update_exemption(self) -> None:
-        largest_bytes = max((account.held_bytes for account in self._accounts.values()), default=0)
-        self._exempt_bytes = max(0, largest_bytes - self.bytes_max // LARGEST_SHARE)
+        self._exempt_bytes = max(0, self._largest_bytes - self.bytes_max // LARGEST_SHARE)
 
     def _update_flow(self) -> None:
-        free_bytes = self._held_bytes_max - self.held_bytes
+        free_bytes = self.held_bytes_max - self.held_bytes
         self.flow.is_short, self.flow.is_full = self._room_bytes < 0, free_bytes < 0
         self.flow.is_nearly_full = free_bytes < 2 * spare_bytes(self.bytes_max)
         window_bytes = self.bytes_max // WINDOWS_SHARE // max(WINDOWS_MIN, len(self._accounts))
         self.flow.counted_bytes_min = counted_bytes_min(self.bytes_max, self._connections.number)
         self.flow.window_bytes = max(GROWTH_BYTES_MIN, min(WINDOW_BYTES_MAX, window_bytes))
         # With more, the client would be disconnected even if it were the only one.
-        alone_bytes = max(self.free_bytes + self.held_bytes, self.bytes_max // 2)
-        self.flow.command_memory_bytes_max = min(alone_bytes, self._connections.command_bytes_max)
+        alone_bytes = max(self.bytes_max - self._cached_bytes(), self.bytes_max // 2)
+        self.flow.command_memory_bytes_max = max(
+            min(alone_bytes, self._connections.command_bytes_max),
+            min(self._usable_bytes // 2, self.ceiling_bytes),
+        )
         self.flow.extra_reads_max = min(EXTRA_READS_MAX, self.bytes_max // BYTES_PER_EXTRA_READ)
+
+    def _evict_surplus(self) -> None:
+        """Disconnect the newest sessions if connections have exhausted the headroom."""
+        if self.headroom.free_bytes + self.held_bytes >= 0:
+            return
+        surplus, self._connections = self.measure_connections().surplus, self._connections._replace(surplus=0)
+        for session in list(islice(reversed(self._sessions), surplus)):
+            if not session.memory.is_closed:
+                self._log.warning(
+                    "client_evicted", reason=TOO_MANY, client=session.client_id, address=session.address
+                )
+                self._evict(session)
 
     def _evict_largest(self, sessions: list[Session], bytes_max: int, reason: str) -> None:
         """Disconnect the largest of `sessions` until the others hold at most `bytes_max` together."""

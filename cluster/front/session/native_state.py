@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.native_core import ClientState
 from azimuth.cluster.front.protocol.resp import Command, encode_command
@@ -20,7 +21,13 @@ def restore_session(
     queued = None
     if state.queued is not None:
         bytes_max = session.pipeline.effect_bytes_max
-        queued = [
-            limit_effects(Command(args, encode_command(args)), None, bytes_max) for args in state.queued
-        ]
+        queued = [_limit_queued(Command(args, encode_command(args)), bytes_max) for args in state.queued]
     session.restore(queued, state.watched, watch_lost=state.watch_lost, open_lane=open_lane)
+
+
+def _limit_queued(command: Command, bytes_max: int) -> Command:
+    """Limit the effects of a command that C has queued. It stays queued even if the limit has fallen."""
+    try:
+        return limit_effects(command, None, bytes_max)
+    except Err:
+        return limit_effects(command, None)

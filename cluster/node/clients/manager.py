@@ -179,15 +179,16 @@ class Clients(Part):
             turns,
             forwarder,
             sessions_max=lambda: context.settings.sessions_max,
-            memory_bytes_max=context.settings.client_memory_bytes_max,
+            memory_bytes_max=context.settings.client_budget_bytes,
             cached_bytes=lambda: context.script_cache.text_bytes() + search.held_bytes(),
             lost_tracking=context.settings.lost_tracking,
             own_log=changes,
         )
         self.memory_budget = self.open_sessions.memory_budget
-        self.memory_budget.flow.effect_bytes_max = effect_bytes_max(
-            write_bytes_max(self.memory_budget.bytes_max)
-        )
+        self.memory_budget.ceiling_bytes = context.settings.client_memory_bytes_max
+        self.memory_budget.on_measured.add(self._limit_effects)
+        self._limit_effects()
+        context.script_cache.budget_bytes = lambda: self.memory_budget.affordable_bytes
         self.connection_limit = self.open_sessions.connection_limit
         self.sessionless = SessionlessClients(
             turns,
@@ -252,6 +253,11 @@ class Clients(Part):
             ),
             fetch_progress=context.fetch_progress,
         )
+
+    def _limit_effects(self) -> None:
+        """Keep the effects of XREADGROUP and similar commands below the present limit on a log entry."""
+        budget = self.memory_budget
+        budget.flow.effect_bytes_max = effect_bytes_max(write_bytes_max(budget.affordable_bytes))
 
     # -- sessions --------------------------------------------------------------------------------------
 

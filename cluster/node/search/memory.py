@@ -37,7 +37,7 @@ class SearchMemory:
 
     @property
     def share_bytes(self) -> int:
-        return self.budget().bytes_max // SEARCH_SHARE
+        return self.budget().affordable_bytes // SEARCH_SHARE
 
     @property
     def reply_bytes_max(self) -> int:
@@ -57,7 +57,7 @@ class SearchMemory:
     def check_merge(self, size: int) -> None:
         """Raise Err if there is no room for a merge that takes `size` bytes."""
         budget = self.budget()
-        if size > (room := max(0, budget.free_bytes) + budget.bytes_max // MERGE_SHARE):
+        if size > (room := max(0, budget.free_bytes) + budget.affordable_bytes // MERGE_SHARE):
             raise Err(
                 f"Merging the shards' replies needs {size >> 20} MB of memory, and the clients' budget "
                 f"leaves {room >> 20} MB: {LESS_DATA}, or raise client_memory_bytes_max"

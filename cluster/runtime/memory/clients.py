@@ -1,7 +1,8 @@
 """Chooses the default budget for the memory of clients, and returns what they have released to the kernel.
 
-A process may grow by twice its budget. For a node that is a quarter of its memory, which is half of what
-node.py reserves for the process on a small machine, and less than an engine leaves free on a large one.
+Without headroom (headroom.py), a process may grow by twice its budget. For a node that is a quarter of its
+memory, which is half of what node.py reserves for the process on a small machine, and less than an engine
+leaves free on a large one.
 """
 
 import asyncio

@@ -1,9 +1,9 @@
-"""The memory that open connections take even while they are idle, and how many of them fit into the budget.
+"""The memory that open connections take even while they are idle, and how many of them fit.
 
 The connections count against the budget (front/clients/memory_budget.py) with the cost of their present
-state. But a new one is admitted only if all of them would fit in their largest state, which has a session and
-a link to each shard. A failover or a client's next command can cause that state, and an open connection
-cannot be refused then.
+state. A new one is always admitted if all of them would fit into the budget in their largest state, which has
+a session and a link to each shard. Further ones are admitted while the process has headroom, also for the
+sessions that a failover would create. If they later outgrow the headroom, the budget closes the surplus.
 
 The costs are resident memory on Linux. tests/e2e/test_memory_bound.py fills processes up to the limit.
 """
@@ -34,6 +34,7 @@ HANDSHAKE_BYTES: Final = 44 * KB  # of a connection during its TLS handshake
 # Of twice the budget, the connections leave one half for commands and replies, but at most this much.
 WORK_BYTES_MAX: Final = 96 << 20
 FEW_CONNECTIONS_SHARE: Final = 4  # connections that take less than 1/4 of the budget restrict no command
+WORK_HEADROOM_SHARE: Final = 8  # connections leave 1/8 of the headroom for commands and replies
 BUDGET_BYTES_MIN: Final = 16 << 20  # a smaller budget is no bound, so it allows as many connections as this
 REFUSED_HANDSHAKES_MAX: Final = 16  # beyond the limit, so that a TLS client can receive the error
 LOG_INTERVAL_US: Final = 60_000_000
@@ -119,30 +120,44 @@ class ConnectionMemory:
         count, has_links = limit.total, self._is_forwarding is not None and self._is_forwarding()
         size = count * CLIENT_BYTES + limit.with_session * (SESSION_BYTES + has_links * self._links_bytes)
         size += max(0, count - self._count_streams()) * self._tls_bytes
-        size = min(size + self._count_handshakes() * HANDSHAKE_BYTES, self._bytes_max)
+        size += self._count_handshakes() * HANDSHAKE_BYTES
         if size < budget_bytes // FEW_CONNECTIONS_SHARE:
             return Connections(count, size)
-        return Connections(count, size, (2 * budget_bytes - size) // self._kind.command_copies)
+        command_bytes_max = (2 * budget_bytes - min(size, self._bytes_max)) // self._kind.command_copies
+        fitting = max(self.count_max, self._budget.headroom.total_bytes // self._socket_bytes)
+        surplus = 0 if self._fits_budget(-self._kind.loopback_reserve) else limit.with_session - fitting
+        return Connections(count, size, command_bytes_max, max(0, surplus))
 
     # -- the limit (`MemoryLimit` in front/clients/connection_limit.py) ------------------------------------
 
     @property
     def _bytes_max(self) -> int:
-        """The memory for all connections."""
+        """The memory that the budget has for all connections."""
         budget_bytes = max(self._budget.bytes_max, BUDGET_BYTES_MIN)
         return 2 * budget_bytes - min(budget_bytes, WORK_BYTES_MAX)
 
     @property
     def count_max(self) -> int:
-        """The number of connections that fit, whatever their kind and state."""
+        """The number of connections that fit into the budget, whatever their kind and state."""
         return self._bytes_max // self._socket_bytes
+
+    def _fits_budget(self, added: int) -> bool:
+        """Return whether the open connections and `added` more fit into the budget in their largest state."""
+        streams = self._count_streams()
+        sockets = max(0, self._limit.total - streams) + added
+        return sockets * self._socket_bytes + streams * self._stream_bytes <= self._bytes_max
 
     def _has_room(self, host: str, handshakes: int) -> bool:
         """Return whether another connection from `host` fits beside the open ones and `handshakes` more."""
-        streams = self._count_streams()
-        sockets = max(0, self._limit.total - streams) + handshakes + 1
-        sockets -= self._kind.loopback_reserve if is_loopback(host) else 0
-        return sockets * self._socket_bytes + streams * self._stream_bytes <= self._bytes_max
+        added = handshakes + 1 - (self._kind.loopback_reserve if is_loopback(host) else 0)
+        if self._fits_budget(added):
+            return True
+        free_bytes, total_bytes = self._budget.measure_headroom()
+        session_bytes = SESSION_BYTES + (LINK_BYTES if self._is_forwarding else 0)
+        needed_bytes = (
+            self._limit.total - self._limit.with_session
+        ) * session_bytes + added * self._socket_bytes
+        return max(0, needed_bytes + min(total_bytes // WORK_HEADROOM_SHARE, WORK_BYTES_MAX)) < free_bytes
 
     def has_room_for_client(self, host: str) -> bool:
         """Return whether a client from `host` fits, and update the charge for the others."""
@@ -162,6 +177,9 @@ class ConnectionMemory:
                 "clients_limited_by_memory",
                 clients=self._limit.total,
                 budget_bytes=self._budget.bytes_max,
-                hint=f"new connections are refused; raise {setting}",
+                hint=f"new connections are refused; add memory, or raise {setting}",
             )
-        return f"max number of clients reached: more do not fit into the memory budget, so raise {setting}"
+        return (
+            "max number of clients reached: more do not fit into the memory budget, "
+            f"so add memory, or raise {setting}"
+        )

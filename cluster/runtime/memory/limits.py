@@ -105,6 +105,13 @@ def process_memory(pid: int) -> ProcessMemory:
     return ProcessMemory(*(status.get(name, 0) for name in ("VmData", "VmSize", "VmRSS")))
 
 
+def anonymous_bytes(pid: int) -> int:
+    """Return the resident memory of a process without its mapped files, which the kernel can reclaim. Returns
+    0 if there is no such process, or the system is not Linux."""
+    pages = _text(ROOT / f"proc/{pid}/statm").split() if pid else []
+    return (int(pages[1]) - int(pages[2])) * resource.getpagesize() if pages else 0
+
+
 def rlimit_room_bytes(pid: int) -> int | None:
     """Return how much more a process may allocate under its rlimits, or None if it has no limit."""
     rooms: list[int] = []

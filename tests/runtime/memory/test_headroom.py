@@ -1,0 +1,86 @@
+"""Clients may exceed their budget while the process has free memory, and only then."""
+
+import os
+from unittest.mock import Mock
+
+import pytest
+
+from azimuth.cluster.front.clients.memory_budget import STALL_S, Headroom, MemoryBudget
+from azimuth.cluster.front.commands.effect_guards import EFFECT_BYTES_MAX
+from azimuth.cluster.runtime.memory import connections, headroom
+from azimuth.cluster.runtime.memory.limits import MemoryPool
+from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
+from tests.node.test_client_budgets import BUDGET, SlowReader, prepare, request_values
+from tests.runtime.memory.test_connections import charge
+from tests.support.node_world import World
+
+SECOND, KB, MB = 1_000_000, 1 << 10, 1 << 20
+
+
+def give(world: World, total_bytes: int, other_bytes: int = 0) -> MemoryBudget:
+    """Give the primary `total_bytes` of headroom, of which its clients and `other_bytes` are in use."""
+    budget = world.primary().node.clients.memory_budget
+    budget.use_headroom(lambda: Headroom(total_bytes - budget.held_bytes - other_bytes, total_bytes))
+    world.run(1000)
+    return budget
+
+
+@pytest.mark.parametrize("limit", ["memory", "ceiling"])
+def test_slow_readers_beyond_the_budget_stay_until_they_reach_another_limit(limit) -> None:
+    world = prepare(World())
+    budget = give(world, 20 * BUDGET)
+    for _ in range(6):
+        request_values(SlowReader(world, world.primary()), 6)
+    world.run((STALL_S + 2) * SECOND)
+    assert budget.held_bytes > 3 * BUDGET and not budget.evicted and not budget.flow.is_short
+    if limit == "ceiling":
+        budget.ceiling_bytes = 4 * BUDGET
+    give(world, (3 if limit == "memory" else 20) * BUDGET)
+    assert budget.evicted == 5
+
+
+def test_limits_on_writes_and_cached_scripts_follow_the_headroom() -> None:
+    world = World()
+    node = world.primary().node
+    node.clients.memory_budget.bytes_max = 64 * MB
+    for total_bytes, expected in (
+        (400 * MB, (ENTRY_BYTES_MAX, EFFECT_BYTES_MAX, 200 * MB)),
+        (100 * MB, (24 * MB, 16 * MB, 64 * MB)),
+    ):
+        flow = give(world, total_bytes).flow
+        assert (
+            node.replica.batcher.entry_bytes_max(),
+            flow.effect_bytes_max,
+            node.script_cache.budget_bytes(),
+        ) == expected
+
+
+def test_connections_beyond_the_budget_are_refused_or_closed_only_without_headroom(monkeypatch) -> None:
+    monkeypatch.setattr(connections, "SESSION_BYTES", 1600 * KB)  # nine fit into the budget
+    world = World()
+    charge(world, 16 * MB, Mock())
+    limit = world.primary().node.clients.connection_limit
+    give(world, 100 * MB)
+    clients = [world.client(world.primary()) for _ in range(20)]
+    assert not limit.check("10.0.0.1")
+    assert not give(world, 25 * MB, other_bytes=24 * MB).evicted
+    assert "add memory" in limit.check("10.0.0.1")
+    assert give(world, 25 * MB, other_bytes=26 * MB).evicted == 5
+    assert [client.call("PING") for client in clients[:15]] == [b"PONG"] * 15
+
+
+def test_headroom_follows_the_process_its_engine_and_other_programs(monkeypatch) -> None:
+    sizes, pools, clock = (
+        {os.getpid(): 50 * MB, -1: 0},
+        [MemoryPool("", 4000 * MB, 3000 * MB)],
+        Mock(return_value=0),
+    )
+    monkeypatch.setattr(headroom, "anonymous_bytes", sizes.__getitem__)
+    monkeypatch.setattr(headroom, "memory_pools", lambda: pools)
+    monkeypatch.setattr(headroom, "now_us", clock)
+    monitor = headroom.HeadroomMonitor(lambda pools: 500 * MB, lambda: -1)
+    assert monitor.measure() == (400 * MB, 400 * MB)
+    sizes.update({os.getpid(): 80 * MB, -1: 100 * MB})
+    assert monitor.measure() == (270 * MB, 300 * MB)
+    pools[0], clock.return_value = MemoryPool("", 4000 * MB, 20 * MB), headroom.BUSY_REFRESH_US
+    assert monitor.measure() == (0, 30 * MB)
