@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.archive.complete import ArchiveIncomplete, complete_archive
-from azimuth.cluster.control.cluster_status import describe_states, primary_of
+from azimuth.cluster.control.cluster_status import describe_states, lacks_functions, primary_of
 from azimuth.cluster.control.layout import introduce, read_records
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.rejoin import await_serving
@@ -157,6 +157,7 @@ def add_shard(
         _check_modules(launcher, shard)
         if launcher.config.modules:
             await_modules(launcher, on_progress)
+        _await_functions(admin, launcher.topology.shards[0], shard, on_progress)
         commit_step(admin, launcher.topology.shards[0], ShardStep.FINISH_ADDING, shard.id)
         if is_planned_here:
             launcher.note_begun(ADD, {})
@@ -423,6 +424,19 @@ def _await_users_and_settings(
         waiter.sleep_or_raise(
             f"shard {shard.id} to apply the users and settings", "; ".join(late) or "no answer"
         )
+
+
+def _await_functions(admin: AdminClient, first: ShardSpec, shard: ShardSpec, on_progress: Progress) -> None:
+    """Wait until `shard` has the functions and indexes of the `first` shard. Raises LaunchError at the
+    timeout, with the nodes' problems, such as functions that are too large to be sent."""
+    advice = finish_or_cancel(shard.id)
+    waiter = Waiter(
+        USERS_S * slowness(), poll_s=POLL_S, error=LaunchError, advice=advice, on_progress=on_progress
+    )
+    nodes = [node.id for node in (*first.nodes, *shard.nodes)]
+    while lacks_functions(statuses := admin.statuses(nodes).values(), shard.id, first.id):
+        problems = "; ".join(sorted({problem for it in statuses for problem in it.problems}))
+        waiter.sleep_or_raise(f"shard {shard.id} to receive the functions and indexes", problems)
 
 
 # -- removing ----------------------------------------------------------------------------------------------

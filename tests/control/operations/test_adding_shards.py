@@ -1,0 +1,36 @@
+"""A new shard gets no slots while it lacks the cluster's functions."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from azimuth.cluster.control.operations import move_slots, shards
+from azimuth.cluster.errors import AzimuthError
+from tests.support.statuses import node_status
+from tests.support.topologies import make_topology
+
+TOPOLOGY = make_topology(shards=2)
+
+
+def admin_with(**of_first_primary):
+    statuses = {
+        "0001-001": node_status(shard="0001", serving="primary", **of_first_primary),
+        "0002-001": node_status(shard="0002", serving="primary"),
+    }
+    return SimpleNamespace(statuses=lambda nodes: statuses)
+
+
+def test_addition_fails_with_the_reason_why_the_functions_do_not_arrive(monkeypatch):
+    monkeypatch.setattr(shards, "USERS_S", 0)
+    shards._await_functions(admin_with(), *TOPOLOGY.shards, print)
+    admin = admin_with(counters={"lacks_functions_0002": 1}, problems=["they take more than 64 MB"])
+    with pytest.raises(AzimuthError, match=r"64 MB.*shard add --id 0002"):
+        shards._await_functions(admin, *TOPOLOGY.shards, print)
+
+
+def test_slots_do_not_move_to_a_shard_whose_addition_is_unfinished():
+    admin = admin_with(shard_changes={"reserved": "0002"})
+    admin.slots = lambda nodes: {"0001-001": SimpleNamespace(record=b"", ownership=b"\x90")}
+    launcher = SimpleNamespace(topology=TOPOLOGY, config=SimpleNamespace(durability="sync"), node_ids=list)
+    with pytest.raises(AzimuthError, match="being added, so it takes no slots"):
+        move_slots.move_slots(launcher, admin, [0], "0002", 0, print)
