@@ -16,7 +16,7 @@ from azimuth.cluster.node.tickets.service import CONNECTIONS_MAX, Tickets, Valid
 from azimuth.cluster.router import tickets as router_tickets
 from azimuth.cluster.shard.acl import BY_TOKEN, change
 from tests.node.plain_world import PlainWorld
-from tests.node.sharded_world import FIRST, SECOND_SHARD, move
+from tests.node.sharded_world import FIRST, SECOND_SHARD, move, with_shards
 from tests.router.forwarders import Forwarding, every_forwarder
 from tests.router.router_world import SECOND, RouterClient, WorldRouter, unreplicated_world
 from tests.support.node_world import FrontLane, text_code
@@ -69,6 +69,10 @@ def forwarding_with_users(kind, monkeypatch):
 
 def separate_shards(world):
     world.cut |= {frozenset((a, b)) for a in world.members for b in world.members if a[:4] != b[:4]}
+
+
+def a_replica(world):
+    return next(one for one in world.members.values() if not one.node.is_primary)
 
 
 def restart(world, nodes):
@@ -499,6 +503,41 @@ def test_kill_of_a_user_ends_the_clients_that_have_no_connection_to_that_node(wo
     assert active.closed
     assert_refused(idle, key)
     assert [reconnected.call("INCR", key), admin.call("INCR", key)] == [2, 3]
+
+
+@pytest.mark.parametrize("place", ["primary", "replica", "router"])
+def test_kill_of_a_user_ends_the_direct_logins_with_its_old_password_on_all_nodes(place):
+    world = create_users(with_shards(2))
+    leaked = [logged_in(world, member) for member in world.members.values() for _ in range(2)]
+    change_password(world)
+    bystander = logged_in(world, world.primary(SECOND_SHARD), "admin")
+    acceptor = {"primary": world.primary(), "replica": a_replica(world), "router": WorldRouter(world)}[place]
+    logged_in(world, acceptor, "admin").call("CLIENT", "KILL", "USER", "app")
+    reconnected = logged_in(world, world.primary(SECOND_SHARD), password="new")
+    world.run_until(lambda: all(client.closed for client in leaked))
+    administer(world, "user update", 2 * SECOND, name="app", password="third")
+    assert not (bystander.closed or reconnected.closed)
+
+
+def test_kill_of_a_user_spares_its_caller_but_no_client_with_that_id_at_another_node(world):
+    caller, other = (logged_in(world, world.primary(shard)) for shard in (FIRST, SECOND_SHARD))
+    assert caller.call("CLIENT", "ID") == other.call("CLIENT", "ID")
+    change_password(world)
+    caller.call("CLIENT", "KILL", "USER", "app")
+    world.run(3 * SECOND)
+    assert (caller.closed, other.closed) == (False, True)
+
+
+@pytest.mark.parametrize("shard", [FIRST, SECOND_SHARD])
+def test_kill_of_a_user_during_a_partition_ends_all_its_old_logins_afterwards(world, shard):
+    earlier = logged_in(world, world.primary())
+    separate_shards(world)
+    change_password(world)
+    logged_in(world, world.primary(shard), "admin").call("CLIENT", "KILL", "USER", "app")
+    world.run(10 * SECOND)
+    later = logged_in(world, world.primary(SECOND_SHARD))
+    world.heal()
+    world.run_until(lambda: earlier.closed and later.closed)
 
 
 def test_kill_of_a_user_ends_a_login_just_before_its_password_was_changed(world):

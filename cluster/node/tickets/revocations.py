@@ -43,6 +43,7 @@ class Revocations:
         self._serials: set[str] = set()  # in the settings of all nodes
         self._admitted_since: dict[str, int] = {}
         self._unpublished: deque[str] = deque(maxlen=SERIALS_MAX)
+        self._taken_kills: dict[str, Change] = {}  # the settings that `take_kills` has returned
         settings.observers.append(self._read)
         self._read()
 
@@ -72,6 +73,17 @@ class Revocations:
         at_ms, access_version, *spared = map(int, text.split())
         is_new = ticket.login_ms > at_ms - RECONNECT_MS and ticket.access_version >= access_version
         return not (is_new or ticket.client_id in spared)
+
+    def take_kills(self, users_version: int) -> dict[str, set[int]]:
+        """Return the user and the spared client ids of each new CLIENT KILL USER. A kill is returned once,
+        and only when `users_version` includes the changes of passwords that preceded it."""
+        kills = {}
+        for name, change in self._changes.items():
+            if name.startswith(_USER) and change.value and self._taken_kills.get(name) != change:
+                _, access_version, *spared = map(int, change.value.split())
+                if access_version <= users_version:
+                    self._taken_kills[name], kills[name.removeprefix(_USER)] = change, set(spared)
+        return kills
 
     def record_users(self, access: Access, *, may_skip: bool) -> None:
         """Revoke the tickets of the users that `access` does not admit, also for the time after their return.

@@ -5,16 +5,20 @@
 2. A session has a ticket if it has presented one. At a node of a plain cluster, a session that has logged in
    with a password gets one too, for the time when this node forwards its commands.
 3. A revocation is final: the password does not replace a revoked ticket, and its connections are closed.
+4. After CLIENT KILL USER, every node also closes that user's sessions that have neither a ticket nor a
+   password that is still valid.
 """
 
 import hmac
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
 from itertools import count, islice
 from typing import Final, NamedTuple
 
 from azimuth.cluster.front.commands.tickets import LIFETIME_MS, NO_PASSWORD, RENEWABLE_MS, renewal_digest
 from azimuth.cluster.front.engine.close_reasons import CloseReason
+from azimuth.cluster.front.engine.native_admission import SessionlessClient
+from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.session.host import Authority
 from azimuth.cluster.front.session.local_commands import LOGIN_US
 from azimuth.cluster.front.session.session import Session
@@ -65,12 +69,15 @@ class Tickets(Part):
         settings: ClusterSettings,
         authority: Authority,
         sessions: Mapping[int, Session],
+        open_sessions_where: Callable[[Callable[[SessionlessClient], bool]], None],
     ) -> None:
         self.is_enabled = Feature.TICKETS in context.settings.features
         self._context = context
         self._settings = settings
         self._authority = authority
         self._sessions = sessions
+        self._open_sessions_where = open_sessions_where
+        self._own_kills: dict[str, Sequence[int]] = {}  # the spared ids of this node's last kill of each user
         self._seed = context.settings.ticket_seed or context.settings.node_token
         self._serials = count()
         self._held: dict[Session, Ticket] = {}
@@ -92,6 +99,9 @@ class Tickets(Part):
         if self._review_us is not None and now_us >= self._review_us:
             self._review_us = None
             self._review_sessions()
+        if self._review_us is None and self._context.users.is_known:
+            for user, spared in self._revocations.take_kills(self._context.users.access.version).items():
+                self._close_outdated_logins(user, spared)
 
     def _maintain_keys(self) -> None:
         if self.is_enabled and not self._context.installing:
@@ -256,8 +266,11 @@ class Tickets(Part):
         # A ticket that was presented keeps its expiry, or any copy of it could be extended in this way.
         return self.sign(ticket) if self.presented_by(session) is None else ticket.sign(self._keys.signing)
 
+    def _has_valid_password(self, session: Session) -> bool:
+        return self._context.users.accepts(session.user, (session.credentials or NO_PASSWORD)[1])
+
     def _grant_if_accepted(self, session: Session) -> None:
-        if self._context.users.accepts(session.user, (session.credentials or NO_PASSWORD)[1]):
+        if self._has_valid_password(session):
             self._held[session] = self._new_ticket(session.user, session.client_id)
 
     # -- confirming that the users are current ---------------------------------------------------------------
@@ -326,13 +339,29 @@ class Tickets(Part):
         def on_answer(is_confirmed: bool) -> None:
             if is_confirmed and users.rules_of(caller) == rules:
                 self._revocations.kill_user(user, at_ms, users.access.version, spared)
+            elif not is_confirmed and self._own_kills[user] is spared:  # no later kill has replaced it
+                self._authority.confirm(on_answer, all_shards=True)
 
         if not (self.is_enabled and self._keys.accepted and user in users.access.users):
             return
+        self._own_kills[user] = spared
         if self._has_current_users:
             on_answer(True)
         else:
             self._authority.confirm(on_answer, all_shards=True)
+
+    def _close_outdated_logins(self, user: str, spared: set[int]) -> None:
+        """Close the sessions of `user` that have no ticket and no valid password, except for the client ids
+        `spared`."""
+        if self._context.cluster_enabled:  # the direct clients of different nodes have the same ids
+            own = self._own_kills.get(user, ())
+            spared = {one for one in spared if one in ROUTER_CLIENT_IDS or one in own}
+        self._open_sessions_where(lambda client: client.user == user)
+        for session in [one for one in self._sessions.values() if one.user == user]:
+            if not (
+                session in self._held or session.client_id in spared or self._has_valid_password(session)
+            ):
+                session.give_up(CloseReason.KILLED)
 
     def _review_later(self) -> None:
         if self._review_us is None:
