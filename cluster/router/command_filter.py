@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from azimuth.cluster.errors import CrossSlot, Err, NoAuth, ReplyError
 from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.users import DEFAULT, OnReply
+from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
 from azimuth.cluster.front.protocol.resp import OK, Command
 from azimuth.cluster.front.session.pipeline import Stall
@@ -17,7 +17,7 @@ from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.keyless import check_covers_all_shards
 from azimuth.cluster.router.login_links import LoginLinks
-from azimuth.cluster.router.logins import AcceptedLogins, is_refusal
+from azimuth.cluster.router.logins import AcceptedLogins, is_refusal, login_in
 from azimuth.cluster.router.returned_commands import Answered
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.router.tickets import ClientTickets
@@ -98,7 +98,7 @@ class CommandFilter:
         """Return True if a node has just checked the login, and the session must now answer `command`.
         Otherwise hold or answer it."""
         reply, self._login_reply = self._login_reply, None
-        login = (arguments[0] if arguments[1:] else DEFAULT.encode(), arguments[-1])
+        login = login_in(arguments)
         if reply is not None and is_refusal(reply) and self._session.transactions.current is not None:
             self._router.logins.remove(login)  # as at a node, the command is queued, and fails inside EXEC
             return True

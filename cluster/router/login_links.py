@@ -4,8 +4,8 @@ One AZIMUTH.OPEN then answers the login, yields the ticket, and begins the conne
 commands.
 
 1. The session gets the link only after it has accepted the same login, because HELLO can still fail.
-2. WRONGPASS is final, because that primary knows all users. After any other failure, or without a timely
-   answer, the `LoginChecker` decides.
+2. WRONGPASS is final, because that primary checks a login in this way only under its lease. After any other
+   failure, or without a timely answer, the `LoginChecker` decides.
 """
 
 from collections.abc import Callable

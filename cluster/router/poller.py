@@ -169,6 +169,7 @@ class Poller:
                 knows_all_users=poll.target.node == routes.first_primary,
                 is_ticket_primary=poll.target.node in primaries
                 and routes.reports[poll.target.node].accepts_tickets,
+                on_accepted=self._logins.add if poll.needs_login else None,
             )
             for poll in [*polls, *(poll for poll in self._polls.values() if poll.needs_login)]
         ]

@@ -155,6 +155,66 @@ def test_node_that_lacks_a_new_password_does_not_make_that_login_invalid(world):
     assert client.call("INCR", "b") == 2
 
 
+@pytest.mark.parametrize("is_new_router", [False, True])
+@pytest.mark.parametrize("role", ["follower", "primary"])
+def test_node_that_is_cut_off_gives_no_verdict_on_a_password(world, role, is_new_router):
+    behind = world.primary() if role == "primary" else followers_of(world)[0]
+    seeds = tuple(node.client_address for node in world.topology.nodes)
+    router = WorldRouter(world, seeds=seeds, primary_wait_us=2 * SECOND)
+    assert is_new_router or router.client().call("AUTH", "reader", "other") == b"OK"
+    world.isolate(behind.id)
+    world.run(2 * SECOND)
+    set_passwords(world, app="new", reader="other")
+    others = [node for node in world.members if node != behind.id]
+
+    def log_in():
+        return codes(router.client().call("AUTH", "app", password) for password in ("secret", "new"))
+
+    for node in others:
+        world.pause(node)
+    assert log_in() == ["LOADING", "LOADING"]
+    for node in others:
+        world.resume(node)
+    world.run(3 * SECOND)
+    assert log_in() == ["WRONGPASS", b"OK"]
+
+
+def test_primary_without_a_lease_or_a_majority_gives_no_verdict_on_a_password(world):
+    router, primary = WorldRouter(world), world.primary()
+    assert router.client().call("AUTH", "reader", "other") == b"OK"
+    world.run(SECOND)
+    primary.node.raft._leadership.lease.void = True
+    world.isolate(primary.id)
+    right, wrong = router.client(), router.client()
+    right.send("AUTH", "app", "secret")
+    wrong.send("AUTH", "app", "wrong")
+    world.run(SECOND // 20)
+    assert primary.node.is_primary and not (right.replies or wrong.replies)
+    world.run_until(lambda: right.replies and wrong.replies)
+    assert codes(right.replies + wrong.replies) == [b"OK", "WRONGPASS"]
+
+
+def test_other_shard_accepts_logins_but_refuses_none_while_the_first_is_down():
+    world = with_shards(2)
+    set_passwords(world, app="secret")
+    seeds = tuple(node.client_address for node in world.topology.nodes)
+    router = WorldRouter(world, seeds=seeds, primary_wait_us=2 * SECOND)
+    for node in world.topology.shard(FIRST).nodes:
+        world.crash(node.id)
+    unknown = router.client()
+    unknown.send("AUTH", "app", "perhaps new")
+    assert (router.client().call("AUTH", "app", "secret"), unknown.replies) == (b"OK", [])
+    world.run_until(lambda: unknown.replies)
+    assert codes(unknown.replies) == ["LOADING"]
+
+
+def test_router_finds_the_cluster_through_a_seed_that_is_cut_off(world):
+    seed = followers_of(world)[0].id
+    world.isolate(seed)
+    router = WorldRouter(world, seeds=(world.topology.node(seed).client_address,))
+    assert router.client().pipeline(("AUTH", "app", "secret"), ("INCR", "b")) == [b"OK", 1]
+
+
 def test_node_that_knows_no_users_does_not_keep_the_router_from_asking_for_logins():
     world = PlainWorld(seed=2)
     world.primary()

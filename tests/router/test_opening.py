@@ -152,7 +152,7 @@ def test_wrong_password_is_counted_once_and_later_logins_get_the_separate_check(
     client.connection.end_of_input()
     world.run_until(lambda: client.closed)
     assert [text_code(reply) or reply for reply in client.replies] == ["WRONGPASS", "WRONGPASS", b"OK"]
-    assert names == [b"AZIMUTH.OPEN", b"AZIMUTH.LOGIN", b"AZIMUTH.LOGIN"]
+    assert names == [b"AZIMUTH.OPEN", *[b"AZIMUTH.CONFIRM", b"AZIMUTH.LOGIN"] * 2]
     assert users.logins_refused == refused + 2
 
 
@@ -197,4 +197,4 @@ def test_older_primary_gets_the_separate_check(monkeypatch):
     world = unreplicated_world()
     with_users(world, router := WorldRouter(world))
     names = record_commands(world, monkeypatch)
-    assert router.client().call(*LOGIN) == b"OK" and names == [b"AZIMUTH.LOGIN"]
+    assert router.client().call(*LOGIN) == b"OK" and names == [b"AZIMUTH.CONFIRM", b"AZIMUTH.LOGIN"]

@@ -14,7 +14,8 @@ HAS_SIDE_EFFECTS = frozenset({"client|unblock", "config|set", "function|kill", "
 OF_ALL_NODES = frozenset({"client|kill", "client|list"})
 IN_SLOTS = frozenset({"cluster|countkeysinslot", "cluster|getkeysinslot"})
 WAITS = frozenset({"wait", "waitaof"})  # these block until replicas have the client's writes
-FOR_TICKETS = frozenset({"azimuth.login", "azimuth.renew", "azimuth.resume"})  # see front/commands/tickets.py
+# See front/commands/tickets.py.
+FOR_TICKETS = frozenset({"azimuth.confirm", "azimuth.login", "azimuth.renew", "azimuth.resume"})
 # These wait until nothing else is in flight. WAIT covers every earlier write of its connection, HELLO and
 # RESET change the format of later replies, CLIENT REPLY turns replies on or off, and AUTH changes the user.
 # PSYNC and SYNC end all replies, and REPLCONF may send none. A report must be newer than a SCAN before it.
@@ -35,7 +36,7 @@ IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset", RESUMES})  # allowed b
 # them.
 NEED_NO_PERMISSION = FOR_ROUTERS | SETTLEMENT | {RESUMES, CHANGES, "sentinel"}
 NEVER_PAUSED = (
-    FOR_ROUTERS | {"azimuth.renew"} | {CHANGES, "client|unpause"}
+    FOR_ROUTERS | {"azimuth.confirm", "azimuth.renew"} | {CHANGES, "client|unpause"}
 )  # or no client could end the pause
 # Commands about the connection itself. A node answers them even if it forwards other commands to the leader.
 NEVER_FORWARDED = FOR_ROUTERS | FOR_TICKETS | SETTLEMENT | frozenset({

@@ -388,6 +388,7 @@ ANSWERS: dict[str, Answer] = {
     "client": client_at_node,
     "azimuth.commands": commands,
     "azimuth.read": replica_read,
+    "azimuth.confirm": ok,
     "azimuth.routes": routes,
     "azimuth.session": bind,
     "monitor": monitor,

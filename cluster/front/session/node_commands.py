@@ -21,7 +21,7 @@ from azimuth.cluster.front.engine.opening import Conditions, Opening, with_ticke
 from azimuth.cluster.front.engine.reply_rewriting import is_busy
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
-from azimuth.cluster.front.protocol.resp import Command, encode_bulk, encode_command
+from azimuth.cluster.front.protocol.resp import OK, Command, encode_bulk, encode_command
 from azimuth.cluster.front.session.cached_replies import CACHED_COMMANDS
 from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.lane_selector import LaneSelector
@@ -32,6 +32,8 @@ from azimuth.cluster.front.session.state_commands import STATE_COMMANDS, StateCh
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.settlement.protocol import SESSION, UNBOUND, parse_query
+
+_UNCONFIRMED = "no primary has confirmed that this node has the current users"
 
 
 class NodeCommands:
@@ -99,6 +101,8 @@ class NodeCommands:
         if spec.name == command_sets.CHANGES:
             self._find_changes(command)
             return
+        if spec.name == "azimuth.confirm" and self._maybe_confirm_users(command):
+            return
         if spec.name in command_sets.SETTLEMENT and self._maybe_start_settlement(command, spec):
             return
         if self.selects_database(spec) and self._must_send_select(command):
@@ -137,6 +141,9 @@ class NodeCommands:
         record_before = self._client.record
         ticket = b""
         if opening.login[:1] == [LOGIN]:
+            authority = self._host.server_state.authority
+            if authority is not None and not authority.is_confirmed(all_shards=True):
+                raise Loading(_UNCONFIRMED)
             client_id = opening.introduction[2].removeprefix(ACCEPTS_RETURNS)
             if ticket := ticket_in(run([LOGIN, client_id, *opening.login[1:]])):
                 run([RESUME, ticket, *opening.login[2:]])  # so that a revocation closes this connection too
@@ -217,6 +224,20 @@ class NodeCommands:
             self._pipeline.wait_for_primary(command)
         else:
             return False
+        return True
+
+    def _maybe_confirm_users(self, command: Command) -> bool:
+        """Start the request to a primary for an AZIMUTH.CONFIRM. Returns False if none is needed."""
+        authority, all_shards = self._host.server_state.authority, command.args[1:] == [b"ALL"]
+        if authority is None or authority.is_confirmed(all_shards=all_shards):
+            return False
+        self._pipeline.request(
+            command,
+            lambda on_done: authority.confirm(
+                lambda is_confirmed: on_done(OK if is_confirmed else Loading(_UNCONFIRMED).resp()),
+                all_shards=all_shards,
+            ),
+        )
         return True
 
     def _find_changes(self, command: Command) -> None:
