@@ -31,6 +31,14 @@ EMPTY_STREAM = Offset(0)
 # The number of databases in every engine, even where clients see only the first. The effect stream may select
 # any of them, and an engine with fewer would apply effects to the wrong database.
 DATABASES: Final = 16
+# A replica runs this script with each read for a router. It returns the keys, or nil if one of them expires
+# by the time in its argument, or is hidden by the replica's clock. MEMORY USAGE finds a hidden key, but may
+# visit the whole value, so it is called only for keys that seem absent.
+EXPIRY_PROBE: Final = (
+    b"for _, key in ipairs(KEYS) do local at = redis.call('PEXPIRETIME', key) "
+    b"if at == -2 and redis.call('MEMORY', 'USAGE', key) or at >= 0 and at <= tonumber(ARGV[1]) "
+    b"then return end end return KEYS"
+)
 
 
 def checked_name(name: str) -> str:

@@ -7,9 +7,12 @@ shards by their indexes, as in upstream_binding.py.
 import struct
 from collections.abc import Sequence
 
+import hiredis
+
+from azimuth.cluster.engine.protocol import EXPIRY_PROBE
 from azimuth.cluster.front.engine.native_zone import ShardNodes, Traffic
 from azimuth.cluster.native._native import ffi, lib
-from azimuth.cluster.native.calls import Guarded, free, locked, size_of, take
+from azimuth.cluster.native.calls import Guarded, as_slice, clear, free, locked, size_of, take
 
 _WANTED = struct.Struct("=QQ")  # a client's id and a shard's index
 FALLBACK_REASONS = {
@@ -24,11 +27,12 @@ class ZoneBinding(Guarded):
         self._share(front)
         self._zone = ffi.addressof(self._front, "zone")
         self._reads = ffi.addressof(self._front, "replica_reads")
+        self._reads.expiry_probe = as_slice(EXPIRY_PROBE)
 
     def release(self) -> None:
         """Free all memory. The thread must have stopped."""
         free(self._zone.waiting, self._zone.running, self._zone.wanted, self._reads.waiting)
-        free(self._reads.unapplied.unread)
+        free(self._reads.unapplied.unread, *self._reads.used.keys)
 
     # -- at a node -----------------------------------------------------------------------------------------
 
@@ -54,6 +58,26 @@ class ZoneBinding(Guarded):
         later lease follows the calls of `set_commit_index` and `set_grants_leases` that precede this one."""
         has_granted, self._reads.has_granted_lease = self._reads.has_granted_lease, False
         return bool(has_granted)
+
+    def set_side_effects(self, *, counts_uses: bool, notifies_misses: bool) -> None:
+        """Set whether every use of a key matters or only the latest, and whether a read of an absent key
+        causes a notification. This frequent call takes no lock."""
+        self._reads.counts_uses, self._reads.notifies_misses = counts_uses, notifies_misses
+
+    def take_used_keys(self) -> dict[int, list[bytes]]:
+        """Remove and return the keys that this replica has read for routers, by their database."""
+        return self._take_used_keys() if self._reads.used.size else {}  # without the lock
+
+    @locked
+    def _take_used_keys(self) -> dict[int, list[bytes]]:
+        used, reader, keys = self._reads.used, hiredis.Reader(), {}
+        for database, buffer in enumerate(used.keys):
+            if size_of(buffer):
+                reader.feed(take(buffer))
+                keys[database] = list(iter(reader.gets, False))
+        free(*used.keys)
+        clear(ffi.addressof(used))
+        return keys
 
     def set_applied(self, index: int, offset: int) -> None:
         """Record that a replica's state covers the entry `index`, whose effects end at `offset`. This also
@@ -101,9 +125,9 @@ class ZoneBinding(Guarded):
         return int(self._zone.shards[index].position)
 
     @locked
-    def forget_positions(self, node: int) -> None:
-        """Record that `node`, or with 0 any node, has sent data that C has not seen."""
-        lib.zone_forget_positions(self._zone, node)
+    def forget_positions(self) -> None:
+        """Record that a node has sent data that C has not seen."""
+        lib.zone_forget_positions(self._zone, ffi.NULL)
 
     @locked
     def on_tick(self) -> None:

@@ -44,6 +44,7 @@ class Feature(StrEnum):
     TICKETS = "tickets"  # tickets/
     OPENING = "opening"  # front/engine/opening.py
     ZONE_READS = "zone-reads"  # front/commands/replica_read.py
+    KEY_USES = "key-uses"  # key_uses.py
     ENVELOPES = "envelopes"  # shard/envelope.py
     HISTORY = "history"  # history.py
     OPERATIONS = "operations"  # the records of storage format 5, which guard operator commands

@@ -157,7 +157,7 @@ class Router:
             self._poll_urgently,
             settings.pipeline_order,
             self.explain,
-            self.zone_reads.on_search_reply,
+            self.zone_reads.forget_positions,
         )
         self.server_state = SharedServerState(
             order=ArrivalOrder(host, ping_engine=host.call_soon),  # a router has no lanes to an engine

@@ -104,7 +104,7 @@ class ZoneReads:
         self._failures: dict[NodeId, _Failure] = {}
         self._in_c: dict[ShardId, tuple[ShardNodes, list[int]]] = {}
         self._links: dict[Session, dict[ShardId, _Link]] = {}
-        view.on_own_data.add(self._on_data_outside_c)
+        view.on_own_data.add(lambda node: self.forget_positions())
 
     @property
     def _is_on(self) -> bool:
@@ -117,14 +117,10 @@ class ZoneReads:
             native_path.core.zone.enable(READ_LEASE_US if self._mode is ReadFrom.ZONE_SESSION else 0)
             native_path.on_woken.add(partial(self._open_wanted_links, native_path))
 
-    def _on_data_outside_c(self, node: NodeId) -> None:
+    def forget_positions(self) -> None:
+        """Record that a node has sent data that may be of any shard, such as the result of a search."""
         if self._native_path is not None and self._is_on:
-            self._native_path.core.zone.forget_positions(self._native_path.upstreams.number_of(node))
-
-    def on_search_reply(self) -> None:
-        """Record that one primary has shown data of all shards."""
-        if self._native_path is not None and self._is_on:
-            self._native_path.core.zone.forget_positions(0)
+            self._native_path.core.zone.forget_positions()
 
     # -- choosing the replicas -------------------------------------------------------------------------------
 

@@ -66,7 +66,7 @@ def test_replica_in_the_routers_zone_gives_the_primarys_replies(
         writer.hset("hash", "field", "value")
         writer.set("later", 1, ex=3600)
         check(lambda: client.mget("a", "b", "none", "later"), [b"0", b"x" * 100_000, None, b"1"])
-        check(lambda: resp3.execute_command("HGETALL", "hash"), {b"field": b"value"})
+        check(lambda: resp3.hmget("hash", "field", "none"), [b"value", None])
         check(lambda: client.get("a") == b"%d" % (writer.incr("a") - 1), True)
         check(lambda: error_of(lambda: client.get("hash")), redis.ResponseError, "error")
         if plain:

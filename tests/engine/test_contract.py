@@ -5,7 +5,7 @@ import asyncio
 
 import pytest
 
-from azimuth.cluster.engine.protocol import Engine
+from azimuth.cluster.engine.protocol import EXPIRY_PROBE, Engine
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.model.scripts import NUMBERED
 from azimuth.cluster.types import Offset
@@ -402,6 +402,23 @@ async def test_blocked_clients_are_served_in_order_and_propagated_as_pops(make: 
     assert await other.call("EXEC") == [None], "in a transaction no client waits"
     pushed = pack("RPUSH", "q", "a", "b", "c")
     assert (await settled(recorder, other)).endswith(pushed + 3 * pack("LPOP", "q"))
+
+
+async def test_expiry_probe_finds_keys_that_a_replica_hides_or_that_expire_soon(make: Maker) -> None:
+    replica, recorder = await make()
+    await feed_empty(replica, recorder)
+    later_ms = 4102444800000
+    stream = (
+        pack("SET", "k", "v")
+        + pack("SET", "hidden", "v", "PXAT", 1)
+        + pack("SET", "later", "v", "PXAT", later_ms)
+    )
+    replica.feed(stream)
+    await until_offset(replica, recorder, len(stream))
+    client, keys = Client(replica), [b"k", b"absent", b"later"]
+    assert await client.call("EVAL_RO", EXPIRY_PROBE, 3, *keys, later_ms - 1) == keys
+    assert await client.call("EVAL_RO", EXPIRY_PROBE, 3, *keys, later_ms) is None
+    assert await client.call("EVAL_RO", EXPIRY_PROBE, 2, "k", "hidden", 0) is None
 
 
 async def test_script_effects_are_wrapped_in_a_transaction(make: Maker) -> None:

@@ -75,15 +75,15 @@ MUTANTS = (
     Mutant(
         why="a key that the replica's clock hides counts as absent",
         file=REPLICA,
-        old="usage.data[0] == '_' || starts_with(usage, \"$-1\\r\")",
-        new="usage.size > 0",
+        old='!starts_with(keys = take_element(&rest), "*")',
+        new="(keys = take_element(&rest)).size == 0",
         test=ZONE_READ_TESTS + "test_key_does_not_come_back_although_the_replicas_clock_jumps",
     ),
     Mutant(
         why="a replica returns a key that has expired by the primary's clock",
         file=REPLICA,
-        old="strtoll(expiry.data + 1, NULL, 10) > horizon_ms",
-        new="horizon_ms >= 0",
+        old="append_bulk_number(out, (uint64_t)horizon_ms)",
+        new="append_bulk_number(out, horizon_ms < 0)",
         test=IN_WORLD + "test_key_that_has_expired_is_not_returned_by_a_replica_whose_clock_is_behind",
     ),
     Mutant(

@@ -12,11 +12,13 @@ from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
+from azimuth.cluster.node.key_uses import KeyUses
 from azimuth.cluster.router.host import ReadFrom
 from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.slot_moves.source import Phase
+from azimuth.cluster.sim.model.data import HANDLERS
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move
 from tests.router.multiplexed_world import MultiplexingRouter
@@ -266,6 +268,96 @@ def test_command_behind_a_replica_read_has_no_other_rights_at_a_replica_of_a_sha
     assert [client.replies[0], text_code(client.replies[1])] == [b"old", "NOPERM"]
 
 
+# -- equal replies and side effects --------------------------------------------------------------------------
+
+
+def test_primary_answers_the_reads_whose_order_depends_on_the_engine(world):
+    router = ZoneRouter(world)
+    client = router.reader("k")
+    client.pipeline(("HSET", "hash", "a", 1), ("SADD", "set", "a"))
+    assert router.run(client, ("HGETALL", "hash"), ("SMEMBERS", "set")) == ([[b"a", b"1"], [b"a"]], {})
+    assert router.run(client, ("HGET", "hash", "a"), ("SCARD", "set")) == ([b"1", 1], {"zone": 2})
+
+
+def record_calls(monkeypatch, name: bytes) -> list[tuple[int, list[bytes]]]:
+    """Return a list that receives the database and the arguments of each call of a command in any engine."""
+    calls, handler = [], HANDLERS[name]
+    monkeypatch.setitem(
+        HANDLERS, name, lambda db, argv: calls.append((db.database, argv[1:])) or handler(db, argv)
+    )
+    return calls
+
+
+def set_parameter(world, name: str, value: str) -> None:
+    for member in world.members.values():
+        member.node.parameters.read({name: value}, {})
+
+
+def test_replica_measures_no_value_that_it_returns(world, monkeypatch):
+    router = ZoneRouter(world)
+    client, calls = router.reader("k"), record_calls(monkeypatch, b"memory")
+    assert router.run(client, ("MGET", "k", "absent")) == ([[b"old", None]], {"zone": 1})
+    assert calls == [(0, [b"USAGE", b"absent"])]
+
+
+@pytest.mark.parametrize(("policy", "keys"), [("lru", [b"a", b""]), ("lfu", [b"a", b"", b"a"])])
+def test_primary_touches_the_keys_that_a_replica_has_read(world, monkeypatch, policy, keys):
+    set_parameter(world, "maxmemory-policy", f"allkeys-{policy}")
+    router = ZoneRouter(world)
+    client = router.reader("k", login=("SELECT", 15))
+    world.run(SECOND)
+    calls = record_calls(monkeypatch, b"touch")
+    for count in (1, 2):
+        assert router.run(client, ("MGET", "a", "", "a"), ("EXISTS", "b"), ("TYPE", "c"))[1] == {"zone": 3}
+        world.run(SECOND)
+        assert calls == [(15, keys)] * count
+
+
+def test_denied_read_touches_no_key(world, monkeypatch):
+    set_rules(world, default="~* +get")
+    router, calls = ZoneRouter(world), record_calls(monkeypatch, b"touch")
+    assert router.run(router.reader("k"), ("STRLEN", "other")) == (["NOPERM"], {"error": 1})
+    world.run(SECOND)
+    assert calls == [(0, [b"k"])]
+
+
+def test_primary_answers_while_the_batch_of_used_keys_is_full(world, monkeypatch):
+    router = ZoneRouter(world)
+    client = router.reader("k")
+    with monkeypatch.context() as stalled:
+        stalled.setattr(KeyUses, "on_tick", lambda *args: None)
+        world.run(SECOND)
+        for number in range(20):
+            client.call("GET", f"{number:30000}")
+        router.assert_falls_back(client, b"old", "error")
+    router.await_zone(client, "k")
+
+
+def test_primary_answers_while_misses_cause_notifications(world):
+    router = ZoneRouter(world)
+    client = router.reader("k")
+    set_parameter(world, "notify-keyspace-events", "Em")
+    router.assert_falls_back(client, b"old", "unconfirmed")
+    set_parameter(world, "notify-keyspace-events", "EA")
+    router.await_zone(client, "k")
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_session_sees_the_write_behind_a_message_that_another_shard_has_relayed(sharded, protocol):
+    router, key = ZoneRouter(sharded, ReadFrom.ZONE_SESSION), sharded.second
+    reader, subscriber = router.reader(key), router.client()
+    subscriber.pipeline(("HELLO", protocol), ("SUBSCRIBE", "changed"))
+    sharded.run(SECOND)
+    sharded.isolate(follower_of(sharded, SECOND_SHARD).id)
+    router.stop_refreshing()
+    writer = sharded.client(sharded.primary(SECOND_SHARD))
+    writer.call("SET", key, "new")
+    assert router.run(reader, ("GET", key)) == ([b"old"], {"zone": 1})
+    writer.call("PUBLISH", "changed", key)
+    sharded.run_until(lambda: len(subscriber.replies) == 3, READ_LEASE_US // 4)
+    assert router.run(reader, ("GET", key)) == ([b"new"], {"behind": 1})
+
+
 # -- the state of a connection -------------------------------------------------------------------------------
 
 
@@ -332,17 +424,18 @@ def test_reads_at_the_replica_follow_the_database_protocol_and_user(world):
     router = ZoneRouter(world)
     client = router.reader("k", login=("AUTH", "app", "secret"))
     assert client.pipeline(("GET", "k"), ("SELECT", 1), ("GET", "k")) == [b"old", b"OK", None]
-    client.call("HSET", "hash", "field", "value")
+    client.call("ZADD", "ranks", 1, "a")
+    read = ("ZSCORE", "ranks", "a")
     router.await_zone(client, "k")
-    assert router.run(client, ("HGETALL", "hash")) == ([[b"field", b"value"]], {"zone": 1})
-    assert client.pipeline(("HELLO", 3), ("HGETALL", "hash"))[1] == {b"field": b"value"}
+    assert router.run(client, read) == ([b"1"], {"zone": 1})
+    assert client.pipeline(("HELLO", 3), read)[1] == 1.0
     router.await_zone(client, "k")
-    assert router.run(client, ("HGETALL", "hash")) == ([{b"field": b"value"}], {"zone": 1})
+    assert router.run(client, read) == ([1.0], {"zone": 1})
     client.call("SELECT", 0)
     router.await_zone(client, "k")
-    assert text_code(client.pipeline(("AUTH", "reader", "other"), ("HGETALL", "hash"))[1]) == "NOPERM"
+    assert text_code(client.pipeline(("AUTH", "reader", "other"), read)[1]) == "NOPERM"
     router.await_zone(client, "k")
-    assert router.run(client, ("HGETALL", "hash")) == (["NOPERM"], {"error": 1})
+    assert router.run(client, read) == (["NOPERM"], {"error": 1})
 
 
 @in_both_modes

@@ -10,18 +10,19 @@ Only the native path runs it (cluster/native/c/replica_reads.c). The Python path
 from typing import Final
 
 from azimuth.cluster.errors import TryAgain
-from azimuth.cluster.front.engine.cursors import CURSOR_AT
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 
 HOLDS_SHARED_STATE = False
 
 UNAVAILABLE: Final = TryAgain("unavailable: this node serves no reads for routers now")
-# Their replies depend on the node's clock or memory, or they change what the primary evicts.
+# Their replies depend on the node's clock or memory, although the engine's tips do not always show that.
+# TOUCH must take effect before its reply.
 _ONLY_AT_PRIMARIES: Final = frozenset(
-    {"hpttl", "httl", "pttl", "ttl", "xinfo", "xpending"}
-    | {"bf.debug", "bf.info", "cf.debug", "cf.info", "dump", "json.debug", "memory", "object", "touch"}
-    | {"bf.scandump", "cf.scandump", *CURSOR_AT}
+    {"hpttl", "httl", "memory", "touch", "xinfo"}
+    | {"bf.debug", "bf.info", "bf.scandump", "cf.debug", "cf.info", "cf.scandump", "json.debug"}
 )
+# The reads that do not count as a use of their keys. The engine's table does not show that.
+NOT_TOUCHING: Final = frozenset({"exists", "expiretime", "pexpiretime", "type"})
 
 
 def may_read_at_replicas(spec: CommandSpec) -> bool:
@@ -29,4 +30,4 @@ def may_read_at_replicas(spec: CommandSpec) -> bool:
     provided that none of its keys is about to expire. Scripts never count, because they can read any key."""
     is_script = spec.name in ("eval_ro", "evalsha_ro", "fcall_ro")
     is_known_read = spec.is_read and not (spec.is_write or spec.is_keyless or spec.is_unknown or is_script)
-    return is_known_read and spec.name not in _ONLY_AT_PRIMARIES
+    return is_known_read and spec.is_deterministic and spec.name not in _ONLY_AT_PRIMARIES

@@ -5,7 +5,7 @@ from functools import lru_cache
 from typing import Final
 
 from azimuth.cluster.front.commands import determinism, rule_table
-from azimuth.cluster.front.commands.replica_read import may_read_at_replicas
+from azimuth.cluster.front.commands.replica_read import NOT_TOUCHING, may_read_at_replicas
 from azimuth.cluster.front.commands.rule import CommandRule, EntryPoint
 from azimuth.cluster.front.engine.cursors import CURSOR_AT
 from azimuth.cluster.front.engine.forwarded import is_data_command
@@ -100,5 +100,6 @@ def _flags(spec: CommandSpec, *, knows_keys: bool, limits_names: bool) -> Flag:
         Flag.LIMITS_NAMES: limits_names,
         Flag.READS_AT_REPLICAS: may_read_at_replicas(spec),
         Flag.READS_FIELDS: "@hash" in spec.categories,
+        Flag.DOES_NOT_TOUCH: spec.name in NOT_TOUCHING,
     }
     return Flag(sum(flag for flag, is_set in flags.items() if is_set))

@@ -47,6 +47,7 @@ class Flag(IntFlag):
     LIMITS_NAMES = 256
     READS_AT_REPLICAS = 512
     READS_FIELDS = 1024
+    DOES_NOT_TOUCH = 2048
 
 
 FIRST_ARGUMENT = KeySpec(None, 1, False, last_key=0, limit=0, count_at=0, first_at=0, step=1)

@@ -91,7 +91,7 @@ static bool is_like_refusal(Slice text) {
     return false;
 }
 
-Slice reply_translate(const Front *front, const Lane *lane, const Reply *reply, Buffer *out) {
+Slice reply_translate(Front *front, const Lane *lane, const Reply *reply, Buffer *out) {
     Slice text = {lane_text(lane, reply->position) + reply->skipped_size, reply->size - reply->skipped_size};
     if (reply->kind == REPLY_EXEC)
         return translate_exec_reply(reply, text, out);

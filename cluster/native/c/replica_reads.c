@@ -2,7 +2,7 @@
    AZIMUTH.READ, whose arguments cluster/front/commands/replica_read.py describes.
 
    A replica's engine hides the keys that have expired by its own clock, which must not decide anything. So
-   each read runs in a transaction with probes of its keys. Its user may lack the permission for those, so the
+   each read runs in a transaction with a probe of its keys. Its user may lack the permission for that, so the
    transaction runs as the node's own user, and ACL DRYRUN checks the read. */
 
 #include "forward.h"
@@ -13,6 +13,7 @@ enum {
     BEHIND_US = 50000,     /* how long a read waits for an engine that keeps answering */
     TRACK_US = 1000000,    /* after a read, for which a replica tracks the keys of new entries */
     ANNOUNCE_US = 1000000, /* after a confirmation, for which the followers learn of each commit at once */
+    USED_KEYS_BYTES_MAX = 512 << 10, /* of one batch; further reads go to the primary */
 };
 
 static const char UNAVAILABLE[] = "-TRYAGAIN unavailable: this node serves no reads for routers now\r\n";
@@ -28,7 +29,8 @@ void replica_reads_confirm(Front *front, Multiplexer *multiplexer) {
     ReplicaReads *reads = &front->replica_reads;
     int64_t now = now_us(); /* after the request has arrived, to prove the lease (gate.py) */
     bool leads = front->route == ROUTE_PRIMARY && !front->broken && now < front->lease_until_us;
-    bool may_confirm = leads && !front->policy.holds_commands && multiplexer->has_login;
+    bool may_confirm =
+        leads && !front->policy.holds_commands && !reads->notifies_misses && multiplexer->has_login;
     bool is_lease = may_confirm && multiplexer->is_lease && reads->grants_leases;
     reads->has_granted_lease |= is_lease;
     multiplexer_confirm(multiplexer, may_confirm ? now / 1000 + reads->wall_offset_ms : 0, is_lease);
@@ -147,15 +149,17 @@ static bool maybe_wait(Front *front, Client *client, uint64_t index) {
 /* -- running a read ------------------------------------------------------------------------------------- */
 
 /* Return the engine's name for the client's user, which is empty if the client needs no login. Put the
-   commands that give a lane its database and `protocol` into `greeting`. */
-static Slice split_greeting(const Client *client, int64_t protocol, Buffer *greeting) {
+   commands that give a lane its database and `protocol` into `greeting`, and the database into `reply`. */
+static Slice split_greeting(const Client *client, int64_t protocol, Buffer *greeting, Reply *reply) {
     Slice rest = buffer_slice(&client->greeting), user = {"", 0}, words[4];
     int count;
     for (long size; (size = command_length(rest.data, rest.size, words, 4, &count)) > 0;) {
-        if (slice_is(words[0], "select"))
+        if (slice_is(words[0], "select")) {
             buffer_append(greeting, rest.data, (size_t)size);
-        else
+            reply->database = (uint8_t)slice_number(words[1]);
+        } else {
             user = words[3];
+        }
         rest = (Slice){rest.data + size, rest.size - (size_t)size};
     }
     if (protocol == 3)
@@ -163,10 +167,26 @@ static Slice split_greeting(const Client *client, int64_t protocol, Buffer *gree
     return user;
 }
 
-/* Append the transaction for `read`, whose `bytes` lack the array's header, and describe it in `reply`. */
-static void append_transaction(Buffer *out, const Request *read, Slice user, Reply *reply) {
+static void append_probe(Buffer *out, Slice script, const Request *read, int64_t horizon_ms) {
     KeyRange ranges[KEY_RANGES_MAX];
     int ranges_count = find_keys(read->spec, read->args, read->count, ranges);
+    size_t keys = 0;
+    for (int i = 0; i < ranges_count; i++)
+        for (int at = ranges[i].first; at <= ranges[i].last; at += ranges[i].step)
+            keys++;
+    append_header(out, '*', keys + 4);
+    append_text(out, "$7\r\nEVAL_RO\r\n");
+    append_bulk(out, script);
+    append_bulk_number(out, keys);
+    for (int i = 0; i < ranges_count; i++)
+        for (int at = ranges[i].first; at <= ranges[i].last; at += ranges[i].step)
+            append_bulk(out, read->args[at]);
+    append_bulk_number(out, (uint64_t)horizon_ms);
+}
+
+/* Append the transaction for `read`, whose `bytes` lack the array's header, and describe it in `reply`. */
+static void append_transaction(const Front *front, Buffer *out, const Request *read, Slice user,
+                               int64_t horizon_ms, Reply *reply) {
     bool may_have_fields = read->spec->flags & COMMAND_READS_FIELDS;
     append_text(out, "*1\r\n$5\r\nMULTI\r\n");
     if (user.size > 0) {
@@ -175,14 +195,7 @@ static void append_transaction(Buffer *out, const Request *read, Slice user, Rep
         append_bulk(out, user);
         append_slice(out, read->bytes);
     }
-    for (int i = 0; i < ranges_count; i++)
-        for (int at = ranges[i].first; at <= ranges[i].last; at += ranges[i].step, reply->probes++) {
-            append_text(out, "*2\r\n$11\r\nPEXPIRETIME\r\n");
-            append_bulk(out, read->args[at]);
-            append_text(out, "*5\r\n$6\r\nMEMORY\r\n$5\r\nUSAGE\r\n"); /* which ignores the expiry */
-            append_bulk(out, read->args[at]);
-            append_text(out, "$7\r\nSAMPLES\r\n$1\r\n1\r\n");
-        }
+    append_probe(out, front->replica_reads.expiry_probe, read, horizon_ms);
     if (may_have_fields)
         append_text(out, "*2\r\n$4\r\nINFO\r\n$8\r\nkeyspace\r\n");
     append_header(out, '*', (size_t)read->count);
@@ -190,16 +203,18 @@ static void append_transaction(Buffer *out, const Request *read, Slice user, Rep
     append_text(out, "*1\r\n$4\r\nEXEC\r\n");
     reply->checks_user = user.size > 0;
     reply->checks_fields = may_have_fields;
-    reply->skipped = 2 + reply->checks_user + 2 * reply->probes + reply->checks_fields;
+    reply->touches_keys = !(read->spec->flags & COMMAND_DOES_NOT_TOUCH);
+    reply->skipped = 3 + reply->checks_user + reply->checks_fields;
 }
 
 static void submit(Front *front, Client *client, const Request *read, int64_t horizon_ms, int64_t protocol) {
     Buffer *commands = &front->translated.commands, *greeting = &front->translated.digests;
-    Reply reply = {.kind = REPLY_REPLICA_READ, .client = client, .horizon_ms = horizon_ms};
+    Reply reply = {.kind = REPLY_REPLICA_READ, .client = client};
     reply.slots_version = front->replica_reads.slots_version;
     buffer_clear(commands);
     buffer_clear(greeting);
-    append_transaction(commands, read, split_greeting(client, protocol, greeting), &reply);
+    Slice user = split_greeting(client, protocol, greeting, &reply);
+    append_transaction(front, commands, read, user, horizon_ms, &reply);
     bulk_reads_count(client, read);
     Lane *lane = client->inflight > 0
                      ? client->lane
@@ -222,6 +237,8 @@ static const char *find_refusal(Front *front, const Client *client, Request *rea
     if (reason != REASON_NONE || !is_read_for_replicas(client, read) ||
         (read->spec->rule != RULE_NONE && check_translation(front, read) != REASON_NONE))
         return "-ERR a replica does not run this command for a router\r\n";
+    if (front->replica_reads.used.size > USED_KEYS_BYTES_MAX)
+        return "-ERR this replica has not yet reported its earlier reads to the primary\r\n";
     return serves_keys(front, read) ? NULL : SLOT;
 }
 
@@ -286,29 +303,41 @@ static bool has_expiring_fields(Slice info) {
     return info.data[0] == '-';
 }
 
-/* Return whether a key is absent, or certainly alive at `horizon_ms`, by its two probes. */
-static bool is_independent_of_clock(Slice expiry, Slice usage, int64_t horizon_ms) {
-    if (starts_with(expiry, ":-2\r"))
-        return usage.data[0] == '_' || starts_with(usage, "$-1\r");
-    return starts_with(expiry, ":-1\r") ||
-           (expiry.data[0] == ':' && strtoll(expiry.data + 1, NULL, 10) > horizon_ms);
+static Slice elements_of(Slice array) {
+    const char *elements = (const char *)memchr(array.data, '\n', array.size) + 1;
+    return (Slice){elements, array.size - (size_t)(elements - array.data)};
 }
 
-Slice replica_read_reply(const Front *front, const Reply *reply, Slice text, Buffer *out) {
-    const char *elements = (const char *)memchr(text.data, '\n', text.size) + 1, *refusal = NULL;
-    Slice rest = {elements, text.size - (size_t)(elements - text.data)};
+/* Add the bulk strings `keys` to the next batch for the primary. */
+static void record_uses(ReplicaReads *reads, uint8_t database, Slice keys) {
+    UsedKeys *used = &reads->used;
+    INVARIANT(database < ZONE_DATABASES_MAX, "each of the engine's databases has a buffer");
+    while (keys.size > 0) {
+        Slice key = take_element(&keys);
+        uint64_t hash = key_hash(key.data, key.size) + database;
+        if (reads->counts_uses || used->hashes[hash % USED_HASHES_MAX] != hash) {
+            used->hashes[hash % USED_HASHES_MAX] = hash;
+            append_slice(&used->keys[database], key);
+            used->size += key.size;
+        }
+    }
+}
+
+Slice replica_read_reply(Front *front, const Reply *reply, Slice text, Buffer *out) {
+    const char *refusal = NULL;
+    Slice rest = elements_of(text), keys = {"", 0};
     if (text.data[0] != '*' || rest.size == 0)
         refusal = UNAVAILABLE;
     else if (reply->checks_user && !starts_with(take_element(&rest), "+OK\r"))
         refusal = DENIED;
     else if (reply->slots_version != front->replica_reads.slots_version) /* its keys may have been deleted */
         refusal = SLOT;
-    for (uint32_t key = 0; key < reply->probes && refusal == NULL; key++) {
-        Slice expiry = take_element(&rest), usage = take_element(&rest);
-        refusal = is_independent_of_clock(expiry, usage, reply->horizon_ms) ? NULL : EXPIRY;
-    }
-    if (refusal == NULL && reply->checks_fields && has_expiring_fields(take_element(&rest)))
+    else if (!starts_with(keys = take_element(&rest), "*"))
         refusal = EXPIRY;
+    else if (reply->checks_fields && has_expiring_fields(take_element(&rest)))
+        refusal = EXPIRY;
+    else if (reply->touches_keys && rest.data[0] != '-') /* the primary repeats a read that has failed */
+        record_uses(&front->replica_reads, reply->database, elements_of(keys));
     if (refusal == NULL)
         return rest;
     append_text(out, refusal);

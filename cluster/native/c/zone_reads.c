@@ -19,12 +19,20 @@ static ZoneShard *shard_of_node(ZoneReads *zone, uint64_t node) {
     return shard_plus_one > 0 ? &zone->shards[shard_plus_one - 1] : NULL;
 }
 
-void zone_forget_positions(ZoneReads *zone, uint64_t node) {
-    ZoneShard *only = shard_of_node(zone, node);
+void zone_forget_positions(ZoneReads *zone, const ZoneShard *known) {
     zone->unknown_until = zone->last_request;
     for (ZoneShard *shard = zone->shards; shard < zone->shards + zone->shards_count; shard++)
-        if (only == NULL || shard == only)
+        if (shard != known)
             shard->unknown_until = zone->last_request;
+}
+
+/* Return whether a subscriber's data may hold a message, unlike the batches that only advance its position.
+ */
+static bool may_have_message(Slice data) {
+    Slice items[3];
+    int count = 0;
+    long size = command_length(data.data, data.size, items, 3, &count);
+    return size != (long)data.size || count != 2 || !slice_is(items[0], BATCH_NAME);
 }
 
 void zone_on_data(Front *front, const Upstream *upstream) {
@@ -32,9 +40,12 @@ void zone_on_data(Front *front, const Upstream *upstream) {
     const Multiplexer *multiplexer = stream != NULL ? stream->multiplexer : NULL;
     ZoneShard *shard = shard_of_node(&front->zone, upstream->leader);
     if (shard == NULL || multiplexer == NULL || !multiplexer->has_position)
-        zone_forget_positions(&front->zone, upstream->leader);
+        zone_forget_positions(&front->zone, NULL);
     else if (multiplexer->position > shard->position)
         shard->position = multiplexer->position;
+    if (upstream->kind == UPSTREAM_SUBSCRIPTIONS && front->route == ROUTE_SHARDS &&
+        may_have_message(buffer_slice(&upstream->lane.received)))
+        zone_forget_positions(&front->zone, shard); /* any other shard may have relayed the message */
     if (upstream->is_at_replica)
         upstream->client->sharded.links[upstream->shard].active_us = turn_us();
 }

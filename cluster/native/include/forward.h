@@ -112,8 +112,8 @@ void zone_on_sent(Front *front, Client *client, const Request *request); /* for 
 bool zone_accepts_reply(Front *front, const Upstream *upstream, Slice reply);
 void zone_on_run_returned(Client *client);                               /* after its reads are in the input again */
 void zone_on_data(Front *front, const Upstream *upstream);               /* before any of them are passed on */
-/* Record that `node`, or with 0 any node, has sent data without its position. */
-void zone_forget_positions(ZoneReads *zone, uint64_t node);
+/* Record that data have arrived without the position of any shard but `known`, which may be NULL. */
+void zone_forget_positions(ZoneReads *zone, const ZoneShard *known);
 void zone_maybe_request(Front *front, Multiplexer *multiplexer); /* sends CONFIRM if one is wanted from that node */
 void zone_take_confirmation(Front *front, Multiplexer *multiplexer);
 void zone_on_connected(Front *front, Upstream *upstream, int protocol); /* Python has logged in at the replica */
@@ -131,7 +131,7 @@ void replica_reads_reset(Front *front);    /* forgets the state of the engine */
 bool is_replica_read(const Front *front, const Client *client, const Request *request); /* one that C can take */
 bool replica_read_take(Front *front, Client *client, Request *request); /* returns false if it must wait */
 /* Return the client's part of the transaction's reply `text`, or append a refusal to `out` and return nothing. */
-Slice replica_read_reply(const Front *front, const Reply *reply, Slice text, Buffer *out);
+Slice replica_read_reply(Front *front, const Reply *reply, Slice text, Buffer *out);
 
 /* -- pubsub.c -- */
 /* Append `data` to the client's output. Subscribers that have no other output share one copy of large messages. */

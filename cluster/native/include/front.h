@@ -399,7 +399,7 @@ bool front_release(Front *front, int64_t now_us);
 /* -- delivery.c -- */
 /* Convert the engine's reply to the form that the client expects: append its new beginning, if any, to `out`, and
    return the rest. */
-Slice reply_translate(const Front *front, const Lane *lane, const Reply *reply, Buffer *out);
+Slice reply_translate(Front *front, const Lane *lane, const Reply *reply, Buffer *out);
 /* Give the lane's oldest reply to its client. Returns true if that has removed the reply from `received`. */
 bool reply_deliver(Front *front, Lane *lane, Reply *reply);
 void reply_deliver_copy(Front *front, const Lane *lane, Reply *reply); /* for any reply; leaves `received` unchanged */

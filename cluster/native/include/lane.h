@@ -71,10 +71,10 @@ typedef struct {
     size_t command_start, command_size, digests_start, digests_size; /* locations in the batch */
     CommandId id;                  /* of a numbered command; a forwarder sets only the number */
     Progress progress;
-    /* For REPLY_REPLICA_READ, whose `probes` counts its keys: */
-    bool checks_user, checks_fields;
+    /* For REPLY_REPLICA_READ: */
+    bool checks_user, checks_fields, touches_keys;
+    uint8_t database;
     uint32_t slots_version;
-    int64_t horizon_ms; /* its keys must not expire before this time */
     /* Set by a forwarder: */
     RequestKind request;
     bool is_repeatable; /* it can be put back into the client's input */

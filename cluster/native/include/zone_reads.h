@@ -21,6 +21,8 @@ enum {
     ZONE_NODES_MAX = 1024,          /* C has no table for the nodes with higher numbers */
     ZONE_READ_BYTES_MAX = 32 << 10, /* of the command; a larger one goes to the primary */
     REPLICA_READ_WORDS = 4,         /* of AZIMUTH.READ before the client's command */
+    ZONE_DATABASES_MAX = 16,
+    USED_HASHES_MAX = 4096,
 };
 
 /* Why a primary gets a read that a replica in the router's zone could have answered. */
@@ -85,11 +87,19 @@ typedef struct {
         wanted; /* need a connection to a replica; each id is followed by the shard's index as `uint64_t` */
 } ZoneReads;
 
+/* The keys that a replica has read since Python last took them (cluster/node/key_uses.py). */
+typedef struct {
+    Buffer keys[ZONE_DATABASES_MAX];  /* as bulk strings */
+    size_t size;                      /* of all those buffers */
+    uint64_t hashes[USED_HASHES_MAX]; /* of recent keys, to leave out repetitions */
+} UsedKeys;
+
 /* A node's state. */
 typedef struct {
     /* On any node: */
     bool is_on; /* the node reports its position */
     Position position;
+    bool counts_uses, notifies_misses; /* see `set_side_effects` in zone_binding.py */
     /* On a primary: */
     int64_t wall_offset_ms;     /* from `now_us` to the wall clock */
     int64_t announces_until_us; /* until then the followers learn of each commit at once */
@@ -109,6 +119,8 @@ typedef struct {
     uint32_t slots_version; /* changes with the served slots */
     uint64_t slots_index;   /* once it is applied, the engine has the keys of all those slots */
     Buffer waiting;         /* the ids of clients */
+    Slice expiry_probe;     /* the script in cluster/engine/protocol.py */
+    UsedKeys used;
 } ReplicaReads;
 
 /* A client's state. An offset in its input counts all bytes that it has ever sent. */

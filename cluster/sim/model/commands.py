@@ -45,6 +45,7 @@ discard; 1; noscript loading stale fast allow_busy; 0 0 0; @fast @transaction; ;
 dump; 2; readonly; 1 1 1; @keyspace @read @slow; nondeterministic_output; RO access
 echo; 2; loading stale fast; 0 0 0; @fast @connection; ;
 eval; -3; noscript stale skip_monitor no_mandatory_keys movablekeys; 0 0 0; @slow @scripting;;RW access update
+eval_ro; -3; readonly noscript stale skip_monitor no_mandatory_keys movablekeys; 0 0 0; @slow @scripting; ; RO access
 evalsha; -3; noscript stale skip_monitor no_mandatory_keys movablekeys; 0 0 0; @slow @scripting; ; RW access update
 exec; 1; noscript loading stale skip_commandlog; 0 0 0; @slow @transaction; ;
 exists; -2; readonly fast; 1 -1 1; @keyspace @read @fast; req:multi_shard,resp:agg_sum; RO
@@ -140,10 +141,11 @@ _NEWER_ROW = (
 )
 
 # The commands whose keys follow their number, each with the position of that number and the keys' distance.
-_COUNTED_KEYS = {b"eval": (2, 1), b"evalsha": (2, 1), b"msetex": (1, 2)}
+_COUNTED_KEYS = {b"eval": (2, 1), b"eval_ro": (2, 1), b"evalsha": (2, 1), b"msetex": (1, 2)}
 # The key specs that have notes.
 _NOTES = {
     b"eval": b"We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
+    b"eval_ro": b"We cannot tell how the keys will be used so we assume the worst, RO and ACCESS",
     b"set": b"RW and ACCESS due to the optional `GET` argument",
     b"xadd": b"UPDATE instead of INSERT because of the optional trimming feature",
 }

@@ -165,7 +165,7 @@ def _eval(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     digest = argv[1].lower() if argv[0].lower() == b"evalsha" else _load_script(engine, argv[1])
     if digest not in engine.scripts:
         raise Refused("NOSCRIPT No matching script.")
-    if not engine.is_primary:
+    if not engine.is_primary and argv[0].lower() != b"eval_ro":
         raise Refused("READONLY You can't write against a read only replica.")
     return SCRIPTS[engine.scripts[digest]](engine.call, argv[3 : 3 + count], argv[3 + count :])
 
@@ -225,6 +225,7 @@ HANDLERS: dict[bytes, _Handler] = {
     b"blpop": _blpop,
     b"debug": _debug,
     b"eval": _eval,
+    b"eval_ro": _eval,
     b"evalsha": _eval,
     b"script": _script,
     b"publish": lambda engine, lane, argv: engine.publish(b"message", argv),

@@ -8,6 +8,7 @@ import hashlib
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from azimuth.cluster.engine.protocol import EXPIRY_PROBE
 from azimuth.cluster.sim.model.replies import Reply
 
 Call = Callable[[list[bytes]], Reply]  # redis.call
@@ -26,6 +27,16 @@ def _numbered(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply
     return number
 
 
+def _expiry_probe(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
+    for key in keys:
+        at_ms = call([b"PEXPIRETIME", key])
+        assert isinstance(at_ms, int)
+        if (at_ms == -2 and call([b"MEMORY", b"USAGE", key]) is not None) or 0 <= at_ms <= int(args[0]):
+            return None
+    return list(keys)
+
+
 SCRIPTS: Final[dict[bytes, Callable[[Call, Sequence[bytes], Sequence[bytes]], Reply]]] = {
     NUMBERED.encode(): _numbered,
+    EXPIRY_PROBE: _expiry_probe,
 }
