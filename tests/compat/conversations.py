@@ -37,6 +37,17 @@ SET {k}string 10|RPUSH {k}list a b c a|HSET {k}hash a 1 b x|SADD {k}set a b c|ZA
 GEOADD {k}geo 13.36 38.11 a 15.08 37.5 b|XADD {k}stream 1-1 a b|XADD {k}stream 2-1 c d
 XGROUP CREATE {k}stream a 0|PFADD {k}hll a b
 """
+# These commands make each collection too large for a listpack, so that each engine has its own order.
+LARGE_DATA: Final = [
+    " ".join([command, *(element.format(number) for number in range(600))])
+    for command, element in {
+        "RPUSH {k}list": "element{0:020}",
+        "HSET {k}hash": "field{0} value{0}",
+        "SADD {k}set": "member{0}",
+        "ZADD {k}zset": "{0} member{0}",
+        "GEOADD {k}geo": "14.{0:03} 37.{0:03} place{0}",
+    }.items()
+]
 _KEYS: Final = [*KEY_OF_GROUP.values(), b"{k}new", b"{k}\xff\x00\r\n", b"other", b""]
 # None is a number, so that no mutation gives a key a short lifetime or a command a long timeout.
 _ODD_WORDS: Final = [
@@ -215,7 +226,16 @@ class Dialogues:
             return _filled(rng.choice(self._dialogue_templates), rng, {})
         if kind < 0.4:
             return _filled(rng.choice(self._data_templates), rng, {})
-        name = rng.choice(self._names)
+        return self._a_call(rng, rng.choice(self._names))
+
+    def a_dialogue_of(self, rng: random.Random, names: Sequence[str]) -> list[Step]:
+        """Return a dialogue in which one connection logs in, and then calls only the commands `names`."""
+        greeting = [(b"AUTH", b"app", PASSWORD.encode()), (b"HELLO", rng.choice((b"2", b"3")))]
+        sizes = rng.choices((1, 1, 5), k=20)
+        pipelines = [[self._a_call(rng, rng.choice(names)) for _ in range(size)] for size in sizes]
+        return [Step(0, commands) for commands in (greeting, *pipelines)]
+
+    def _a_call(self, rng: random.Random, name: str) -> Words:
         doc = self.grammar[name]
         key = KEY_OF_GROUP.get(doc[b"group"].decode())
         head = tuple(name.upper().encode().split(b"|"))

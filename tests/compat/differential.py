@@ -2,8 +2,9 @@
 
     python -m tests.compat.differential --minutes 30 --seed 1
 
-The time is divided among eight clusters: with and without cluster mode, with and without a router, and on the
-native and on the Python data path. Each alternates between two phases:
+The time is divided among ten clusters: with and without cluster mode, with and without a router, and on the
+native and on the Python data path, and two whose router has `--read-from zone`. Each alternates between
+two phases:
 
 1. Conversations (conversations.py) run at the router, or at the primary and at a replica or follower, with
    and without users. The replies must equal those of a stock server in the same role (comparison.py).
@@ -34,18 +35,31 @@ from tests.compat.comparison import (
     compare_streams,
     is_refused_for_shards,
 )
-from tests.compat.conversations import Dialogues, Step, Words, a_stream, is_refused
+from tests.compat.conversations import PASSWORD, Dialogues, Step, Words, a_stream, is_refused
 from tests.compat.disruptions import DISRUPTIONS, disrupt, problems
 from tests.compat.servers import NotReadyError, Pair, a_pair, run_dialogue, run_stream
 
 SETUPS: Final = tuple(
     f"{kind}-{path}"
     for path in ("native", "python")
-    for kind in ("cluster", "plain", "cluster-router", "plain-router")
+    for kind in (
+        "cluster",
+        "plain",
+        "cluster-router",
+        "plain-router",
+        "cluster-zone-router",
+        "plain-zone-router",
+    )
+    if path == "native" or "zone" not in kind
 )
 ATTEMPTS: Final = 3
 ROUND: Final = 200  # conversations between two disruptions; logins are required in three quarters of them
 STREAM_SHARE: Final = 0.15
+READS_SHARE: Final = 0.4  # of the dialogues at a router that reads in its zone
+LISTINGS: Final = [
+    *((name, b"{k}hash") for name in (b"HKEYS", b"HVALS", b"HGETALL")),
+    (b"SMEMBERS", b"{k}set"),
+]
 SHOWN_BYTES_MAX: Final = 300
 
 
@@ -61,6 +75,7 @@ class Run:
         self._dialogues = Dialogues(pair.command_docs())
         names = self._dialogues.grammar.keys() - ({"move", "swapdb"} if pair.is_plain else set())
         self._refused = {name for name in names if is_refused(tuple(name.encode().split(b"|")))}
+        self._reads = pair.read_commands()
         self._has_set_parameters = False
         self._conditions = [] if pair.router is None else [ROUTER] if pair.is_plain else [ROUTER, SHARDS]
 
@@ -79,12 +94,19 @@ class Run:
             pieces = a_stream(rng)
             found = self._repeated(number, lambda: self._compare_stream(role, pieces))
         else:
-            steps = self._dialogues.a_dialogue(rng)
+            only_reads = bool(pair.zone) and rng.random() < READS_SHARE
+            steps = (
+                self._dialogues.a_dialogue_of(rng, self._reads)
+                if only_reads
+                else self._dialogues.a_dialogue(rng)
+            )
             found = self._repeated(
                 number, lambda: self._describe(self._compare_dialogue(role, steps, self.outcomes))
             )
             if found and self._shortens:
                 found = self._shortened(role, steps) or found
+            if only_reads and not found:
+                found = self._repeated(number, self._compare_orders)
         return found and f"at the {role}, {'with' if needs_login else 'without'} users:\n{found}"
 
     def disrupt(self, name: str, number: int) -> str:
@@ -117,6 +139,19 @@ class Run:
     def _reset(self, role: str) -> None:
         self._pair.reset(role, parameters=self._has_set_parameters)
         self._has_set_parameters = False
+
+    def _compare_orders(self) -> str:
+        """Describe a command that lists an unchanged collection in two orders, or return "". The order of a
+        stock server differs in any case, so the reference is a transaction, which runs at the primary."""
+        self._reset("router")
+        greeting = Step(0, [(b"AUTH", b"app", PASSWORD.encode()), (b"GET", b"{k}string")])
+        steps = [greeting, Step(0, LISTINGS), Step(0, [(b"MULTI",), *LISTINGS, (b"EXEC",)])]
+        _, alone, (*_, together) = run_dialogue(self._pair.addresses("router")[1], steps)
+        self.outcomes["comparisons of orders"] += 1
+        for words, reply in zip(LISTINGS, alone, strict=True):
+            if reply[:1] != b"*" or reply not in together:
+                return f"  {_shown(words)} differs from the primary's reply: {reply[:SHOWN_BYTES_MAX]!r}"
+        return ""
 
     def _compare_stream(self, role: str, pieces: Sequence[bytes]) -> str:
         self._reset(role)
@@ -201,6 +236,7 @@ def findings_of(setup: str, options: argparse.Namespace, seconds: float) -> Iter
             is_plain="plain" in setup,
             is_native="native" in setup,
             has_router="router" in setup,
+            reads_in_zone="zone" in setup,
         ) as pair,
     ):
         run = Run(pair, f"{options.seed}/{setup}", shortens=not options.keep_going)

@@ -24,6 +24,7 @@ from azimuth.cluster.types import NodeId
 from tests.compat.conversations import (
     CONNECTIONS,
     INITIAL_DATA,
+    LARGE_DATA,
     PARAMETERS,
     PASSWORD,
     USERS,
@@ -142,8 +143,10 @@ class Pair:
         cluster: RunningCluster,
         stocks: dict[str, tuple[StockEngine, Address]],
         router: TemporaryRouter | None = None,
+        zone: str = "",
     ) -> None:
         self.cluster = cluster
+        self.zone = zone  # in which the router reads, or "" if it reads at the primaries
         self.router = router
         self.is_plain = cluster.launcher.config.plain
         self.needs_login = False
@@ -164,6 +167,11 @@ class Pair:
         with self._stocks["primary"][0].connect() as connection:
             connection.call(b"HELLO", b"3", b"AUTH", b"harness", PASSWORD.encode())
             return connection.call(b"COMMAND", b"DOCS")
+
+    def read_commands(self) -> list[str]:
+        """Return the names of the engine's commands that only read."""
+        reply = self._prepare(self._stocks["primary"][1], ["ACL CAT read"], is_stock=True)
+        return sorted(reply.decode().split()[2::2])
 
     def require_login(self, is_required: bool) -> None:
         """Admit the users of `USERS`, or else every client without a login."""
@@ -234,6 +242,7 @@ class Pair:
         settings = " ".join(f"{name} {value}" for name, value in PARAMETERS.items())
         local = ["CLIENT UNPAUSE", "SCRIPT FLUSH", *[f"CONFIG SET {settings}"] * parameters]
         data = ["FLUSHALL", "FUNCTION FLUSH", *templates_in(INITIAL_DATA), f"SET {marker} 1"]
+        data += LARGE_DATA if self.zone else []
         for side, (primary, target) in enumerate(zip(*map(self.addresses, ("primary", role)), strict=True)):
             self._prepare(primary, [*local, *data], is_stock=not side)
             if role == "replica" and not self.is_plain:
@@ -293,15 +302,23 @@ def _start_stocks(stack: ExitStack, *, is_plain: bool) -> dict[str, tuple[StockE
 
 
 @contextmanager
-def a_pair(directory: Path, *, is_plain: bool, is_native: bool, has_router: bool = False) -> Iterator[Pair]:
+def a_pair(
+    directory: Path, *, is_plain: bool, is_native: bool, has_router: bool = False, reads_in_zone: bool = False
+) -> Iterator[Pair]:
     """Start both sides. `is_native` chooses the data path of all processes, also of those that start later.
 
-    The cluster has one shard, or two if it has a router and is not plain.
+    The cluster has one shard, or two if it has a router and is not plain. With `reads_in_zone`, the router
+    reads in a zone that begins without a primary, and the collections are large.
     """
     environment = {native.SWITCH: str(int(is_native)), "AWS_EC2_METADATA_DISABLED": "true"}
     with ExitStack() as stack:
         stack.enter_context(mock.patch.dict(os.environ, environment))
         cluster = stack.enter_context(closing(RunningCluster(Launcher(directory))))
         cluster.up(2 if has_router and not is_plain else 1, plain=is_plain, election_timeout_ms=(1500, 3000))
-        router = stack.enter_context(TemporaryRouter(cluster.launcher)) if has_router else None
-        yield Pair(cluster, _start_stocks(stack, is_plain=is_plain or has_router), router)
+        zone, arguments, topology = "", [], cluster.launcher.topology
+        if reads_in_zone:
+            busy = {cluster.az_of(cluster.primary(shard.id)) for shard in topology.shards}
+            zone = next(node.az for node in topology.nodes if node.az not in busy)
+            arguments = ["--zone", zone, "--read-from", "zone", "--metrics-port", "0"]
+        router = stack.enter_context(TemporaryRouter(cluster.launcher, *arguments)) if has_router else None
+        yield Pair(cluster, _start_stocks(stack, is_plain=is_plain or has_router), router, zone)

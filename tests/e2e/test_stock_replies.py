@@ -10,6 +10,7 @@ from tests.compat.comparison import EQUAL
 from tests.compat.differential import ROUND, Run
 from tests.compat.disruptions import problems
 from tests.compat.servers import a_pair
+from tests.e2e.router_metrics import samples
 
 CONVERSATIONS = [*range(30), *range(ROUND - 20, ROUND)]  # with users, and without
 
@@ -37,4 +38,21 @@ def test_router_answers_as_a_standalone_valkey_does(tmp_path: Path, is_plain: bo
         for number in CONVERSATIONS[::2]:
             assert run.converse(number) == ""
         assert problems(pair) == []
+    assert run.outcomes[EQUAL] > run.outcomes.total() * 0.6, "most replies must really be compared"
+
+
+@pytest.mark.skipif(native.core is None, reason="the native path is not built")
+@pytest.mark.parametrize(
+    "kind", [pytest.param("plain", marks=pytest.mark.feature("reference/router")), "cluster"]
+)
+def test_router_that_reads_in_its_zone_answers_as_a_standalone_valkey_does(tmp_path: Path, kind: str) -> None:
+    with a_pair(
+        tmp_path / "c", is_plain=kind == "plain", is_native=True, has_router=True, reads_in_zone=True
+    ) as pair:
+        run = Run(pair, f"1/{kind}-zone-router-native")
+        for number in CONVERSATIONS[::2]:
+            assert run.converse(number) == ""
+        assert problems(pair) == []
+        assert samples(pair.router, "reads_total")[pair.zone] > 0
+    assert run.outcomes["comparisons of orders"] > 0
     assert run.outcomes[EQUAL] > run.outcomes.total() * 0.6, "most replies must really be compared"
