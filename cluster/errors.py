@@ -3,6 +3,7 @@ effect.
 
 * `Outcome.DEFINITE`: the command was not executed and never will be, so a retry is safe.
 * `Outcome.INDEFINITE`: it may or may not have been executed. Reporting this is always safe.
+* `Outcome.EXECUTED`: it was executed, so a retry would apply it twice.
 """
 
 from enum import Enum
@@ -15,6 +16,7 @@ SHOWN_CHARS_MAX = 40
 class Outcome(Enum):
     DEFINITE = "definite"
     INDEFINITE = "indefinite"
+    EXECUTED = "executed"
 
 
 def one_line(text: str) -> str:
@@ -175,3 +177,10 @@ class InDoubt(ReplyError):
 
     outcome = Outcome.INDEFINITE
     code = "INDOUBT"
+
+
+class Executed(ReplyError):
+    """The command has run and is committed, but its reply is lost (-EXECUTED …). No library retries it."""
+
+    outcome = Outcome.EXECUTED
+    code = "EXECUTED"

@@ -58,7 +58,7 @@ STATEMENTS = [
     ("limits", "does not read published", [size(output.PUSHED_BYTES_MAX)]),
     (
         "exactly-once",
-        "- The reply has more",
+        "The log keeps replies",
         [size(ledger.RECORDED_REPLY_BYTES_MAX), size(ledger.UNLOGGED_BYTES_MAX)],
     ),
     ("exactly-once", "- The log has been compacted", [size(record_search.SEARCH_BYTES_MAX)]),

@@ -23,6 +23,7 @@ from azimuth.cluster.front.engine.forwarded import Forwarded, Request, RequestKi
 from azimuth.cluster.front.engine.lane import Queued, ReplyTo
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.front.settlement.protocol import NoReply, Outcome, Query, parse_outcomes
+from azimuth.cluster.shard.ledger import REPLY_LOST
 from azimuth.cluster.types import NodeId
 
 HOLDS_SHARED_STATE = True
@@ -231,6 +232,11 @@ class Resumption:
             self.on_lane_lost()
             return
         self._is_queried, self._outcomes = True, dict(zip(query.numbers, outcomes, strict=True))
+        for request in reversed(self.loss.requests):  # a read can run again unless a later write has run
+            if self._may_have_effects(request):
+                break
+            if self._outcomes.get(request.number) == REPLY_LOST:
+                self._outcomes[request.number] = NoReply.ABSENT
         self._answer_without_primary()
         if not self.has_finished:
             self._resend()

@@ -14,6 +14,7 @@ from azimuth.cluster.front.engine.memory_meter import MemoryMeter
 from azimuth.cluster.front.engine.reply_rewriting import change_text
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import encode_integer, reply_end
+from azimuth.cluster.shard.ledger import REPLY_LOST
 
 HOLDS_SHARED_STATE = False
 
@@ -44,9 +45,9 @@ def merge(
     part has run, because that error means "not executed". Otherwise it gets INDOUBT with this text.
     """
     replies = [reply for reply in replies if not reply.startswith(_NOTHING_TO_KILL)] or replies
-    errors = [reply for reply in replies if reply[:1] == b"-"]
+    errors = [reply for reply in replies if reply[:1] == b"-" and reply != REPLY_LOST]
     if not errors:
-        return merge_successes(replies)
+        return REPLY_LOST if REPLY_LOST in replies else merge_successes(replies)
     if if_partial and len(errors) < len(replies):
         return InDoubt(f"{if_partial}: {errors[0][1:-2].decode(errors='replace')}").resp()
     return next((error for error in errors if error.startswith(_IN_DOUBT)), errors[0])

@@ -26,12 +26,15 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
 
+from azimuth.cluster.errors import Executed
 from azimuth.cluster.types import Offset
 
 TAG: Final = "completions"  # of the RECORD entries
 SESSION_KEY_BYTES: Final = 16
-RECORDED_REPLY_BYTES_MAX: Final = 512 << 10  # a larger reply is recorded as in doubt
-UNLOGGED_BYTES_MAX: Final = 8 << 20  # so is any reply while this much waits for the next entry
+RECORDED_REPLY_BYTES_MAX: Final = 512 << 10  # a larger reply is not recorded in full
+UNLOGGED_BYTES_MAX: Final = 8 << 20  # neither is a reply while this much waits for the next entry
+SHORT_REPLY_BYTES: Final = 256  # a reply of at most this size is always recorded
+REPLY_LOST: Final = Executed("The command ran, but its reply was too large to keep. Do not repeat it").resp()
 _HEAD: Final = struct.Struct("<16sQi")
 
 
@@ -168,10 +171,10 @@ class PythonLedger:
             self._blocked += 1
         elif outcome is not None:
             size = len(outcome)
-            if size > RECORDED_REPLY_BYTES_MAX or self.unlogged_bytes + size > UNLOGGED_BYTES_MAX:
-                self.add_marker(command, Marker.IN_DOUBT)
-            else:
-                self._add(_Record(command, self.cut, end, encode_record(command, outcome)))
+            fits = size <= RECORDED_REPLY_BYTES_MAX and self.unlogged_bytes + size <= UNLOGGED_BYTES_MAX
+            if not fits and size > SHORT_REPLY_BYTES:  # an error keeps its code, as it may mean "not run"
+                outcome = outcome[: SHORT_REPLY_BYTES - 2] + b"\r\n" if outcome[:1] == b"-" else REPLY_LOST
+            self._add(_Record(command, self.cut, end, encode_record(command, outcome)))
         self._running -= 1
         self.on_boundary(end)
 

@@ -7,7 +7,7 @@ operation once:
 |---|---|
 | a reply | OK |
 | an error in `DEFINITE`, too many redirects, no connection | FAIL: it was never executed |
-| `INDOUBT`, a lost connection or a timeout | DOUBT |
+| `INDOUBT`, `EXECUTED`, a lost connection or a timeout | DOUBT |
 | any other error | a violation: nothing in the workloads may cause one |
 
 A pipeline (sim/workloads/pipelines.py) is never resent, and the reply to each of its commands is recorded.
@@ -577,7 +577,7 @@ class SimClient:
         code = text.split(" ", 1)[0]
         if code == "MOVED" and self.router is None:
             self._follow(pending, text)
-        elif code == "INDOUBT":
+        elif code in ("INDOUBT", "EXECUTED"):  # a history has no result for a success without a reply
             self._finish(pending, Result.DOUBT)
         elif code in DEFINITE or (code == "NOAUTH" and self.sim.setup.users):
             self._presumed_primary[pending.shard] = self._any_node(

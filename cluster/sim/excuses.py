@@ -45,7 +45,6 @@ class Excuse(Enum):
     )
     LIMIT_FULL_NODE = _REFUSED, "The commands for a primary that has too many clients get an error."
     LIMIT_COMPACTED = _CLOSED, "A compacted log cannot prove the outcome of a command."
-    LIMIT_LARGE_REPLY = _CLOSED, "A large reply is not recorded."
     LIMIT_SNAPSHOT = _CLOSED, "A command that runs while a snapshot starts is not settled after a failover."
     LIMIT_BROKEN_LINK = (
         _CLOSED,

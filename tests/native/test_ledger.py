@@ -7,6 +7,8 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.shard.ledger import (
     RECORDED_REPLY_BYTES_MAX,
+    REPLY_LOST,
+    SHORT_REPLY_BYTES,
     UNLOGGED_BYTES_MAX,
     CommandId,
     Marker,
@@ -113,8 +115,9 @@ def test_commands_that_may_span_the_end_of_an_entry_are_in_doubt() -> None:
     assert outcomes_before(both, 20) == []
 
 
-def test_replies_beyond_the_size_limits_are_in_doubt() -> None:
+def test_replies_beyond_the_size_limits_are_replaced() -> None:
     both, largest = BothLedgers(), bytes(RECORDED_REPLY_BYTES_MAX)
     fitting = UNLOGGED_BYTES_MAX // RECORDED_REPLY_BYTES_MAX - 1  # the records have headers, too
-    finish_all(both, [largest + b"x", *[largest] * (fitting + 1)])
-    assert outcomes_before(both, 1_000) == [Marker.IN_DOUBT, *[largest] * fitting, Marker.IN_DOUBT]
+    finish_all(both, [largest + b"x", *[largest] * (fitting + 1), b"-" + largest])
+    error = b"-%b\r\n" % bytes(SHORT_REPLY_BYTES - 3)
+    assert outcomes_before(both, 1_000) == [REPLY_LOST, *[largest] * fitting, REPLY_LOST, error]

@@ -9,7 +9,6 @@ from azimuth.cluster.forwarder.resumption import RESENDS_MAX
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.settlement import record_search, recorder
 from azimuth.cluster.raft.messages import EntryKind
-from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
 from azimuth.cluster.sim.model.replies import Refused
 from tests.node.plain_world import SECOND, PlainWorld
 from tests.support.node_world import (
@@ -213,18 +212,6 @@ def test_write_that_is_still_on_its_way_cannot_run_after_it_was_settled():
     receive(b"".join(delayed))
     world.run(SECOND)
     assert client.call("GET", "n") == b"1"
-
-
-def test_reply_above_the_bound_stays_in_doubt():
-    world, primary, others = started()
-    client = connected(world, others[0])
-    client.call("RPUSH", "list", b"x" * RECORDED_REPLY_BYTES_MAX, b"y")
-    client.replies.clear()
-    commit_without_reply(world, primary, client, ("LPOP", "list"))
-    world.crash(primary.id)
-    world.run(3 * SECOND)
-    assert client.closed and not client.replies
-    assert world.client(others[0]).call("LLEN", "list") == 1
 
 
 def test_command_that_changes_more_than_data_stays_in_doubt():

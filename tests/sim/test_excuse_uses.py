@@ -113,6 +113,18 @@ def lose_primary_after_its_snapshot_starts(seed):
     return SimpleNamespace(violations=stage.play(script), marks=stage.sim.trace.marks)
 
 
+def test_lost_large_reply_needs_no_excuse():
+    run = directed(
+        *at("reset_links", *range(100, 500, 25)),
+        workloads=work("pipeline", 3, 40.0, sizes=ValueSizes((300_000,), count_max=2)),
+        duration_us=500 * MS,
+        sync_max_us=20 * MS,
+        **FOLLOWERS,
+    )
+    runs = map(run, range(DIRECTED_SEEDS_MAX))
+    assert not next(one for one in runs if one.marks.get("settlement_large_reply")).violations
+
+
 DIRECTED_RUNS = {
     Excuse.LIMIT_PAUSED: directed(
         *at("pause_in_handshake", 1_200, lasts_ms=500),
@@ -134,13 +146,6 @@ DIRECTED_RUNS = {
         *at("reset_links", *range(50, 600, 100)),
         old_release_percent=100.0,
         turn_us=300,
-        **FOLLOWERS,
-    ),
-    Excuse.LIMIT_LARGE_REPLY: directed(
-        *at("reset_links", *range(100, 500, 25)),
-        workloads=work("pipeline", 3, 40.0, sizes=ValueSizes((300_000,), count_max=2)),
-        duration_us=500 * MS,
-        sync_max_us=20 * MS,
         **FOLLOWERS,
     ),
     Excuse.LIMIT_SNAPSHOT: lose_primary_after_its_snapshot_starts,

@@ -26,6 +26,7 @@ STATE_COMMANDS: Final = frozenset({
 _TRANSIENT: Final = (
     b"BUSY ",
     b"CLUSTERDOWN ",
+    b"EXECUTED ",
     b"INDOUBT ",
     b"LOADING ",
     b"MOVED ",

@@ -324,7 +324,7 @@ class ConnectionObserver:
         if reply.startswith(NOT_EXECUTED):
             return
         # A script that fails keeps its earlier writes.
-        may_have_run = not is_error or kind.name in SCRIPTS or reply.startswith(b"-INDOUBT")
+        may_have_run = not is_error or kind.name in SCRIPTS or reply.startswith((b"-INDOUBT", b"-EXECUTED"))
         if kind.interference is not None and may_have_run:
             self._meter.add(kind.interference, command.place)
         if kind.is_data and is_error:

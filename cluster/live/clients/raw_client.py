@@ -233,7 +233,7 @@ def understand(replies: Sequence[object]) -> Answer | Redirect:
     word = text.split(" ", 1)[0]
     if word in ("MOVED", "ASK"):
         return _redirect(word, text)
-    if word == "INDOUBT":
+    if word in ("INDOUBT", "EXECUTED"):
         return Answer(Result.DOUBT)
     if word in DEFINITE_LIVE:
         return Answer(Result.FAIL)

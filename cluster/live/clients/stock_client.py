@@ -152,7 +152,7 @@ def understand_error(error: Exception) -> Answer:
         return Answer(Result.FAIL)
     if aborted:
         return Answer(Result.FAIL, unexpected_error=text)
-    if isinstance(error, QUIET) or text.startswith("INDOUBT"):
+    if isinstance(error, QUIET) or text.startswith(("INDOUBT", "EXECUTED")):
         return Answer(Result.DOUBT)
     return Answer(Result.DOUBT, unexpected_error=f"{type(error).__name__}: {text}")
 

@@ -99,15 +99,23 @@ void ledger_add_lost(Ledger *ledger, const CommandId *id) {
 }
 
 void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end) {
+    static const char REPLY_LOST[] =
+        "-EXECUTED The command ran, but its reply was too large to keep. Do not repeat it\r\n";
     size_t size = head.size + rest.size;
-    if (size > RECORDED_REPLY_BYTES_MAX || buffer_size(&ledger->records) + size > UNLOGGED_BYTES_MAX) {
-        ledger_add_marker(ledger, id, RECORD_IN_DOUBT);
-        return;
+    const char *ending = "";
+    bool fits = size <= RECORDED_REPLY_BYTES_MAX && buffer_size(&ledger->records) + size <= UNLOGGED_BYTES_MAX;
+    if (!fits && size > SHORT_REPLY_BYTES) {
+        bool is_error = (head.size > 0 ? head : rest).data[0] == '-';
+        size = is_error ? SHORT_REPLY_BYTES - 2 : 0;
+        head.size = head.size < size ? head.size : size;
+        rest.size = size - head.size;
+        ending = is_error ? "\r\n" : REPLY_LOST;
     }
-    Record record = {*id, ledger->cut, end, (int32_t)size};
+    Record record = {*id, ledger->cut, end, (int32_t)(size + strlen(ending))};
     buffer_append(&ledger->records, &record, sizeof record);
     append_slice(&ledger->records, head);
     append_slice(&ledger->records, rest);
+    append_text(&ledger->records, ending);
 }
 
 static void encode_record(const Record *record, const char *reply, Buffer *out) {

@@ -10,6 +10,7 @@ enum {
     SESSION_KEY_BYTES = 16,
     RECORDED_REPLY_BYTES_MAX = 512 << 10,
     UNLOGGED_BYTES_MAX = 8 << 20,
+    SHORT_REPLY_BYTES = 256,
 };
 
 /* What a record says instead of a reply. */

@@ -17,7 +17,7 @@ import hiredis
 
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import decode_envelope
-from azimuth.cluster.shard.ledger import TAG, CommandId, Marker, decode_records
+from azimuth.cluster.shard.ledger import REPLY_LOST, TAG, CommandId, Marker, decode_records
 from azimuth.cluster.shard.stream import HEADER_BYTES, decode_header
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.model.parser import cut_whole
@@ -120,10 +120,10 @@ def _effects_shown(block: Sequence[Sequence[bytes]], encoded_reply: bytes) -> li
     reader = hiredis.Reader()
     reader.feed(encoded_reply)
     reply = reader.gets()
-    if reply is None or isinstance(reply, hiredis.ReplyError):
+    if reply is None or (isinstance(reply, hiredis.ReplyError) and encoded_reply != REPLY_LOST):
         return []
     if [args[0] for args in block] == [b"BLPOP"]:
-        return [("pop", _value_in(reply[1]))]
+        return [] if encoded_reply == REPLY_LOST else [("pop", _value_in(reply[1]))]
     return [("push", _value_in(args[-1])) for args in block if args[0] in (b"RPUSH", b"EVAL", b"EVALSHA")]
 
 

@@ -28,7 +28,7 @@ from azimuth.cluster.front.session import closing
 from azimuth.cluster.front.session.outage_wait import TIMEOUT_APPLIES_US
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
 from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
-from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, CommandId
+from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST, CommandId
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.abandoned_commands import AbandonedCommands
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
@@ -71,7 +71,6 @@ _EVIDENCE: Final = {
     CloseReason.OUTCOME_UNKNOWN: (
         Excuse.LIMIT_BROKEN_LINK,
         Excuse.LIMIT_COMPACTED,
-        Excuse.LIMIT_LARGE_REPLY,
         Excuse.LIMIT_SNAPSHOT,
     ),
     CloseReason.CANNOT_SETTLE: (Excuse.LIMIT_UNBOUND, Excuse.LIMIT_UNBOUND_BUFFER),
@@ -674,6 +673,10 @@ class _ObservedLink(LinkObserver):
             if outcome == NoReply.IN_DOUBT and (limit := self._cause_of_doubt(query, number)) is not None:
                 self._apply(limit)
         lost = self._check.links.get(query.key)
+        if REPLY_LOST in reply:
+            self._marks["settlement_large_reply"] += 1
+            is_large = lost and any(self._check.may_be_large(key.decode()) for key in lost._keys_read)
+            assert is_large, "a small reply is not recorded (20)"
         from_absent = dropwhile(lambda outcome: outcome != NoReply.ABSENT, reply)
         if lost and lost._has_refused_command and any(isinstance(later, bytes) for later in from_absent):
             self._apply(Excuse.LIMIT_OVERTAKEN)
@@ -692,8 +695,6 @@ class _ObservedLink(LinkObserver):
             return Excuse.LIMIT_BROKEN_LINK
         if is_compacted:
             return Excuse.LIMIT_COMPACTED
-        if any(self._check.may_be_large(key.decode()) for key in lost._keys_read):
-            return Excuse.LIMIT_LARGE_REPLY
         has_failed_over = node.raft.term > query.term
         if has_failed_over and CommandId(query.key, number) in self._check.records.in_doubt_at_fork:
             return Excuse.LIMIT_SNAPSHOT

@@ -131,7 +131,8 @@ class Pipeline(Workload):
 
 def _recorded(reply: object) -> object:
     if isinstance(reply, hiredis.ReplyError):
-        return "-" + str(reply).partition(" ")[0]
+        code = str(reply).partition(" ")[0]
+        return IN_DOUBT if code == "EXECUTED" else f"-{code}"  # both stand for a missing reply
     if isinstance(reply, list):
         return [_recorded(each) for each in reply]
     return abbreviate(reply) if isinstance(reply, bytes) else reply

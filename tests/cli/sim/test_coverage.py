@@ -58,7 +58,7 @@ client.info()
 def test_marks_of_the_product_and_of_the_checks_are_found():
     marks = find_marks()
     assert marks["became_pre_candidate"] == "cluster/raft/elections.py"
-    assert {"archive_restored", "limit_large_reply", "settlement_absent"} <= marks.keys()
+    assert {"archive_restored", "limit_resends", "settlement_absent"} <= marks.keys()
     assert all(name.isidentifier() for name in marks)
 
 
