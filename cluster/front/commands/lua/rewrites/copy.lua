@@ -13,7 +13,7 @@ local function rewrite(run, words, alone)
   local fields = redis.call('hkeys', from)
   if #fields == redis.call('hlen', from) then return run(unpack(words)) end
   if database and not alone then
-    return nil, 'TRYAGAIN The hash has expired fields that are not removed yet: retry, or send COPY with DB \z
+    return nil, 'ERR The hash has expired fields that are not removed yet: send COPY with DB \z
       outside a script'
   end
   refusal = lacks(words, {'hget', from, ''}, {'hpexpiretime', from, 'fields', 1, ''}, {'pexpiretime', from},
