@@ -49,6 +49,8 @@ class ProtocolError(Err):
 class CommandTooLarge(Err):
     """A command that exceeded a limit. It was read to its end and discarded; the connection stays usable."""
 
+    name = b""  # of the command, in lower case; empty if the name itself is too long
+
     def __init__(self, limit: int, unit: str, way_out: str = "") -> None:
         super().__init__(f"command exceeds {limit} {unit}; it was not executed{way_out and ': '}{way_out}")
 
@@ -90,6 +92,7 @@ class ParserLimits:
 _HEADERS: Final = [b"$%d" % size for size in range(4096)]
 _SIZES: Final = {b"%d" % size: size for size in range(len(_HEADERS))}
 _STRICT_INTEGER: Final = re.compile(rb"-?[1-9][0-9]{0,18}|0")
+_NAME_BYTES_MAX: Final = 32  # a name of up to this size is read even if its command is too large
 _STEPS_MAX: Final = 2000  # parser steps per call, two for each argument: 1 to 2 ms
 _WINDOW_BYTES: Final = 64 << 10  # how much of a reply is split at a time
 _PIECE_BYTES: Final = 16 << 10  # how much input hiredis gets at a time
@@ -237,8 +240,6 @@ class CommandParser:
         if count <= 0:  # Valkey ignores `*0` and `*-1`
             self._consume()
             return True
-        if count > self._limits.command_args_max:
-            self._error = CommandTooLarge(self._limits.command_args_max, "arguments")
         self._args_left = count
         self._state = _LENGTH
         return True
@@ -254,14 +255,18 @@ class CommandParser:
         command_bytes = self._discarded_bytes + self._position + length + 2
         if command_bytes > limits.query_bytes_max:
             raise self._fail(f"command exceeds {limits.query_bytes_max} bytes")
-        if command_bytes > limits.command_bytes_max and self._error is None:
-            self._error = CommandTooLarge(limits.command_bytes_max, "bytes")
-            self._args = []
-        overhead_bytes = ARGUMENT_OVERHEAD_BYTES * (len(self._args) + self._args_left)
-        if command_bytes + self._position + overhead_bytes > self.memory_bytes_max and self._error is None:
-            way_out = "send fewer or shorter arguments, or raise the clients' memory budget"
-            self._error = CommandTooLarge(self.memory_bytes_max, "bytes of memory", way_out)
-            self._args = []
+        if self._error is None and (self._args or self._args_left == 1 or length > _NAME_BYTES_MAX):
+            count, error = len(self._args) + self._args_left, None
+            if count > limits.command_args_max:
+                error = CommandTooLarge(limits.command_args_max, "arguments")
+            elif command_bytes > limits.command_bytes_max:
+                error = CommandTooLarge(limits.command_bytes_max, "bytes")
+            elif command_bytes + self._position + ARGUMENT_OVERHEAD_BYTES * count > self.memory_bytes_max:
+                way_out = "send fewer or shorter arguments, or raise the clients' memory budget"
+                error = CommandTooLarge(self.memory_bytes_max, "bytes of memory", way_out)
+            if error is not None:
+                error.name = self._args[0][:_NAME_BYTES_MAX].lower() if self._args else b""
+                self._error, self._args = error, []
         self._argument_bytes_left = length
         self._state = _ARGUMENT
         return True

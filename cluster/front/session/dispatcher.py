@@ -42,7 +42,7 @@ from azimuth.cluster.front.engine.reply_rewriting import Rewritten
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CHANGING, PUBSUB, CommandSpec, Disposition
-from azimuth.cluster.front.protocol.resp import OK, Command
+from azimuth.cluster.front.protocol.resp import OK, Command, CommandTooLarge
 from azimuth.cluster.front.session import slow_log
 from azimuth.cluster.front.session.cluster_changes import (
     CHANGES_SETTINGS,
@@ -67,7 +67,7 @@ from azimuth.cluster.front.session.state_commands import (
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.session.transaction import Transaction
 from azimuth.cluster.front.session.transaction_commands import EXEC_WITHOUT_MULTI, TransactionCommands
-from azimuth.cluster.front.session.watch import Watch
+from azimuth.cluster.front.session.watch import UNKNOWN_KEYS, Watch
 
 
 class Dispatcher:
@@ -157,6 +157,9 @@ class Dispatcher:
         if (transaction := self._transactions.current) is not None:
             transaction.failed = True
             transaction.is_invalid |= not is_transient(error.resp())
+        elif isinstance(error, CommandTooLarge) and error.name == b"watch":
+            has_input = bool(self._pipeline.commands.buffered)
+            self._watch.on_refused(UNKNOWN_KEYS, self._host.now_us(), is_redirect=False, has_input=has_input)
         self._host.errors[error.code] += 1
         self._record.rejected += 1
         table = self._host.table

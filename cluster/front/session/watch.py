@@ -18,6 +18,7 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Slot
 
 IN_TRANSIT_US: Final = 1_000_000
+UNKNOWN_KEYS: Final = (b"\0the keys of a WATCH that was too large to parse",)  # it counts as transient
 _KEY_OVERHEAD_BYTES: Final = 80  # a bytes object and its place in a set
 
 
