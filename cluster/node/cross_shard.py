@@ -81,7 +81,7 @@ class CrossShardEffects(Part):
             return
         self._strays.on_committed(payload)
         for channel, message, may_be_copy in publications_in(payload):
-            # A message from another shard is not sent back. A client can use the spelling of a copy too.
+            # A message from another shard is not sent back. An old function may use that spelling too.
             if not (may_be_copy and self._take_forwarded((channel, message))):
                 number = self._confirmations.track(decode_header(payload)[2])
                 self.publications.add(Publication(channel, message, number))

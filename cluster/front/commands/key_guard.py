@@ -24,6 +24,7 @@ from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.lua_files import LuaTemplate, load_lua
+from azimuth.cluster.shard.publications import COPY
 
 TEXT_BYTES_MAX: Final = 256 << 10  # analysis takes up to 0.1 s, in which the node sends no heartbeat
 _NAMES_MAX: Final = 8  # each costs a pass over the text; further ones are guarded the slower way
@@ -44,6 +45,7 @@ _FIELD: Final = re.compile(rb"\s*\.\s*(?!p?call\s*(?=,)%b)\w" % _ASSIGNED.patter
 _GUARD: Final = LuaTemplate(__file__, "lua/script/guard.lua")
 _CHECK_KEYS: Final = load_lua(__file__, "lua/script/check_keys.lua")
 _CHECK_CURSOR: Final = load_lua(__file__, "lua/script/check_cursor.lua")
+_CHECK_PUBLISH: Final = load_lua(__file__, "lua/script/check_publish.lua")
 _JUDGE: Final = load_lua(__file__, "lua/script/one_key.lua")
 _JUDGE_ALL: Final = LuaTemplate(__file__, "lua/script/all_keys.lua")
 _BEGIN_SCRIPT: Final = load_lua(__file__, "lua/script/begin_script.lua")
@@ -83,7 +85,7 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
         if named and not spec and b"." in named[1]:
             named = None  # its module may be loaded later
         scans = spec is not None and spec.name in cursors.CURSOR_AT
-        rewrites = bool(named and spec and _needs_check(spec, table, bare, named.end()))
+        rewrites = bool(named and spec and (named[1] == COPY or _needs_check(spec, table, bare, named.end())))
         if (
             named
             and not (scans or rewrites)
@@ -148,6 +150,8 @@ def _wrappers(
     if commands & cursors.CURSOR_AT.keys():
         parts.append(cursors.IN_LUA)
         checks.append(_CHECK_CURSOR)
+    if "publish" in rewritten:
+        checks.append(_CHECK_PUBLISH)
     if limits := script_limits.for_scripts(rewritten, table):
         parts.append(limits)
         checks.append(script_limits.CHECK_IN_SCRIPT)

@@ -18,6 +18,7 @@ from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec, 
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
 from azimuth.cluster.front.session import restore, slow_log
 from azimuth.cluster.front.session.host import EngineHost, SessionHost, SharedServerState
+from azimuth.cluster.shard.publications import COPY
 
 
 def translated(
@@ -48,6 +49,8 @@ def translated(
         rewrite = restore.error_rewrite(args)
     elif name == "ping":
         raw = encode_command([b"ping", *args[1:]])  # slow_log.py would attribute upper-case PING to the node
+    elif args[0] == COPY:  # in the log, this spelling means that the message needs no relaying
+        raw = encode_command([COPY.upper(), *args[1:]])
     elif name == "info":
         rewrite = partial(_info, host, server_state)
     elif name == "lastsave":

@@ -37,6 +37,7 @@ from azimuth.cluster.node.migration.record import CHANNEL_PREFIX
 from azimuth.cluster.node.migration.renewals import RENEWING_NAMES, command_to_reindex
 from azimuth.cluster.node.migration.rewrites import REWRITES, Words
 from azimuth.cluster.node.migration.scope import OTHER_SOURCE, OURS, Scope
+from azimuth.cluster.shard.publications import COPY
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import MARK_PREFIX
 
@@ -151,6 +152,7 @@ class CommandFilter:
         if name == b"function":
             return self.libraries.apply(words) if self._scope.is_first_shard else []
         if name == b"publish":
+            words = [COPY.upper(), *words[1:]] if words[0] == COPY else words
             return [words] if self._publishes else []
         if name == b"spublish":
             is_ours = len(words) > 1 and self._scope.owns(words[1]) and not words[1].startswith(_INTERNAL)
