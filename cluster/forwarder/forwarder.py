@@ -122,6 +122,10 @@ class ClusterView(Protocol):
         """Return whether `node` knows AZIMUTH.OPEN. An older node also sends its farewell for a failure."""
         ...
 
+    def settles_database_writes(self, node: NodeId) -> bool:
+        """Return whether `node` accepts a number for FLUSHALL, FLUSHDB and SWAPDB."""
+        ...
+
     def new_secret(self) -> bytes:
         """Return an unpredictable secret, from which the keys of one shard's connections are derived."""
         ...
@@ -152,6 +156,7 @@ class _ShardView:
     def __init__(self, host: Scheduler, view: ClusterView, shard: ShardId, pauses: PauseDetector) -> None:
         self.now_us, self.call_soon, self.call_later = host.now_us, host.call_soon, host.call_later
         self.known_commit_index = partial(view.commit_index, shard)
+        self.settles_database_writes = view.settles_database_writes
         self._view, self._shard, self._pauses = view, shard, pauses
 
     @property

@@ -45,6 +45,7 @@ class Feature(StrEnum):
     OPENING = "opening"  # front/engine/opening.py
     ZONE_READS = "zone-reads"  # front/commands/replica_read.py
     KEY_USES = "key-uses"  # key_uses.py
+    DATABASE_WRITES = "database-writes"  # they may have a number (front/engine/forwarded.py)
     ENVELOPES = "envelopes"  # shard/envelope.py
     HISTORY = "history"  # history.py
     OPERATIONS = "operations"  # the records of storage format 5, which guard operator commands

@@ -73,5 +73,9 @@ class RouterView:
         report = self._routes.reports.get(node)
         return report is not None and report.accepts_opening
 
+    def settles_database_writes(self, node: NodeId) -> bool:
+        report = self._routes.reports.get(node)
+        return report is not None and report.settles_database_writes
+
     def new_secret(self) -> bytes:
         return self._rng.randbytes(16).hex().encode()

@@ -237,7 +237,7 @@ class RequestPlanner:
         merge = partial(
             merged_replies.merge,
             merge_successes=ON_ALL_SHARDS[request.name] if request.union is None else request.union.merge,
-            if_partial=_ONLY_SOME_SHARDS if request.kind is RequestKind.UNSETTLED else "",
+            if_partial=_ONLY_SOME_SHARDS if spec.is_write or request.kind is RequestKind.UNSETTLED else "",
         )
         merger = _Merger(session, receiver, len(shards), merge)
         return [replace(request, receiver=merger, shard=shard) for shard in shards]

@@ -184,7 +184,7 @@ def test_unsent_transaction_with_a_server_command_fails_after_its_watch_is_lost(
     clients = [connected(world, member) for member in others]
     world.pause(primary.id)
     for number, client in enumerate(clients):
-        send_all(client, ("WATCH", number), ("INCR", number), ("MULTI",), ("FLUSHDB",), ("EXEC",))
+        send_all(client, ("WATCH", number), ("INCR", number), ("MULTI",), ("SCRIPT", "FLUSH"), ("EXEC",))
     for client in clients:
         assert await_replies(world, client, 5) == [b"OK", 1, b"OK", b"QUEUED", None]
 
@@ -218,7 +218,7 @@ def test_command_that_changes_more_than_data_stays_in_doubt():
     world, primary, others = started()
     client = connected(world, others[0])
     client.call("CLIENT", "CAPA", "indoubt")
-    client.send("FLUSHALL")
+    client.send("SCRIPT", "FLUSH")
     world.run(20)
     world.crash(primary.id)
     world.run(3 * SECOND)
@@ -408,7 +408,13 @@ def test_only_data_commands_can_have_a_number():
     assert "bound already" in text(world.client(primary).call("AZIMUTH.SESSION", KEY))
     client.replies.clear()
     send_all(
-        client, ("AZIMUTH.NEXT", 1), ("FLUSHALL",), ("MULTI",), ("FLUSHALL",), ("AZIMUTH.NEXT", 3), ("EXEC",)
+        client,
+        ("AZIMUTH.NEXT", 1),
+        ("SCRIPT", "FLUSH"),
+        ("MULTI",),
+        ("SCRIPT", "FLUSH"),
+        ("AZIMUTH.NEXT", 3),
+        ("EXEC",),
     )
     replies = await_replies(world, client, 4)
     assert "have a number" in text(replies[0]) and "have a number" in text(replies[3])

@@ -62,6 +62,7 @@ class NodeReport(NamedTuple):
     users_version: int | None = None  # changes with the users, their passwords and their permissions
     # For this long after it has sent the request, a router may repeat the logins of `users_version`.
     login_lease_us: int = 0
+    settles_database_writes: bool = False  # FLUSHALL, FLUSHDB and SWAPDB may have a number
 
 
 def layout_of(shard_map: ShardMap) -> Layout:

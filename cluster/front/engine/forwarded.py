@@ -8,11 +8,13 @@ from typing import Final
 from azimuth.cluster.front.engine.lane import Receiver
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
+from azimuth.cluster.front.protocol.resp import parse_all
 
 HOLDS_SHARED_STATE = False
 
 # The data commands that have no key. All other commands without keys concern the server or the connection.
 KEYLESS_DATA: Final = frozenset({"dbsize", "keys", "publish", "randomkey", "scan", "time"})
+DATABASE_WRITES: Final = frozenset({"flushall", "flushdb", "swapdb"})  # only Python runs these
 _CHANGES_SERVER: Final = command_sets.HAS_SIDE_EFFECTS | {"client|kill", "client|pause", "client|unpause"}
 
 
@@ -50,11 +52,21 @@ def is_data_command(spec: CommandSpec) -> bool:
     return is_executed and (not spec.is_keyless or spec.full_name in KEYLESS_DATA)
 
 
+def may_have_number(spec: CommandSpec) -> bool:
+    """Return whether a primary can record the reply to a single command together with all its effects."""
+    return is_data_command(spec) or spec.name in DATABASE_WRITES
+
+
+def has_database_write(raw: bytes) -> bool:
+    """Return whether one of the encoded commands in `raw` is in `DATABASE_WRITES`."""
+    return any(args[0].lower().decode("latin-1") in DATABASE_WRITES for args in parse_all(raw))
+
+
 def kind_of(spec: CommandSpec, args: Sequence[bytes] = ()) -> RequestKind:
     """Return how a single command is settled. `args` are needed only outside a transaction."""
     if spec.name == "watch":
         return RequestKind.WATCH
-    if not is_data_command(spec):
+    if not may_have_number(spec):
         has_effects = spec.is_write or spec.full_name in _CHANGES_SERVER
         return RequestKind.UNSETTLED if has_effects else RequestKind.REPEATABLE
     if spec.is_write:

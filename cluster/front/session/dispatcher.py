@@ -33,7 +33,7 @@ from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.forwarded import is_data_command
+from azimuth.cluster.front.engine.forwarded import may_have_number
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.identity import CONFIRMED, EXPECT, Check, WrongNode
 from azimuth.cluster.front.engine.lane import ReplyTo
@@ -215,7 +215,7 @@ class Dispatcher:
                 raise NoAuth("Authentication required.")
         spec = host.table.lookup(command.args)
         self._record.last_command = spec.full_name
-        if self._pipeline.command_id is not None and spec.name != "exec" and not is_data_command(spec):
+        if self._pipeline.command_id is not None and spec.name != "exec" and not may_have_number(spec):
             raise Err("only a data command or EXEC can have a number")
         is_paused = host.engine_host is not None and host.engine_host.holds_all
         if is_paused and spec.full_name not in command_sets.NEVER_PAUSED:

@@ -60,5 +60,8 @@ class FollowerView:
     def accepts_opening(self, node: NodeId) -> bool:
         return self._context.features.has(node, Feature.OPENING)
 
+    def settles_database_writes(self, node: NodeId) -> bool:
+        return self._context.features.has(node, Feature.DATABASE_WRITES)
+
     def new_secret(self) -> bytes:
         return self._tokens.own  # a plain cluster has one shard

@@ -45,6 +45,7 @@ class RouteReports:
             layout=None if layout.id.encode() == known_layout_id else layout,
             checks_identity=context.features.has(context.node_id, Feature.IDENTITY),
             accepts_opening=accepts_opening,
+            settles_database_writes=Feature.DATABASE_WRITES in context.settings.features,
             opening_epoch=opening_epoch if accepts_opening else None,
             users_version=context.users.access.version
             if accepts_opening and context.users.is_known
