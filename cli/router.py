@@ -143,6 +143,14 @@ def _parse_mode(context: click.Context, param: click.Parameter, text: str) -> in
     "close its connection as soon as no command is in flight (close).",
 )
 @click.option(
+    "--in-doubt",
+    type=click.Choice(["close", "error"]),
+    default="close",
+    show_default=True,
+    help="If the outcome of a write cannot be found, close the client's connection, after which many "
+    "libraries repeat the write (close), or reply with INDOUBT, which none retries (error).",
+)
+@click.option(
     "--sessions-max",
     type=click.IntRange(1),
     help="The limit on client connections.  [default: as for a node]",
@@ -174,6 +182,7 @@ def router(
     zone: str | None,
     read_from: str,
     lost_tracking: LostTracking,
+    in_doubt: str,
     sessions_max: int | None,
     client_memory_bytes_max: int | None,
     directory: Path,
@@ -231,6 +240,7 @@ def router(
         pipeline_order=PipelineOrder(pipeline_order),
         cross_slot=CrossSlotMode(cross_slot),
         lost_tracking=lost_tracking,
+        answers_indoubt=in_doubt == "error",
         zone=zone or "",
         read_from=ReadFrom(read_from),
         sessions_max=sessions_max or limits.sessions_max,

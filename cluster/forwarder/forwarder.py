@@ -314,7 +314,7 @@ class Forwarder:
             returns_blocking=True,
             scripts=self.scripts,
             outage_error=ClusterDown if session.routes_to_shards else Loading,
-            has_other_shards=lambda: len(self._shards_used.get(session, ())) > 1,
+            answers_indoubt=lambda: session.accepts_indoubt or len(self._shards_used.get(session, ())) > 1,
             on_read=partial(self.reads.update, [primary.node]),
             maybe_delay=self.pause_detector.maybe_delay,
             key=None if opened is None else opened.key,

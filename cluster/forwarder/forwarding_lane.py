@@ -80,7 +80,7 @@ class ForwardingLane(PushingLane):
       so that the session dispatches it again.
     * `scripts` sees each client's request before it is queued.
     * `outage_error` is the class of the error for a request that finds no primary.
-    * `has_other_shards` returns whether the client has used another shard too.
+    * `answers_indoubt` returns whether a write in doubt gets INDOUBT instead of a closed connection.
     * `resends` is how often the requests have been sent again before they came to this lane.
     * `on_read` is called for each read that is queued.
     * `maybe_delay` returns whether output must wait after a pause, and then calls its argument later.
@@ -100,7 +100,7 @@ class ForwardingLane(PushingLane):
         returns_blocking: bool = False,
         scripts: ScriptObserver | None = None,
         outage_error: type[ReplyError] = Loading,
-        has_other_shards: Callable[[], bool] = lambda: False,
+        answers_indoubt: Callable[[], bool] = lambda: False,
         key: bytes | None = None,
         resends: int = 0,
         on_read: Callable[[], None] = lambda: None,
@@ -114,7 +114,7 @@ class ForwardingLane(PushingLane):
         self.client = client
         self.scripts = scripts
         self.outage_error = outage_error
-        self.has_other_shards = has_other_shards
+        self.answers_indoubt = answers_indoubt
         self.connection = Connection(
             front,
             key or settler.new_key(),

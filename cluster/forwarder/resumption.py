@@ -5,8 +5,8 @@
 3. The others are sent again, but only if none of them may have had an effect. Otherwise they stay in doubt.
 4. If the primary refuses the client, or the client must go, they get errors instead: REFUSED, or INDOUBT for
    one that may have had an effect. So the replies to the client's other commands are not lost.
-5. For the same reason, a client is disconnected only if a write stays in doubt, and the client uses no other
-   shard. Its library would repeat the whole pipeline after a close, including the writes that have run.
+5. For the same reason, a client is disconnected only if a write stays in doubt, and the client neither uses
+   another shard nor accepts INDOUBT. Its library would repeat the whole pipeline after a close.
 
 The temporary connection is a `ForwardingLane` too, so its own loss is settled in the same way.
 """
@@ -134,11 +134,11 @@ class Resumption:
     @property
     def _must_keep_client(self) -> bool:
         """Whether the client gets errors instead of a closed connection: if no request is in doubt, or if it
-        uses other shards too. A blocked worker is disconnected, because it expects that and not an error."""
+        gets INDOUBT. A blocked worker is left to its session, because it usually expects a disconnect."""
         unanswered = self._unanswered
         if any(one.blocks for one in unanswered):
             return False
-        return not any(map(self._is_in_doubt, unanswered)) or self.loss.lane.has_other_shards()
+        return not any(map(self._is_in_doubt, unanswered)) or self.loss.lane.answers_indoubt()
 
     def _is_in_doubt(self, request: Request) -> bool:
         """Return whether an unanswered request may have had an effect, and has no recorded reply."""

@@ -64,6 +64,7 @@ class RouterSettings:
     pipeline_order: PipelineOrder = PipelineOrder.TOTAL
     cross_slot: CrossSlotMode = CrossSlotMode.SPLIT
     lost_tracking: LostTracking = "invalidate"
+    answers_indoubt: bool = False  # as if every client had sent CLIENT CAPA indoubt
     zone: str = ""  # in which the router runs; "" if that is unknown
     read_from: ReadFrom = ReadFrom.PRIMARY
     sessions_max: int = 10_000

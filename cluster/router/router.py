@@ -292,6 +292,7 @@ class Router:
 
     def _add_session(self, session_id: int, transport: Transport, address: str) -> Session:
         session = Session(session_id, self, transport, address, self._command_bytes_max)
+        session.accepts_indoubt |= self._settings.answers_indoubt
         session.pipeline.handler = CommandFilter(session, self)
         self.open_sessions.add(session)
         self.sessions_opened += 1
