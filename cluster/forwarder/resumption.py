@@ -33,7 +33,7 @@ _IN_DOUBT: Final = (
     "The connection to the primary was lost, and {}, so this command may or may not have been executed"
 )
 _NOT_ACCEPTED: Final = InDoubt(_IN_DOUBT.format("the client is no longer accepted there"))
-_NO_PRIMARY: Final = "Not executed, because the shard has no serving primary"
+_NO_PRIMARY: Final = "The shard has no serving primary"
 
 
 class Primary(NamedTuple):

@@ -51,6 +51,7 @@ class NativeRecord(ConnectionRecord, Guarded):
     bytes_out = _record_field("bytes_out")
     received_us = _record_field("received_us")
     fresh_input_us = _record_field("fresh_input_us")
+    has_run_write = _record_field("has_run_write")
     readonly = _client_flag("readonly")
     accepts_indoubt = _client_flag("accepts_indoubt")
     needs_login = _client_flag("needs_login")

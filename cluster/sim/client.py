@@ -19,6 +19,7 @@ waiting for the reply.
 """
 
 import random
+import re
 from collections import deque
 from functools import partial
 from typing import Any, Protocol, cast
@@ -50,6 +51,7 @@ TOO_LARGE_BEFORE_LOGIN = "ERR Protocol error: invalid bulk length"
 _REFUSALS_OF_CONNECTIONS = ("CLUSTERDOWN This node was removed", "ERR max number of clients")
 _ERRORS_WITHOUT_LOGIN = ("NOAUTH", "WRONGPASS", TOO_LARGE_BEFORE_LOGIN)
 READING_DELAY_US_MAX = 150_000
+_OUTAGE_TEXT = re.compile("has no serving primary|cannot check the login|login cannot be checked")
 
 
 class Pending:
@@ -262,6 +264,8 @@ class Connection:
     def _check_error(self, reply: object) -> None:
         if self._settlement is not None and isinstance(reply, hiredis.ReplyError) and (op := self._oldest_op):
             cause = str(reply).rpartition(" replied: ")[2]  # of a command that has run for only some slots
+            if cause.startswith("REFUSED ") and _OUTAGE_TEXT.search(cause):
+                cause = "LOADING"  # it has another code behind a write, but needs the same reason
             self._settlement.on_error(
                 self.machine.id, self._address, op, cause.partition(" ")[0], self._unanswered_commands
             )

@@ -30,6 +30,7 @@ class ConnectionRecord:
     bytes_out: int = 0
     received_us: int = 0  # when input last arrived
     fresh_input_us: int = 0  # when input last arrived while C had no input and no command in flight
+    has_run_write: bool = False  # a write has been answered since then (session/pipeline_writes.py)
 
     # The session derives these for C, each time before it returns the client (`prepare_native_path`):
     needs_login: bool = False
@@ -43,6 +44,7 @@ class ConnectionRecord:
         """Count `size` bytes that the session has just received."""
         self.bytes_in += size
         self.received_us = self.fresh_input_us = now_us
+        self.has_run_write = False
 
     def count_output(self, size: int) -> None:
         """Count `size` bytes that the session has written."""

@@ -172,6 +172,8 @@ class Dispatcher:
         # Only at EXEC: the commands after an earlier one still belong to the transaction.
         if transaction is not None and command.args[0].lower() == b"exec":
             self._transactions.discard()
+        if self._replies.writes.has_run:
+            return  # after a close, a library that is still sending would repeat the pipeline
         if self._host.server_state.is_unavailable() and not _takes_effect_anyway(command, transaction):
             self._state_change.fail(command)  # closes the connection, so that the client finds another node
 

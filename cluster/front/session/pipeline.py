@@ -148,6 +148,7 @@ class Pipeline:
         self.last_input_us = self._host.now_us()
         self._has_input_timed_out &= bool(self.commands.buffered) or self.outage_wait.is_still_sending
         self.outage_wait.on_input()
+        self.replies.writes.on_input(is_idle=self._is_idle())
         if not (self.replies or self.stall):
             self.abandonment.on_new_input()
             self._has_outage = False

@@ -7,12 +7,14 @@ produces itself goes through that lane too, so that it cannot overtake the other
 from collections import deque
 from dataclasses import dataclass
 from enum import Enum
+from itertools import islice
 
 from azimuth.cluster.front.engine.lane import ClientLane, Receiver
 from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.output import Output
+from azimuth.cluster.front.session.pipeline_writes import PipelineWrites
 from azimuth.cluster.front.session.read_window import next_window
 
 
@@ -76,11 +78,12 @@ class ReplyMode:
 class ReplyQueue:
     """The queue of a client's commands whose replies have not been sent. Its length is their number."""
 
-    def __init__(self, receiver: Receiver, output: Output) -> None:
+    def __init__(self, receiver: Receiver, output: Output, writes: PipelineWrites) -> None:
         """Create an empty queue. `receiver` is the session, to which lanes deliver replies."""
         self.lane: ClientLane | None = None  # the lane of the commands in flight
         self.blocking: BlockingCommand | None = None
         self.mode = ReplyMode()
+        self.writes = writes
         self.read_window = 1  # a read waits while this many commands are in flight
         self.large_reply_bytes = 0  # the size of the last reply if that was large
         self.command_bytes = 0  # an estimate for the commands in flight; valid only while there are any
@@ -139,6 +142,7 @@ class ReplyQueue:
 
     def add_reply(self, data: bytes) -> None:
         """Send a reply that the node has produced itself, after the replies to the commands in flight."""
+        data = self.writes.convert_own(data)
         if self._inflight:
             self._inflight.append(data)
             if self.lane is not None:  # otherwise the `Subscriber` sends it after its confirmations
@@ -155,6 +159,7 @@ class ReplyQueue:
         """Send `data`, the replies to the `count` oldest commands, and then the push messages that waited for
         them."""
         if count:
+            data = self.writes.convert(data, (one is Effect.WRITE for one in islice(self._inflight, count)))
             self._output.memory.on_replies_delivered(len(data))
             self.command_bytes -= self.command_bytes * count // len(self._inflight)
             self.read_window = next_window(self.read_window, count, len(data), self._flow.window_bytes)

@@ -40,6 +40,7 @@ from azimuth.cluster.front.session.native_link import NativeLink
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.output import Output, SocketTransport
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
+from azimuth.cluster.front.session.pipeline_writes import PipelineWrites
 from azimuth.cluster.front.session.reply_queue import Effect, ReplyQueue, lost_reply
 from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import StateChange
@@ -116,7 +117,7 @@ class Session:
         self.memory = MemoryMeter(partial(budget.on_growth, self), budget.flow)
         self.output = Output(transport, self.memory, record)
         self.input = CommandQueue(transport, budget.flow, command_bytes_max, record)
-        self.replies = ReplyQueue(self, self.output)
+        self.replies = ReplyQueue(self, self.output, PipelineWrites(self))
         self.pipeline = Pipeline(
             self, host, self.input, self.replies, self.output, partial(budget.maybe_reserve, self)
         )
@@ -704,7 +705,8 @@ class Session:
             self.input.retry_first(retryable)
             self._resume()
         elif (self._host.cluster_enabled or self.accepts_indoubt) and self.pipeline.binding is None:
-            self._fail(b"".join(lost_reply(entry, why) for entry in lost))
+            errors = b"".join(lost_reply(entry, why) for entry in lost)
+            self._fail(self.replies.writes.convert(errors, (entry is Effect.WRITE for entry in lost)))
         elif are_forwarded_reads:
             self._fail(LOST_TOO_OFTEN.resp() * len(lost))
         else:

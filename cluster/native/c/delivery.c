@@ -118,7 +118,15 @@ static Slice begin_delivery(Front *front, const Lane *lane, Reply *reply) {
         append_text(&client->out, error);
         return (Slice){"", 0};
     }
-    return reply_translate(front, lane, reply, &client->out);
+    Slice text = reply_translate(front, lane, reply, &client->out);
+    /* cluster/front/session/pipeline_writes.py explains the rule. */
+    if (!is_error(text, "-LOADING The shard has no serving primary")) {
+        client->record.has_run_write |= reply->writes && reply->kind != REPLY_WATCH;
+    } else if (client->record.has_run_write && !client->is_forwarded) {
+        append_text(&client->out, "-REFUSED");
+        return (Slice){text.data + strlen("-LOADING"), text.size - strlen("-LOADING")};
+    }
+    return text;
 }
 
 /* Make the lane's receive buffer the client's output, because copying the huge `text` would delay other clients. The
@@ -182,6 +190,7 @@ static void lose_reply(Front *front, Reply *reply, uint64_t begin, const LostRep
     } else {
         bool gets_no_error = client->is_bound ? !lost->is_refusal : lost->disconnects && !client->accepts_indoubt;
         client->must_close = client->must_close || gets_no_error;
+        client->record.has_run_write |= reply->writes;
         finish(front, reply, reply->writes ? lost->in_doubt : lost->try_again);
     }
 }

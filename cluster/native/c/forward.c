@@ -344,6 +344,7 @@ static void add_shards_reply(Front *front, Upstream *upstream, const Reply *repl
         append_slice(&aborted, reply_translate(front, &upstream->lane, reply, &aborted));
         text = buffer_slice(&aborted);
     }
+    upstream->client->record.has_run_write |= reply->writes;
     sharding_add_reply(front, upstream, text);
     buffer_free(&aborted);
 }

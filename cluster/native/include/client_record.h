@@ -33,6 +33,7 @@ typedef struct {
     uint64_t bytes_in, bytes_out;
     int64_t received_us;    /* when data last arrived */
     int64_t fresh_input_us; /* when data last arrived while C had no input and no command in flight */
+    bool has_run_write;     /* a write has been answered since `fresh_input_us`, and may have run */
 } ClientRecord;
 
 /* The effect of a command on its connection. Python owns the memory of the slices. */
