@@ -52,6 +52,7 @@ class NativeRecord(ConnectionRecord, Guarded):
     received_us = _record_field("received_us")
     fresh_input_us = _record_field("fresh_input_us")
     has_run_write = _record_field("has_run_write")
+    waited_bytes = _record_field("waited_bytes")
     readonly = _client_flag("readonly")
     accepts_indoubt = _client_flag("accepts_indoubt")
     needs_login = _client_flag("needs_login")

@@ -27,6 +27,7 @@ class ConnectionRecord:
     last_command: str = ""  # the full name of a recent command
     is_control: bool = False  # all commands were a forwarder's own requests (session/client_links.py)
     bytes_in: int = 0
+    waited_bytes: int = 0  # `bytes_in` at the last reply that ended a wait (session/abandonment.py)
     bytes_out: int = 0
     received_us: int = 0  # when input last arrived
     fresh_input_us: int = 0  # when input last arrived while C had no input and no command in flight

@@ -4,7 +4,8 @@ A client that times out closes its connection and may write newer values on anot
 would overwrite. But a forwarder sees only the end of the input, and that also follows the commands of a
 client that still expects its replies, as in `echo PING | nc host port`. So the commands count as abandoned if
 the input has ended and the client has had to wait: for a primary, after a lost connection, or for
-`WAIT_US_MAX` without any reply. cluster/native/c/forward.c keeps the same rule.
+`WAIT_US_MAX` without any reply. The end of the input may be read just after the reply that ends a wait, so the
+wait counts until the client sends more. cluster/native/c/forward.c keeps the same rule.
 
 A former primary cannot know how long the commands of another forwarder have waited. That forwarder ends a
 connection only when it wants no more replies, so its commands are abandoned without any wait.
@@ -47,6 +48,9 @@ class Abandonment:
     def _is_wait_long(self) -> bool:
         if self._progress_us is None or self._output.is_backpressured:
             return False  # a client that does not read its replies causes its own wait
+        record = self._client.connection_record
+        if 0 < record.waited_bytes == record.bytes_in:
+            return True
         return self._host.now_us() - self._progress_us >= WAIT_US_MAX
 
     def on_login_checked(self) -> None:
@@ -77,6 +81,9 @@ class Abandonment:
     def on_progress(self) -> None:
         """End the client's current wait, unless its commands are already abandoned."""
         self._was_abandoned = self.is_abandoned
+        if self._has_waited or self._is_wait_long:
+            record = self._client.connection_record
+            record.waited_bytes = record.bytes_in
         self._restart_wait()
 
     def _restart_wait(self) -> None:

@@ -27,7 +27,10 @@ bool forward_is_in_flight(const Client *client) {
 
 static bool is_long_ago(int64_t progress_us) { return progress_us == 0 || now_us() - progress_us >= WAIT_US_MAX; }
 
-bool forward_has_waited(const Client *client) { return forward_is_in_flight(client) && is_long_ago(client->progress_us); }
+bool forward_has_waited(const Client *client) {
+    bool follows_slow_reply = client->record.waited_bytes == client->record.bytes_in;
+    return forward_is_in_flight(client) && (follows_slow_reply || is_long_ago(client->progress_us));
+}
 
 /* Return whether the upstream has unsent commands that have had to wait, there or before, and whose client has gone. */
 static bool has_abandoned_output(const Upstream *upstream) {
@@ -42,6 +45,8 @@ static void record_progress(const Front *front, Upstream *upstream) {
     Client *client = upstream->client;
     int64_t progress_us = upstream->has_ended || forward_is_paused(front) ? 0 : turn_us();
     upstream->progress_us = has_abandoned_output(upstream) ? 0 : progress_us;
+    if (forward_is_in_flight(client) && turn_us() - client->progress_us >= WAIT_US_MAX && !client->backpressured)
+        client->record.waited_bytes = client->record.bytes_in;
     if (client->ended && forward_has_waited(client))
         buffer_clear(&client->input);
     if (upstream->kind != UPSTREAM_SHARD || progress_us == 0) /* a shard's replies may have to wait for another's */

@@ -34,6 +34,7 @@ typedef struct {
     int64_t received_us;    /* when data last arrived */
     int64_t fresh_input_us; /* when data last arrived while C had no input and no command in flight */
     bool has_run_write;     /* a write has been answered since `fresh_input_us`, and may have run */
+    uint64_t waited_bytes;  /* `bytes_in` at the last reply for which the client has had to wait */
 } ClientRecord;
 
 /* The effect of a command on its connection. Python owns the memory of the slices. */
