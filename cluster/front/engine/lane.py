@@ -554,10 +554,9 @@ class ClientLane:
         _deliver(refused)
 
     def abandon(self) -> None:
-        """Close the lane once the scripts that it has sent have their offsets, so that their writes are still
-        checked. It sends no further command."""
-        receivers = [*self._pending, *(receiver for receiver, _, _ in self._replies)]
-        if not (self._roles_pending and any(isinstance(one, ScriptReply) for one in receivers)):
+        """Close the lane once the commands that it has sent are answered, so that later commands still wait
+        for them, and the writes of scripts are checked. It sends no further command, and must not block."""
+        if not self._roles_pending:
             self.close()
             return
         self._is_abandoned, self._on_lost = True, self.close

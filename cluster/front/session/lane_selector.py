@@ -479,7 +479,7 @@ class LaneSelector:
         self._lacks_settings = False
         if self.dedicated is not None:
             self._watch.on_lane_closed()
-            if self._client.closed and self.awaits_primary:
+            if self._client.closed and self.awaits_primary and self._replies.blocked_in is None:
                 engine_of(self._host).lanes.abandon(self.dedicated)
             else:
                 self.dedicated.close()

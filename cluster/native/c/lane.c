@@ -197,7 +197,12 @@ void lane_close(Front *front, Lane *lane, const LostReplies *lost) {
     front->closed = lane;
 }
 
-static bool has_pending_script(const Lane *lane) {
+/* Return whether the lane has a script to check, or a write that the engine may not have read. If the lane were closed,
+   later commands would no longer wait for that write. */
+static bool must_outlast_client(const Lane *lane) {
+    for (uint64_t number = lane->replies.answered; number < lane->replies.sent; number++)
+        if (reply_at(lane, number)->writes && !lane->owner->blocking.waits)
+            return true;
     for (uint64_t number = lane->replies.left; number < lane->replies.queued; number++)
         if (reply_at(lane, number)->runs_script)
             return true;
@@ -205,7 +210,7 @@ static bool has_pending_script(const Lane *lane) {
 }
 
 void lane_abandon(Front *front, Lane *lane, const LostReplies *lost) {
-    if (!has_pending_script(lane)) {
+    if (!must_outlast_client(lane)) {
         lane_close(front, lane, lost);
         return;
     }
