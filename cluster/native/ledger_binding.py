@@ -25,6 +25,14 @@ class LedgerBinding(Guarded):
     def unlogged_bytes(self) -> int:
         return size_of(self._ledger.records)
 
+    @property
+    def has_running(self) -> bool:
+        return bool(self._ledger.running)
+
+    @locked
+    def hold_all(self, is_holding: bool) -> None:
+        lib.ledger_hold_all(self._ledger, is_holding)
+
     @locked
     def reset(self, offset: Offset) -> None:
         lib.ledger_reset(self._ledger, offset)
@@ -85,23 +93,23 @@ class LedgerBinding(Guarded):
 
     @locked
     def take_records(self, end: Offset) -> bytes:
-        encoded, size = self._encode(end)
-        lib.buffer_take(ffi.addressof(self._ledger.records), size)
+        encoded = self._encode(end)
+        lib.ledger_remove_final(self._ledger, end)
         return encoded
 
     @locked
     def peek_records(self) -> bytes:
-        return self._encode(_LAST_OFFSET, with_lost=True)[0]
+        return self._encode(_LAST_OFFSET, with_lost=True)
 
-    def _encode(self, end: Offset, *, with_lost: bool = False) -> tuple[bytes, int]:
-        """Return the records for an entry that ends at `end`, and the size that they have in the ledger."""
+    def _encode(self, end: Offset, *, with_lost: bool = False) -> bytes:
+        """Return the records for an entry that ends at `end`."""
         out = ffi.new("Buffer *")
-        size = lib.ledger_encode(self._ledger, end, out)
+        lib.ledger_encode(self._ledger, end, out)
         if with_lost:
             lib.ledger_encode_lost(self._ledger, out)
         encoded = take(out[0])
         lib.buffer_free(out)
-        return encoded, size
+        return encoded
 
     @locked
     def has_unfinished_in_c(self, key: bytes) -> bool:

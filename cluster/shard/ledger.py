@@ -12,9 +12,10 @@ effects of the command. So an entry may end only at a *cut*: an offset that no n
    before a boundary that another lane has reported. So a *probe* confirms the boundary: one round trip to the
    engine, after which all lanes are read. It is valid if no numbered command has started or woken meanwhile.
 4. An entry may also end before a cut, for a snapshot or because of its size. The commands that may span its
-   end are then recorded as in doubt.
-5. So is a command whose lane is lost, but only once a later probe is answered. Until then it counts as
-   blocked. If the engine has died, its effects therefore never reach the log, and it can be sent again.
+   end are then recorded as in doubt, and get their replies recorded with a later entry. To avoid that, all
+   numbered commands are held while a snapshot starts.
+5. A command whose lane is lost is recorded as in doubt once a later probe is answered. Until then it counts
+   as blocked. If the engine has died, its effects therefore never reach the log, and it can be sent again.
 
 A record is the connection's key, the command's number, and the reply's size or a `Marker`, followed by the
 reply. cluster/native/c/ledger.c is the C counterpart.
@@ -24,6 +25,7 @@ import struct
 from collections import deque
 from collections.abc import Iterator
 from enum import IntEnum
+from itertools import takewhile
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import Executed
@@ -84,6 +86,9 @@ class Ledger(Protocol):
     def cut(self) -> Offset: ...
     @property
     def unlogged_bytes(self) -> int: ...
+    @property
+    def has_running(self) -> bool: ...
+    def hold_all(self, is_holding: bool, /) -> None: ...
     def reset(self, offset: Offset, /) -> None: ...
     def on_boundary(self, offset: Offset, /) -> Offset: ...
     def maybe_start(self, running: int, blocked: int, held_until: int, /) -> int: ...
@@ -114,13 +119,22 @@ class PythonLedger:
         self.cut = Offset(0)  # the newest offset at which an entry may end
         self.unlogged_bytes = 0
         self._boundary = Offset(0)
-        self._cuts = 0  # how often `cut` has advanced
+        self._cuts = 0  # how often `cut` has advanced, or held lanes were released
         self._running = self._blocked = 0
-        self._is_probing = False
+        self._is_probing = self._holds_all = False
         self._probed = Offset(0)  # the boundary that the probe confirms; 0 if it has become invalid
         self._records: deque[_Record] = deque()
         self._lost: list[CommandId] = []  # in doubt, if the engine is still alive
         self._lost_before_probe = 0  # how many of them
+
+    @property
+    def has_running(self) -> bool:
+        return self._running > 0
+
+    def hold_all(self, is_holding: bool) -> None:
+        """Begin or stop holding the next numbered commands of all lanes."""
+        self._cuts += self._holds_all and not is_holding
+        self._holds_all = is_holding
 
     def reset(self, offset: Offset) -> None:
         """Drop all records and continue at `offset`, such as where a promoted engine's stream begins."""
@@ -146,6 +160,8 @@ class PythonLedger:
     def maybe_start(self, running: int, blocked: int, held_until: int) -> int:
         """Count a lane's next numbered commands as started and return 0, if the lane may send them now.
         Otherwise return the value of `held_until` for the next attempt. It is 0 for the first."""
+        if self._holds_all:
+            return self._cuts + 1
         if self._boundary > self.cut and not 0 < held_until <= self._cuts:
             return self._cuts + 1
         self.start(running, blocked)
@@ -207,13 +223,15 @@ class PythonLedger:
         """Ask for a wakeup at the next cut, if a boundary waits for one. Only C makes cuts unnoticed."""
 
     def take_records(self, end: Offset) -> bytes:
-        """Remove and return the records that must precede an entry that ends at the offset `end`."""
+        """Return the records that must precede an entry that ends at the offset `end`, and remove those that
+        are final. From the first command that may span `end`, all stay, so that they keep their order."""
         records, taken = self._records, []
-        while records and (records[0].begin < end or records[0].end <= end):
-            record = records.popleft()
-            self.unlogged_bytes -= len(record.encoded)
-            is_whole = record.end <= end
-            taken.append(record.encoded if is_whole else encode_record(record.command, Marker.IN_DOUBT))
+        while records and records[0].end <= end:
+            taken.append(records.popleft().encoded)
+            self.unlogged_bytes -= len(taken[-1])
+        for record in takewhile(lambda one: one.begin < end or one.end <= end, records):
+            is_marker = len(record.encoded) == _HEAD.size
+            taken.append(record.encoded if is_marker else encode_record(record.command, Marker.IN_DOUBT))
         return b"".join(taken)
 
     def peek_records(self) -> bytes:

@@ -6,8 +6,8 @@ shard. Once it is committed, the primary forwards it to the other shards' primar
 engines.
 
 A primary spells the command for such a copy as `COPY`. The engine keeps the spelling, so every member can see
-in the log which messages the shard had to forward. If a client or a script uses that spelling, the node changes
-it to upper case.
+in the log which messages the shard had to forward. If a client or a script uses that spelling, the node
+changes it to upper case.
 """
 
 import re

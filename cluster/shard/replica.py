@@ -700,11 +700,18 @@ class ShardReplica:
         if self._feed_limit is not None:
             self._feed_limit = None
             self._host.call_later(0, self.on_feed_drained)  # the caller may be in a change of state
+        self._release_numbered()
         paused, self._paused_boundaries = self._paused_boundaries, None
         for boundary in paused or ():
             self._allow_entry_end(boundary)
         if paused:
             self.on_boundary(paused[-1], is_awaited=True)
+
+    def _release_numbered(self) -> None:
+        """Let the lanes send the numbered commands that were held for a fork."""
+        self.ledger.hold_all(False)
+        if self.serving is Serving.PRIMARY:
+            self._on_cut_wanted()
 
     # -- the engine's offset ---------------------------------------------------------------------------
 
@@ -833,6 +840,7 @@ class ShardReplica:
         wanted = self._wanted_end
         if wanted is not None and cut >= wanted:
             self._wanted_end = None
+            self._release_numbered()
             for end in [*(earlier for earlier in self._paused_boundaries or () if earlier < wanted), wanted]:
                 self._allow_entry_end(end)
         if self._paused_boundaries is None:

@@ -189,7 +189,7 @@ def test_rewritten_commands_reply_and_write_like_the_engine(
             assert visible(front.engine, ours) == visible(front.engine, stock), command
 
 
-def test_copy_to_another_database_works_alone_and_asks_a_script_to_retry(pair: ReplicaPair) -> None:
+def test_copy_to_another_database_works_alone_and_fails_in_a_script(pair: ReplicaPair) -> None:
     front = Front(pair.primary)
     with pair.replica_lagging():
         fill(pair.primary, "")

@@ -103,13 +103,15 @@ def test_lasting_outage_excuses_an_early_disconnect_only_of_a_blocked_client(com
     assert kinds(stage) == [UNSETTLED] * (not is_excused)
 
 
-@pytest.mark.parametrize("difference", [None, "other offset", "other command", "no failover"])
+@pytest.mark.parametrize("difference", [None, "other offset", "other command", "no failover", "quick fork"])
 def test_snapshot_excuses_only_a_command_in_doubt_at_its_offset_after_a_failover(difference):
     stage = booted(plain_stage())
     check, primary, effects = stage.sim.settlement, stage.primary(), pack([b"INCR", b"k"])
     follower, term = stage.others(primary)[0], stage.raft(primary).term - (difference != "no failover")
     observed_link(stage, follower, b"bound %d 1" % term).on_closed()
-    check.records.on_forked(SHARD, term, len(effects) + (difference == "other offset"))
+    check.records.on_forked(
+        SHARD, term, len(effects) + (difference == "other offset"), is_slow=difference != "quick fork"
+    )
     record = encode_record(CommandId(KEY, 2 if difference == "other command" else 1), Marker.IN_DOUBT)
     for index, kind, payload in (
         (2, EntryKind.RECORD, Envelope(TAG, record).encode()),

@@ -181,6 +181,28 @@ def test_record_whose_effects_were_lost_does_not_count() -> None:
     assert stage.play(script) == []
 
 
+@paths
+def test_recent_record_outlasts_two_snapshots(is_native) -> None:
+    stage = plain_stage(snapshot_bytes=1 << 20, native=is_native)
+
+    def script() -> None:
+        client, follower, primary, _ = connect_through_follower(stage)
+        drop_replies(primary)
+        write, direct, taken = stage.incr(follower, client), stage.client(), []
+        snapshots = stage.node(primary).inner.snapshots
+        for count in (1, 2):
+            stage.go(20 * MS)
+            stage.acked(stage.incr(primary, direct))
+            primary.process.guarded(lambda: snapshots.take(lambda *_: taken.append(1), needs_digest=False))
+            assert stage.until(lambda count=count: len(taken) == count, "the snapshot")
+        stage.go(200 * MS)
+        assert len(snapshots.kept) == 2
+        links_to(primary.process)[0].reset(0)
+        assert stage.done(write).result is Result.OK
+
+    assert stage.play(script) == []
+
+
 def test_write_whose_record_was_compacted_stays_in_doubt() -> None:
     stage = plain_stage(snapshot_bytes=100, segment_bytes=4 << 10)
 

@@ -8,6 +8,7 @@ are in its record (front/engine/connection_record.py).
 |---|---|
 | `Output` | the socket's sending side, backpressure and unread bytes |
 | `CommandQueue` | the parser, and the commands that wait to be dispatched |
+| `PipelineWrites` | whether a write of the current pipeline has run |
 | `ReplyQueue` | the commands in flight, deferred push messages, CLIENT REPLY |
 | `Timeouts` | the timeouts for incomplete commands, logins and closing |
 | `OutageWait` | how long the client's pipeline has waited for each shard |

@@ -4,8 +4,8 @@ A client that times out closes its connection and may write newer values on anot
 would overwrite. But a forwarder sees only the end of the input, and that also follows the commands of a
 client that still expects its replies, as in `echo PING | nc host port`. So the commands count as abandoned if
 the input has ended and the client has had to wait: for a primary, after a lost connection, or for
-`WAIT_US_MAX` without any reply. The end of the input may be read just after the reply that ends a wait, so the
-wait counts until the client sends more. cluster/native/c/forward.c keeps the same rule.
+`WAIT_US_MAX` without any reply. The end of the input may be read just after the reply that ends a wait, so
+the wait counts until the client sends more. cluster/native/c/forward.c keeps the same rule.
 
 A former primary cannot know how long the commands of another forwarder have waited. That forwarder ends a
 connection only when it wants no more replies, so its commands are abandoned without any wait.

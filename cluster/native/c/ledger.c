@@ -37,8 +37,14 @@ void ledger_on_boundary(Ledger *ledger, uint64_t offset) {
 
 bool ledger_may_start(const Ledger *ledger, uint64_t *held_until) {
     bool may_start = ledger->boundary == ledger->cut || (*held_until > 0 && ledger->cuts >= *held_until);
+    may_start = may_start && !ledger->holds_all;
     *held_until = may_start ? 0 : ledger->cuts + 1;
     return may_start;
+}
+
+void ledger_hold_all(Ledger *ledger, bool is_holding) {
+    ledger->cuts += ledger->holds_all && !is_holding;
+    ledger->holds_all = is_holding;
 }
 
 void ledger_start(Ledger *ledger, uint32_t running, uint32_t blocked) {
@@ -103,7 +109,8 @@ void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice res
         "-EXECUTED The command ran, but its reply was too large to keep. Do not repeat it\r\n";
     size_t size = head.size + rest.size;
     const char *ending = "";
-    bool fits = size <= RECORDED_REPLY_BYTES_MAX && buffer_size(&ledger->records) + size <= UNLOGGED_BYTES_MAX;
+    bool fits =
+        size <= RECORDED_REPLY_BYTES_MAX && buffer_size(&ledger->records) + size <= UNLOGGED_BYTES_MAX;
     if (!fits && size > SHORT_REPLY_BYTES) {
         bool is_error = (head.size > 0 ? head : rest).data[0] == '-';
         size = is_error ? SHORT_REPLY_BYTES - 2 : 0;
@@ -129,18 +136,29 @@ static void encode_record(const Record *record, const char *reply, Buffer *out) 
 
 size_t ledger_encode(const Ledger *ledger, uint64_t end, Buffer *out) {
     size_t at = 0;
+    bool is_final = true;
     for (Record record; at < buffer_size(&ledger->records);) {
-        const char *start = buffer_start(&ledger->records) + at;
+        const char *start = ledger->records.data + ledger->records.begin + at;
         memcpy(&record, start, sizeof record);
         if (record.begin >= end && record.end > end)
             break;
         at += sizeof record + (record.size > 0 ? (size_t)record.size : 0);
-        if (record.end > end) /* the entry may or may not have the command's effects */
+        is_final = is_final && record.end <= end;
+        if (!is_final && record.size > 0) /* the entry may or may not have the command's effects */
             record.size = RECORD_IN_DOUBT;
         if (out != NULL)
             encode_record(&record, start + sizeof record, out);
     }
     return at;
+}
+
+void ledger_remove_final(Ledger *ledger, uint64_t end) {
+    for (Record record; buffer_size(&ledger->records) > 0;) {
+        memcpy(&record, buffer_start(&ledger->records), sizeof record);
+        if (record.end > end)
+            return;
+        buffer_take(&ledger->records, sizeof record + (record.size > 0 ? (size_t)record.size : 0));
+    }
 }
 
 void ledger_encode_lost(const Ledger *ledger, Buffer *out) {
@@ -158,7 +176,8 @@ void ledger_take_entry(Ledger *ledger, uint64_t end, Buffer *out) {
         return;
     append_text(out, HEAD);
     size_t body_at = buffer_size(out);
-    buffer_take(&ledger->records, ledger_encode(ledger, end, out));
+    ledger_encode(ledger, end, out);
+    ledger_remove_final(ledger, end);
     for (size_t size = buffer_size(out) - body_at, place = 1; place <= 4; place++, size >>= 8)
         buffer_start(out)[body_at - place] = (char)size;
 }

@@ -25,9 +25,9 @@ typedef struct {
 typedef struct {
     uint64_t boundary; /* the newest offset at which a command ends */
     uint64_t cut;      /* the newest offset at which an entry may end */
-    uint64_t cuts;     /* how often `cut` has advanced */
+    uint64_t cuts;     /* how often `cut` has advanced, or held lanes were released */
     uint32_t running, blocked;
-    bool is_probing;
+    bool is_probing, holds_all;
     uint64_t probed;    /* the boundary that the current probe confirms; 0 if the probe has become invalid */
     uint64_t notice_at; /* Python is woken when `cuts` reaches this; 0 if it does not wait */
     Buffer records;     /* those that are not in the log yet */
@@ -40,6 +40,7 @@ void ledger_on_boundary(Ledger *ledger, uint64_t offset);
 /* Return whether a lane may send numbered commands now. `held_until` is the lane's own state, and starts as
  * 0. */
 bool ledger_may_start(const Ledger *ledger, uint64_t *held_until);
+void ledger_hold_all(Ledger *ledger, bool is_holding);
 void ledger_start(Ledger *ledger, uint32_t running, uint32_t blocked);
 void ledger_wake(Ledger *ledger); /* counts a blocked command as running */
 /* Record a reply, which consists of `head` and `rest`. The command has ended at or before the offset `end`.
@@ -58,6 +59,7 @@ bool ledger_needs_python(const Ledger *ledger);
    Returns the size that they have in `records`, which is not less than that of their encoding. */
 size_t ledger_encode(const Ledger *ledger, uint64_t end, Buffer *out);
 void ledger_encode_lost(const Ledger *ledger, Buffer *out); /* appends their markers */
-/* Remove the records that `ledger_encode` selects, and append the payload of their RECORD entry to `out`.
- * Does nothing if there are none. */
+void ledger_remove_final(Ledger *ledger, uint64_t end); /* removes the records that no later entry needs */
+/* Select records like `ledger_encode`, remove the final ones, and append the payload of their RECORD entry to
+ * `out`. Does nothing if there are none. */
 void ledger_take_entry(Ledger *ledger, uint64_t end, Buffer *out);

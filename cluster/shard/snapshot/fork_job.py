@@ -73,8 +73,8 @@ class ForkJob(SnapshotJob):
             self._replica.pause_feed()
             self._fork_when_applied(self._target.point.offset)
         else:
-            self._replica.pause_entries()
-            self._fork()
+            self._replica.ledger.hold_all(True)
+            self._fork_when_recorded()
 
     def _stop_engine(self) -> None:
         self._forks.cancel_dump()
@@ -100,6 +100,17 @@ class ForkJob(SnapshotJob):
         else:
             self._replica.poll_offset()
             self._call_later(OFFSET_POLL_US, partial(self._fork_when_applied, offset))
+
+    def _fork_when_recorded(self) -> None:
+        """Fork a primary's engine once no numbered command is running. Such a command could span the fork,
+        and would then be in doubt after a failover (shard/ledger.py)."""
+        if self.over:
+            return
+        if self._replica.ledger.has_running:
+            self._call_later(OFFSET_POLL_US, self._fork_when_recorded)
+        else:
+            self._replica.pause_entries()
+            self._fork()
 
     def _fork(self) -> None:
         if not self.over:  # taking the log back from the C extension may reveal a newer leader

@@ -43,9 +43,10 @@ class CompletionRecords:
     def __init__(self, marks: Counter[str]) -> None:
         """Start with an empty log. The checked effects are counted in `marks`."""
         self.on_value_committed = Subscribers[[str]]()  # with the token of each argument of an effect
-        # The commands that are recorded as in doubt for an entry that ends where its primary has forked
+        # The commands that are recorded as in doubt for an entry that ends where its primary has forked.
+        # Unless that fork was slow, only blocking pops count.
         self.in_doubt_at_fork: set[CommandId] = set()
-        self._forks: set[tuple[ShardId, int, int]] = set()  # with the term and the offset
+        self._forks: dict[tuple[ShardId, int, int], bool] = {}  # whether it was slow; by term and offset
         self._marks = marks
         self._commands: dict[CommandId, Sequence[Sequence[bytes]]] = {}
         self._lists: defaultdict[bytes, deque[bytes]] = defaultdict(deque)  # as committed; by key
@@ -65,9 +66,9 @@ class CompletionRecords:
         for token in tokens_in(block):
             Excuse.WRITE_WITHOUT_NUMBER.count(self._marks, self._senders.pop(token, None) is not None)
 
-    def on_forked(self, shard: ShardId, term: int, offset: int) -> None:
+    def on_forked(self, shard: ShardId, term: int, offset: int, *, is_slow: bool) -> None:
         """Record that the primary of `term` has started a snapshot at `offset` of its replication stream."""
-        self._forks.add((shard, term, offset))
+        self._forks[shard, term, offset] = is_slow
 
     def on_committed(self, shard: ShardId, entry: Entry) -> None:
         """Check the next committed entry of `shard`. Raises AssertionError if it lacks the effects of a
@@ -99,9 +100,12 @@ class CompletionRecords:
                     f"the {action} of {value.decode()} is not in entry {entry.index}, behind its record (21)"
                 )
             self._marks["settlement_effects_checked"] += len(term.expected)
-            if term.in_doubt and (shard, entry.term, decode_header(entry.payload)[2]) in self._forks:
-                self.in_doubt_at_fork.update(term.in_doubt)
+            if (is_slow := self._forks.get((shard, entry.term, decode_header(entry.payload)[2]))) is not None:
+                self.in_doubt_at_fork.update(one for one in term.in_doubt if is_slow or self._blocks(one))
             term.expected, term.in_doubt = [], []
+
+    def _blocks(self, command: CommandId) -> bool:
+        return [args[0] for args in self._commands.get(command, ())] == [b"BLPOP"]
 
     def _apply(self, commands: Sequence[Sequence[bytes]]) -> list[Effect]:
         """Apply replicated commands to the lists, and return their pushes and pops."""

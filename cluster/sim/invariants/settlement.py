@@ -172,7 +172,8 @@ class SettlementCheck:
         elif event == FORKED_EVENT:
             machine = self._machines[node]
             if isinstance(machine.node, AzimuthNode) and machine.node.serves:
-                self.records.on_forked(machine.shard, machine.node.raft.term, cast(int, fields["offset"]))
+                offset, is_slow = cast(int, fields["offset"]), bool(fields["is_slow"])
+                self.records.on_forked(machine.shard, machine.node.raft.term, offset, is_slow=is_slow)
 
     def may_be_large(self, key: str) -> bool:
         """Return whether the values that clients have sent for `key` exceed the size of a recorded reply."""

@@ -1,0 +1,142 @@
+"""A forwarder gives no reply, and closes no connection, after which a library repeats a write that has run."""
+
+import pytest
+
+from azimuth.cluster.front.protocol.resp import ParserLimits
+from azimuth.cluster.node.features import ALL_FEATURES, Feature
+from azimuth.cluster.router import merged_replies
+from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST
+from tests.router.forwarders import FOLLOWERS, ROUTERS, Forwarding, every_forwarder, every_router
+from tests.router.router_world import SECOND, RouterClient, WorldRouter
+from tests.support.node_world import text_code
+
+pytestmark = pytest.mark.nightly
+
+LARGE = b"x" * RECORDED_REPLY_BYTES_MAX
+every_plain_forwarder = pytest.mark.parametrize("kind", [*FOLLOWERS, *ROUTERS[:-1]])
+
+
+def commit_without_reply(setup: Forwarding, client: RouterClient, *commands: tuple) -> None:
+    setup.delay_replies(100 * SECOND)
+    client.send_all(*commands)
+    setup.world.run(50_000)
+
+
+def outcomes(client: RouterClient, count: int) -> list:
+    """Wait for `count` replies or a disconnect, and return the replies with only the codes of errors."""
+    client.world.run_until(lambda: len(client.replies) >= count or client.closed, 20 * SECOND)
+    return [text_code(reply) or reply for reply in client.replies]
+
+
+def lose_quorum(setup: Forwarding) -> None:
+    setup.world.crash(setup.world.primary().id)
+    setup.world.crash(setup.successor.id)
+
+
+@every_forwarder
+def test_write_with_a_lost_large_reply_is_reported_as_executed(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    key, client = setup.key, setup.client()
+    setup.client().pipeline(("RPUSH", key, LARGE, "next"), ("SET", key + "large", LARGE))
+    commit_without_reply(setup, client, ("LPOP", key), ("INCR", key + "n"), ("GET", key + "large"))
+    setup.crash_primary()
+    assert outcomes(client, 3) == ["EXECUTED", 1, LARGE]
+    assert client.call("LRANGE", key, 0, -1) == [b"next"]
+
+
+@pytest.mark.parametrize(
+    ("other", "code"), [(b"+OK\r\n", b"-EXECUTED"), (b"-CLUSTERDOWN x\r\n", b"-INDOUBT")]
+)
+def test_split_write_is_executed_only_if_all_its_parts_have_run(other, code):
+    for replies in [other, REPLY_LOST], [REPLY_LOST, other]:
+        assert merged_replies.merge(replies, merged_replies.first, "partly").startswith(code)
+
+
+@every_forwarder
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_flush_takes_effect_once(kind, is_committed, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, key, client = setup.world, setup.key, setup.client()
+    direct = world.client(world.primary())
+    direct.call("SET", key + "old", 1)
+    if is_committed:
+        commit_without_reply(setup, client, ("FLUSHALL",))
+        direct.call("SET", key, 1)
+        setup.crash_primary()
+    else:
+        world.pause(world.primary().id)
+        client.send("FLUSHALL")
+    assert outcomes(client, 1) == [b"OK"]
+    assert client.call("MGET", key + "old", key) == [None, b"1" if is_committed else None]
+
+
+@every_plain_forwarder
+def test_flush_has_no_number_at_an_older_primary(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, old = setup.world, setup.successor
+    world.crash(old.id)
+    old.features = ALL_FEATURES - {Feature.DATABASE_WRITES}
+    world.start(old.id)
+    world.run(SECOND)
+    setup.fail_over()
+    client, flush = setup.client(), ("FLUSHDB",)
+    assert client.pipeline(flush, ("MULTI",), flush, ("EXEC",)) == [b"OK", b"OK", b"QUEUED", [b"OK"]]
+    assert not old.node.replica.stream.record_bytes_after(0) and not old.node.ledger.unlogged_bytes
+
+
+@every_plain_forwarder
+@pytest.mark.parametrize("is_pipelined", [False, True])
+def test_outage_gives_refused_only_behind_a_write_of_the_same_pipeline(kind, is_pipelined, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    client, write = setup.client(), b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"
+    first = len(write) + 5 * is_pipelined
+    client.connection.receive((write * 3)[:first])
+    assert outcomes(client, 1) == [1]
+    lose_quorum(setup)
+    setup.world.run(50_000)
+    client.connection.receive((write * 3)[first:])
+    assert outcomes(client, 3) == [1, *["REFUSED" if is_pipelined else "LOADING"] * 2]
+    if is_pipelined:
+        assert text_code(client.call("INCR", "n")) == "LOADING"
+
+
+@every_plain_forwarder
+def test_primarys_own_loading_becomes_refused_behind_a_write(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    client, write = setup.client(), b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"
+    client.connection.receive(write + write[:5])
+    assert outcomes(client, 1) == [1]
+    clients = setup.world.primary().node.clients
+    monkeypatch.setattr(clients, "_holds_back", lambda write: True)
+    clients.publish_state()
+    client.connection.receive(write[5:])
+    assert outcomes(client, 2) == [1, "REFUSED"]
+
+
+@every_router
+@pytest.mark.parametrize("command", ["INCR {}", "BLPOP {} 0", "SCRIPT FLUSH"])
+def test_router_can_answer_indoubt_to_all_clients(kind, command, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    setup.acceptor = WorldRouter(setup.world, answers_indoubt=True, primary_wait_us=SECOND)
+    client = setup.client()
+    commit_without_reply(setup, client, tuple(command.format(setup.key).split()))
+    lose_quorum(setup)
+    setup.world.run(50_000)
+    is_waiting = not client.replies
+    client.send("INCR", setup.key)
+    outage = "CLUSTERDOWN" if not setup.world.plain else "REFUSED" if is_waiting else "LOADING"
+    assert outcomes(client, 2) == ["INDOUBT", outage]
+    assert not (is_waiting and client.closed)
+
+
+@every_forwarder
+@pytest.mark.parametrize("limit", ["command_bytes_max", "command_args_max"])
+def test_exec_fails_after_a_watch_that_is_too_large(kind, limit, monkeypatch):
+    monkeypatch.setattr("tests.support.node_world.World.command_bytes_max", 1_000)
+    setup = Forwarding(kind, monkeypatch)
+    key, client = setup.key, setup.client()
+    client.session.input._parser.limit(ParserLimits(**{limit: 100}))
+    transaction = ("MULTI",), ("INCR", key), ("EXEC",)
+    assert "exceeds" in str(client.call("WATCH", *[key] * 200))
+    assert client.pipeline(("WATCH", key), *transaction)[-1] is None
+    assert client.pipeline(*transaction)[-1] == [1]
