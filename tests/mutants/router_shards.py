@@ -39,7 +39,7 @@ MUTANTS = (
     Mutant(
         why="MSET succeeds if its first part does",
         file=MERGING,
-        old='for reply in replies if reply[:1] == b"-"]',
+        old='for reply in replies if reply[:1] == b"-" and reply != REPLY_LOST]',
         new='for reply in replies[:1] if reply[:1] == b"-"]',
         test=PARTLY_REFUSED,
     ),

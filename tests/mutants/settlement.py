@@ -45,8 +45,8 @@ MUTANTS = (
     Mutant(
         why="a divided entry keeps the replies",
         file=LEDGER,
-        old="is_whole = record.end <= end",
-        new="is_whole = True",
+        old="is_marker = len(record.encoded) == _HEAD.size",
+        new="is_marker = True",
         test=DIVIDED_TEST,
     ),
     Mutant(

@@ -16,8 +16,8 @@ MUTANTS = (
     Mutant(
         why="a forwarded write whose reply is too large gets no record",
         file="cluster/native/c/ledger.c",
-        old="        ledger_add_marker(ledger, id, RECORD_IN_DOUBT);\n",
-        new="",
+        old="rest.size = size - head.size;",
+        new="return;",
         test=LARGE_REPLY_TEST,
     ),
     Mutant(

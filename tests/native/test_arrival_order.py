@@ -3,6 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.sim.model.lane import ModelLane
 from tests.native.arrival_cases import CASES, MESSAGE, WATCH_CASE, Step, check_over_sockets, read_input
 from tests.native.native_world import NativePlainWorld, NativeWorld, pipeline, replies
 from tests.node.plain_world import PlainWorld
@@ -47,6 +48,35 @@ def test_later_command_does_not_overtake_a_delayed_one(make_world):
             assert [client.replies for client in clients] == [step.replies for step in steps], name
             for client in clients:
                 client.hang_up()
+
+
+@pytest.mark.parametrize("make_world", WORLDS)
+def test_write_waits_for_one_in_the_engine_connection_of_a_client_that_has_gone(make_world, monkeypatch):
+    world = make_world()
+    leaving, staying = connect(world, 2)
+    assert leaving.call("WATCH", "other") == b"OK"  # it gets its own engine connection
+    write, unread = ModelLane.write, []
+
+    def write_slowly(lane, data):
+        if b"old" in data:
+            lane.close = lambda: None  # the engine still reads what was sent before a close
+            unread.append(lambda: write(lane, data))
+        else:
+            write(lane, data)
+
+    monkeypatch.setattr(ModelLane, "write", write_slowly)
+    monkeypatch.setattr(world.primary().engine, "ping", unread.append)
+    pipeline(leaving, "MULTI", "SET k " + "old" * 6_000, "EXEC")
+    world.run_until(lambda: bool(unread))
+    leaving.hang_up()
+    world.run(1_000)
+    staying.send("SET", "k", "new")
+    world.run(5_000)
+    monkeypatch.undo()
+    for read in unread:
+        read()
+    world.run(50_000)
+    assert staying.call("GET", "k") == b"new"
 
 
 @pytest.mark.parametrize("make_world", WORLDS)

@@ -108,7 +108,7 @@ def test_entry_ends_beside_a_blocked_pop_only_after_a_probe() -> None:
     assert both.reference.cut == 10
 
 
-def test_commands_that_may_span_the_end_of_an_entry_are_in_doubt_until_a_later_entry() -> None:
+def test_commands_that_may_span_the_end_of_an_entry_are_in_doubt() -> None:
     both = BothLedgers()
     finish_all(both, [b":1\r\n", b":2\r\n"])
     assert outcomes_before(both, 15) == [b":1\r\n", Marker.IN_DOUBT]

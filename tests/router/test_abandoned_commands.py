@@ -438,3 +438,17 @@ def test_reply_after_a_pause_releases_the_next_write_only_if_its_client_is_still
         end_input(client)
     world.run(SECOND // 2)
     assert setup.client().call("GET", key) == (None if has_gone else b"1")
+
+
+@every_forwarder
+@pytest.mark.parametrize("sends_more", [False, True])
+def test_slow_reply_just_before_the_end_of_input_releases_no_write(kind, sends_more, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, key, client, other = setup.world, setup.key, setup.client(), setup.client()
+    client.send_all(("BLPOP", key + "none", "0.3"), ("GET", key), ("INCR", key))
+    world.run_until(lambda: bool(client.replies))
+    if sends_more:
+        client.send("GET", key)
+    end_input(client)
+    world.run(SECOND // 10)
+    assert other.call("GET", key) == (b"1" if sends_more else None)

@@ -1,4 +1,4 @@
-"""A forwarder gives no reply, and closes no connection, after which a library repeats a write that has run."""
+"""A forwarder never makes a client library repeat a write that has run."""
 
 import pytest
 
@@ -6,6 +6,7 @@ from azimuth.cluster.front.protocol.resp import ParserLimits
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST
+from azimuth.cluster.shard.publications import COPY, publications_in
 from tests.router.forwarders import FOLLOWERS, ROUTERS, Forwarding, every_forwarder, every_router
 from tests.router.router_world import SECOND, RouterClient, WorldRouter
 from tests.support.node_world import text_code
@@ -140,3 +141,12 @@ def test_exec_fails_after_a_watch_that_is_too_large(kind, limit, monkeypatch):
     assert "exceeds" in str(client.call("WATCH", *[key] * 200))
     assert client.pipeline(("WATCH", key), *transaction)[-1] is None
     assert client.pipeline(*transaction)[-1] == [1]
+
+
+@every_router
+def test_clients_message_is_never_logged_as_a_relayed_copy(kind, monkeypatch):
+    setup, publish = Forwarding(kind, monkeypatch), (COPY, "channel", "text")
+    assert setup.client().pipeline(publish, ("MULTI",), publish, ("EXEC",))[-1] == [0]
+    raft = setup.world.primary().node.raft
+    entries = raft.entries(raft.first_index, raft.last_index, 1 << 20)
+    assert [is_copy for one in entries for _, _, is_copy in publications_in(one.payload)] == [False, False]

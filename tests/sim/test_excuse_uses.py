@@ -83,10 +83,18 @@ def log_in_at_a_node_that_is_behind(seed):
     return SimpleNamespace(violations=stage.play(script), marks=stage.sim.trace.marks)
 
 
-def lose_primary_after_its_snapshot_starts(seed):
-    """Run a write, a fork and a forwarded write in one turn of the primary's engine, and kill the primary."""
+def lose_primary_after_its_snapshot_starts(seed, *, has_pop=True, **settings):
+    """Run a write, a fork and a push in one turn of the primary's engine, and kill the primary. The push
+    serves a forwarded pop if `has_pop`, and is otherwise forwarded itself."""
     stage = Stage(
-        "list", "transaction", seed=seed, plain=True, op_timeout_us=8 * SECOND, snapshot_bytes=1 << 20
+        "list",
+        "transaction",
+        "queue",
+        seed=seed,
+        plain=True,
+        op_timeout_us=8 * SECOND,
+        snapshot_bytes=1 << 20,
+        **settings,
     )
 
     def script():
@@ -97,20 +105,32 @@ def lose_primary_after_its_snapshot_starts(seed):
         local, key, value = stage.client(), stage.key("list"), stage.sim.unique()
         commands = ("WATCH", f"{key}.other"), ("RPUSH", key, value)  # the next transaction gets its own lane
         stage.acked(stage.begin("list", Request(SHARD, "RPUSH", key, value, commands), primary, local))
+        queue, job = stage.key("queue"), stage.sim.unique()
+        if has_pop:
+            write = stage._words("queue", "TAKE", None, ("BLPOP", queue, "1"), follower, client)
+            stage.go(20 * MS)
         primary.process.hang_engine(60 * MS)
         stage.transaction(primary, local)
         stage.go(10 * MS)
         snapshots = stage.node(primary).inner.snapshots
         primary.process.guarded(lambda: snapshots.take(lambda *_: None, needs_digest=False))
         stage.go(30 * MS)
-        push = stage.rpush(follower, client)
-        stage.until(
-            lambda: bool(stage.sim.settlement.records.in_doubt_at_fork), "the push is in doubt", SECOND
-        )
+        if has_pop:
+            stage._words("queue", "PUSH", job, ("RPUSH", queue, job), primary, None)
+        else:
+            write = stage.rpush(follower, client)
+        committed = stage.raft(primary).commit_index
+        stage.until(lambda: stage.raft(primary).commit_index > committed, "the fork's entry", SECOND)
         stage.kill(primary)
-        stage.done(push)
+        stage.done(write)
 
     return SimpleNamespace(violations=stage.play(script), marks=stage.sim.trace.marks)
+
+
+@pytest.mark.parametrize("is_native", [False, True])
+def test_write_beside_the_start_of_a_snapshot_needs_no_excuse(is_native):
+    run = lose_primary_after_its_snapshot_starts(0, has_pop=False, native=is_native)
+    assert not run.violations and not run.marks["settlement_in_doubt"]
 
 
 def test_lost_large_reply_needs_no_excuse():

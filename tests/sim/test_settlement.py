@@ -193,6 +193,7 @@ def test_recent_record_outlasts_two_snapshots(is_native) -> None:
         for count in (1, 2):
             stage.go(20 * MS)
             stage.acked(stage.incr(primary, direct))
+            primary.process.guarded(stage.node(primary).inner.refresh)
             primary.process.guarded(lambda: snapshots.take(lambda *_: taken.append(1), needs_digest=False))
             assert stage.until(lambda count=count: len(taken) == count, "the snapshot")
         stage.go(200 * MS)

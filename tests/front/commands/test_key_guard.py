@@ -283,3 +283,12 @@ def test_a_scan_by_a_script_misses_nothing_on_another_engine(
     marked = cursors.for_client(pair[0]("SSCAN", OURS, "0"), pair[0].mark)
     for words in (("EVAL", script), ("FCALL", "f")):
         assert pair[0](*words, "1", OURS, "0", "sscan") == marked, "the client may go on without the script"
+
+
+@pytest.mark.parametrize("name", ["'PUBLIsH'", "ARGV[1]"])
+def test_script_cannot_spell_publish_like_a_relayed_message(ours: Server, name: str) -> None:
+    with ours.engine.connect() as monitor:
+        monitor.call(b"MONITOR")
+        assert ours("EVAL", f"return redis.call({name}, 'c', 'm')", "0", "PUBLIsH") == b":0\r\n"
+        monitor.send(b"QUIT\r\n")
+        assert b'lua] "PUBLISH" "c" "m"' in monitor.receive_all()
