@@ -213,7 +213,7 @@ def reply_errors() -> dict[str, Outcome]:
 def test_every_error_is_listed_with_its_outcome() -> None:
     rows = table_rows(text_of("docs/reference/errors.md"), "Replies")
     documented = {re.findall(r"`(\w+)", row[0])[0]: row[1] for row in rows if "`" in row[0]}
-    words = {Outcome.DEFINITE: "definite", Outcome.INDEFINITE: "in doubt"}
+    words = {Outcome.DEFINITE: "definite", Outcome.INDEFINITE: "in doubt", Outcome.EXECUTED: "executed"}
     for code, outcome in reply_errors().items():
         assert documented.get(code) == words[outcome], code
 

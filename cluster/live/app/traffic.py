@@ -28,7 +28,9 @@ ERROR_CODE_BYTES_MAX: Final = 24
 UNMATCHED: Final = frozenset({b"subscribe", b"psubscribe", b"ssubscribe", b"monitor", b"psync", b"sync"})
 NOT_EXECUTED: Final = (b"-MOVED ", b"-ASK ")
 # These errors do not end a pause.
-UNAVAILABLE: Final = frozenset({"BUSY", "CLUSTERDOWN", "INDOUBT", "LOADING", "READONLY", "TRYAGAIN"})
+UNAVAILABLE: Final = frozenset(
+    {"BUSY", "CLUSTERDOWN", "INDOUBT", "LOADING", "READONLY", "REFUSED", "TRYAGAIN"}
+)
 QUEUED: Final = b"+QUEUED\r\n"
 NULLS: Final = (b"$-1\r\n", b"*-1\r\n", b"_\r\n", b"*0\r\n", b"~0\r\n")
 

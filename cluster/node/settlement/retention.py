@@ -1,7 +1,7 @@
 """Keeps recent completion records from being compacted, because a forwarder may still ask for them.
 
 Every member does that, since any may become the primary. The limits for the log's other readers apply
-(shard/snapshot/manager.py), so a full disk takes precedence.
+(shard/snapshot/manager.py), and a full disk takes precedence.
 """
 
 from collections import deque
@@ -42,7 +42,9 @@ class RecordRetention(Part):
 
     def positions(self) -> list[StreamPoint]:
         """Return the recent positions that a completion record follows, as far back as a search reads."""
-        stream = self._context.replica.stream
+        stream, snapshots = self._context.replica.stream, self._context.snapshots
+        if snapshots is not None and snapshots.needs_room:
+            return []
         return [
             point
             for _, point, payload_bytes in self._samples
