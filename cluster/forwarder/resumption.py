@@ -33,7 +33,8 @@ _IN_DOUBT: Final = (
     "The connection to the primary was lost, and {}, so this command may or may not have been executed"
 )
 _NOT_ACCEPTED: Final = InDoubt(_IN_DOUBT.format("the client is no longer accepted there"))
-_NO_PRIMARY: Final = "The shard has no serving primary"
+# It begins like a node's error (front/session/pipeline_writes.py), but a router must not take it for one.
+_NO_PRIMARY: Final = "The shard has no serving primary, so the command was not executed"
 
 
 class Primary(NamedTuple):

@@ -13,7 +13,7 @@ Rules:
 Releases before 0.4.0 send no list. Their features are derived in legacy.py.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
@@ -67,7 +67,7 @@ class PeerFeatures:
     """The features that one node can use with each other node."""
 
     def __init__(self, node_id: NodeId, own: frozenset[Feature]) -> None:
-        self.is_recorded: Callable[[NodeId, str], bool] = lambda node, feature: False  # member_features.py
+        self.recorded: frozenset[tuple[str, str]] = frozenset()  # node and feature; see member_features.py
         self._own = own
         self._usable = {node_id: own}
         self._is_newer: dict[NodeId, bool] = {}
@@ -94,7 +94,7 @@ class PeerFeatures:
         """Return whether `feature` is known to be usable with all of `nodes`, which may include this node.
         For a node without a handshake, the record of an earlier one counts."""
         return feature in self._own and all(
-            self.has(node, feature) if node in self._usable else self.is_recorded(node, feature)
+            self.has(node, feature) if node in self._usable else (node, feature) in self.recorded
             for node in nodes
         )
 

@@ -13,8 +13,7 @@ from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.setting_names import FEATURES_PREFIX
 from azimuth.cluster.node.settings import ClusterSettings
-from azimuth.cluster.shard.routing.members import shard_of
-from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.types import ShardId
 
 LOG_FEATURES: Final = (Feature.COMPLETIONS, Feature.OPERATIONS)
 
@@ -26,10 +25,16 @@ class MemberFeatures(Part):
         self._context = context
         self._settings = settings
         self._features = [feature for feature in LOG_FEATURES if feature in context.settings.features]
-        context.features.is_recorded = self._is_recorded
+        settings.observers.append(self._read_settings)
+        self._read_settings()
 
-    def _is_recorded(self, node: NodeId, feature: str) -> bool:
-        return node in self._settings.values.get(_setting(shard_of(node), feature), "").split()
+    def _read_settings(self) -> None:
+        self._context.features.recorded = frozenset(
+            (node, name.rpartition(".")[2])
+            for name, nodes in self._settings.values.items()
+            if name.startswith(FEATURES_PREFIX)
+            for node in nodes.split()
+        )
 
     def on_tick(self, now_us: int) -> None:
         context, settings = self._context, self._settings

@@ -97,6 +97,7 @@ def test_subscriber_that_is_disconnected_without_a_cause_is_reported(monkeypatch
 
 
 def test_compaction_before_the_position_of_a_subscriber_is_no_cause(monkeypatch):
+    monkeypatch.setattr("azimuth.cluster.node.settlement.retention.RecordRetention.positions", lambda _: [])
     refuse_resumptions(monkeypatch)
     fault = PlannedFault(900_000, "transfer", 0.6, 400_000, 0.5)
     workloads = (WorkloadConfig("broadcast", 3, 100.0, keys=1, depth=4),)
