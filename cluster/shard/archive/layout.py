@@ -179,7 +179,8 @@ class SegmentHeader:
             "start": asdict(self.start),
             "end": asdict(self.end),
             "initial_slots": self.initial_slots,
-            "changes": [[offset, record.encode().hex()] for offset, record in self.changes],
+            # A restore needs no newer field, so the commands of earlier releases can read the archive too.
+            "changes": [[offset, record.in_old_format().encode().hex()] for offset, record in self.changes],
             "timeline": asdict(self.timeline),
             "engines": self.engines,
             "modules": self.modules,

@@ -2,8 +2,11 @@
 
 import pytest
 
+from azimuth.cluster.shard.archive.layout import SegmentHeader, SlotChange
 from azimuth.cluster.shard.archive.plan import NotRestorable
-from azimuth.cluster.shard.routing.slot_ownership import Ownership
+from azimuth.cluster.shard.archive.timeline import Timeline
+from azimuth.cluster.shard.log_reader import LOG_START
+from azimuth.cluster.shard.routing.slot_ownership import Ownership, SlotRecord
 from tests.shard.archive.support import ShardLog, ranges, restored
 
 GIVEN = Ownership().given([5], "0002")
@@ -92,3 +95,9 @@ def test_time_in_which_a_shard_without_an_archive_has_no_slots_is_listed() -> No
         if owner := {2: "0002", 11: "0001", 14: "0002"}.get(second):
             log.set_ownership(ownership := ownership.given([5], owner))
     assert ranges(log.store) == [(1, 2), (12, 14)]
+
+
+def test_segment_header_has_slot_records_that_earlier_releases_can_read():
+    change = SlotChange(0, SlotRecord(1, GIVEN, closed=frozenset({"0003"})))
+    header = SegmentHeader(LOG_START, LOG_START, [], [change], Timeline(), [])
+    assert header.encode()["changes"] == [[0, SlotRecord(1, GIVEN).encode().hex()]]
