@@ -45,10 +45,11 @@ def plan_slots(
             "cluster.toml does not list. If that shard was added later, use a newer copy of the file. If it "
             "was removed, no surviving copy has these slots: leave their keys out with --partial"
         )
+    logged = {} if topology is None else _logged_first_owners(records, topology)
     for slot in map(Slot, range(SLOT_COUNT)):
         since = newest.since(slot)
         first_owner = next(iter(records)) if topology is None else topology.shard_of_slot(slot).id
-        owner = first_owner if since is None else since.shard
+        owner = logged.get(slot, first_owner) if since is None else since.shard
         if (record := records.get(owner)) is None:
             plan.uncovered.append(slot)
         elif record.ownership.since(slot) != since:  # the owner's copy ends before it got the slot
@@ -60,6 +61,16 @@ def plan_slots(
         else:
             plan.supplied[owner].append(slot)
     return plan
+
+
+def _logged_first_owners(records: Mapping[str, SlotRecord], topology: Topology) -> dict[int, str]:
+    """Return the first owner of each slot according to `records`, which override cluster.toml as they do for
+    the nodes. Removed shards are left out, because only the file may name the next owners of their slots."""
+    listed = {shard.id for shard in topology.shards}
+    owners = next((record.first_owners for record in records.values() if record.first_owners), ())
+    return {
+        slot: shard for shard, (first, last) in owners if shard in listed for slot in range(first, last + 1)
+    }
 
 
 def _is_incoming(slot: Slot, record: SlotRecord) -> bool:

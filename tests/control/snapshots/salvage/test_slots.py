@@ -64,3 +64,9 @@ def test_slot_that_moved_to_a_removed_shard_is_left_out_of_a_partial_snapshot(ot
     assert sorted(sum(plan.supplied.values(), plan.uncovered)) == list(range(SLOT_COUNT))
     warnings = _warnings(Salvaged(None, [], {}, plan, [], knows_layout=True))
     assert any("slots 5 " in text and "shard 0003" in text for text in warnings)
+
+
+def test_first_owners_in_the_log_override_the_file_unless_they_were_removed():
+    record = SlotRecord(1, first_owners=(("0001", (0, 16382)), ("0003", (16383, 16383))))
+    plan = plan_slots({"0001": record, "0002": UNAWARE}, TOPOLOGY)
+    assert plan.supplied == {"0001": list(range(16383)), "0002": [16383]}
