@@ -35,16 +35,11 @@ QUESTION_INTERVAL_US: Final = 100_000
 
 class FirstSlots(Part):
     def __init__(
-        self,
-        context: NodeContext,
-        send: Callable[[NodeId, bytes], None],
-        was_lost: Callable[[], bool],
-        *,
-        is_enabled: bool,
+        self, context: NodeContext, send: Callable[[NodeId, bytes], None], *, is_enabled: bool
     ) -> None:
-        """Create the part. `was_lost` returns whether an operator has accepted the loss of an earlier log.
-        `is_enabled` is False if the shell has formed the shard itself, with slots that cannot be wrong."""
-        self._context, self._send, self._was_lost = context, send, was_lost
+        """Create the part. `is_enabled` is False if the shell has formed the shard itself, with slots that
+        cannot be wrong."""
+        self._context, self._send = context, send
         self._is_enabled = is_enabled
         self._answers: dict[ShardId, SlotRecord] = {}
         self._next_question_us = 0
@@ -110,7 +105,7 @@ class FirstSlots(Part):
         if record.awaited:
             if not (self._missing() or moves.is_changing):
                 self._record_answers()
-        elif is_new and self._was_lost():
+        elif is_new and moves.was_lost():
             moves.await_owners(Awaited.ALL_SHARDS)
         elif is_new and context.shard.id != context.topology.shards[0].id:
             moves.await_owners(Awaited.FIRST_SHARD)

@@ -59,8 +59,10 @@ def check_introduction(context: NodeContext, record: MembersRecord, *, is_commit
         check_has_no_slots(context.shard_map, record.shard)
         if not is_committed and context.moves.record.has_new_format:
             raise ConfigError("the command is older than the nodes: upgrade it, and run it again")
-    elif record.version == FIRST_VERSION and not is_committed:
-        _check_same_nodes(context, record.shard, record.data)
+    elif record.version == FIRST_VERSION:
+        if not is_committed:
+            _check_same_nodes(context, record.shard, record.data)
+        _check_addresses(context, record.shard, record.data)
 
 
 def still_being_added(shard: ShardId) -> ConfigError:
@@ -86,14 +88,12 @@ def _reserve(context: NodeContext, shard: ShardId, members: bytes) -> dict[str, 
     if record.reservation is not None and record.reservation != (shard, members):
         raise still_being_added(record.reservation.shard)
     _check_same_nodes(context, shard, members)
+    _check_addresses(context, shard, members)
     is_known = any(it.id == shard for it in topology.shards)
     if record.reservation or (shard in record.reserved_ids and is_known):
         return {}
     if shard in record.reserved_ids:
         raise ConfigError(f"shard {shard} has been added meanwhile: run `azimuth node sync`")
-    if not is_known:  # raises if another node has one of the addresses
-        shards = [*topology.shards, ShardSpec(shard, (), decode_nodes(members).nodes)]
-        replace(topology, shards=tuple(sorted(shards, key=lambda it: it.id)))
     return {"reservation": Reservation(shard, members), "reserved_ids": record.reserved_ids | {shard}}
 
 
@@ -151,6 +151,18 @@ def _check_same_nodes(context: NodeContext, shard: ShardId, members: bytes) -> N
         known[reservation.shard] = reservation.members
     if known.get(shard, members) != members:
         raise has_other_nodes(shard)
+
+
+def _check_addresses(context: NodeContext, shard: ShardId, members: bytes) -> None:
+    """Raise ConfigError if another node has the address of one of the `members` of the new `shard`. That can
+    also happen after the reservation, which the leaders of other shards do not know."""
+    shards = {shard: ShardSpec(shard, (), decode_nodes(members).nodes)}
+    shards |= {it.id: it for it in context.topology.shards}
+    try:
+        replace(context.topology, shards=tuple(it for _, it in sorted(shards.items())))
+    except ConfigError as error:
+        cancel = f"run `azimuth shard remove {shard}`, then " if context.moves.record.reservation else ""
+        raise ConfigError(f"{error}: {cancel}add a shard again") from None
 
 
 _CHANGES = {

@@ -13,7 +13,7 @@ MUTANTS = (
     Mutant(
         why="a lost shard does not ask the others which slots have moved",
         file="cluster/node/first_slots.py",
-        old="elif is_new and self._was_lost():",
+        old="elif is_new and moves.was_lost():",
         new="elif False:",
         test="tests/node/test_first_slots.py",
     ),

@@ -27,8 +27,8 @@ class FormingWorld(World):
     def start(self, node_id):
         self.members[node_id].features = OLD if node_id.startswith(self.old) else ALL_FEATURES
         super().start(node_id)
-        part = self.members[node_id].node.first_slots
-        part._is_enabled, part._was_lost = True, lambda: node_id.startswith(self.lost)
+        node = self.members[node_id].node
+        node.first_slots._is_enabled, node.moves.was_lost = True, lambda: node_id.startswith(self.lost)
 
     def deliver(self, sender, to, message):
         if to in self.members:
@@ -80,6 +80,24 @@ def test_shard_with_an_accepted_loss_waits_for_every_shard_and_remembers_the_mov
     stop(world, FIRST, SECOND_SHARD, THIRD)
     world.start_shards(FIRST)
     assert (world.write(FIRST, given), world.write(FIRST, received)) == ("MOVED", "OK")
+
+
+def test_move_from_a_lost_log_ends_although_the_new_log_has_a_lower_term():
+    world = formed(2)
+    stop(world, SECOND_SHARD)
+    world.start_shards(SECOND_SHARD)
+    key = key_of(world, SECOND_SHARD)
+    export = world.primary(SECOND_SHARD).node.moves.start({key_slot(key.encode())}, FIRST)
+    world.run_until(lambda: world.primary(FIRST).node.moves.record.incoming is not None)
+    stop(world, FIRST, SECOND_SHARD)
+    world.start_shards(SECOND_SHARD, empty=True)
+    world.start_shards(FIRST)
+    target = world.primary(FIRST).node.moves
+    assert world.primary(SECOND_SHARD).node.raft.term < export.move.term
+    assert target.record.incoming is not None, "the volumes may only be unmounted"
+    world.lost = (SECOND_SHARD,)
+    world.run_until(lambda: not target.busy)
+    move(world, key, SECOND_SHARD, FIRST)
 
 
 def test_two_lost_shards_agree_on_one_owner_for_the_slots_of_a_removed_shard():

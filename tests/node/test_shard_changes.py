@@ -10,7 +10,17 @@ from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import FIRST_VERSION, GONE_VERSION, Members, members_of
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.slot_moves.source import Phase
-from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, commit, key_of, move, with_shards
+from tests.node.sharded_world import (
+    FIRST,
+    SECOND,
+    SECOND_SHARD,
+    THIRD,
+    commit,
+    key_of,
+    move,
+    stop,
+    with_shards,
+)
 from tests.support import node_world
 from tests.support.topologies import make_topology
 
@@ -90,6 +100,36 @@ def test_shard_is_not_closed_while_the_decision_of_a_move_to_it_can_still_commit
         commit(world, FIRST, ShardStep.CLOSE, THIRD)
     with pytest.raises(ConfigError, match="owns 1 slots"):
         check_introduction(world.primary().node, GONE, is_committed=True)
+
+
+def test_shard_that_was_down_during_the_removal_of_its_source_ends_the_incoming_move(world):
+    key = key_of(world, FIRST)
+    world.client(world.primary()).call("SET", key, "kept")
+    move(world, key, FIRST, THIRD)
+    start_move(world, THIRD, SECOND_SHARD)
+    world.run_until(lambda: world.primary(SECOND_SHARD).node.moves.record.incoming is not None)
+    stop(world, SECOND_SHARD)
+    world.crash(world.primary(THIRD).id)
+    move(world, key, THIRD, FIRST)
+    commit(world, FIRST, ShardStep.CLOSE, THIRD)
+    stop(world, THIRD)
+    world.primary().node.on_members_record(GONE)
+    for node in NODES:
+        world.start(node.id)
+    move(world, key, FIRST, SECOND_SHARD)
+    assert world.client(world.primary(SECOND_SHARD)).call("GET", key) == b"kept"
+
+
+def test_reserved_shard_is_not_announced_after_another_node_has_taken_one_of_its_addresses():
+    world = with_shards(1)
+    node, members = world.primary().node, members_of(NODES).encode()
+    commit(world, FIRST, ShardStep.RESERVE, SECOND_SHARD, members)
+    other = replace(NODES[0], id="0003-001", shard=THIRD)
+    node.on_members_record(MembersRecord(THIRD, FIRST_VERSION, members_of([other]).encode()))
+    with pytest.raises(ConfigError, match=r"already used.*azimuth shard remove 0002"):
+        commit(world, FIRST, ShardStep.RESERVE, SECOND_SHARD, members)
+    with pytest.raises(ConfigError, match="already used"):
+        check_introduction(node, MembersRecord(SECOND_SHARD, FIRST_VERSION, members), is_committed=True)
 
 
 def test_command_of_an_earlier_release_cannot_remove_a_shard(world):

@@ -148,7 +148,10 @@ def add_shard(
         check_shard(launcher, shard.id)  # `shard remove` may have cancelled the addition meanwhile
         if supervised and launcher.state().isolated:
             launcher.apply_isolation()
+        if not _is_known(launcher, admin, shard.id):  # fails if it has lost an address meanwhile
+            commit_step(admin, launcher.topology.shards[0], ShardStep.RESERVE, shard.id, _members(shard))
         record = read_records(admin, launcher.topology).get(shard.id)
+        _check_not_cancelled(launcher, admin, shard.id)
         record = record or MembersRecord(shard.id, FIRST_VERSION, _members(shard))
         if record.version == FIRST_VERSION and record.data != _members(shard):
             raise has_other_nodes(shard.id)
@@ -200,6 +203,7 @@ def plan_shard(launcher: Launcher, shard_id: str | None, hosts: Hosts) -> tuple[
             supervised = any(launcher.is_supervised(node.id) for node in shard.nodes) or bool(
                 launcher.supervised(node.id for node in topology.shards[0].nodes)
             )
+            _check_not_cancelled(launcher, admin, shard.id)
             _check_same_request(shard, wanted, hosts)
         if shard.id not in records and not shard.slots:
             check_new_shard(launcher.config, topology, shard.nodes)
@@ -236,6 +240,15 @@ def _is_known(launcher: Launcher, admin: AdminClient, shard: ShardId) -> bool:
     """Return whether the cluster has had `shard` from its start, or its nodes have been notified of it."""
     is_original = shard in dict(_first_record(launcher, admin).first_owners)
     return is_original or shard in read_records(admin, launcher.topology)
+
+
+def _check_not_cancelled(launcher: Launcher, admin: AdminClient, shard: ShardId) -> None:
+    """Raise ConfigError if the removal of `shard`, which is being added, has begun in any directory."""
+    if shard in _first_record(launcher, admin).closed:
+        raise ConfigError(
+            f"`azimuth shard remove {shard}` has cancelled the addition: if cluster.toml still lists the "
+            "shard, run that command here too"
+        )
 
 
 def _parse_id(text: str) -> ShardId:
@@ -386,8 +399,7 @@ def _await_started(
                 return
             if any(answer.engine_trouble for answer in answers.values()):
                 _check_modules(launcher, shard)
-            if shard.id in _first_record(launcher, admin).closed:
-                raise ConfigError(f"`azimuth shard remove {shard.id}` has cancelled the addition")
+            _check_not_cancelled(launcher, admin, shard.id)
             awaited = ", ".join(silent) or f"shard {shard.id} to form"
             waiter.sleep_or_raise(awaited, describe_states(late, answers))
 
@@ -482,8 +494,18 @@ def _remove_unlisted(
         check_shard(launcher, gone.shard)
     if not is_removed:
         _close(launcher, admin, gone.shard, on_progress)
-    supervised = [node.id for node in nodes]
+    # The shard may have left cluster.toml before its nodes in this directory were deleted.
+    found = sorted(
+        NodeId(path.name) for path in launcher.directory.glob(f"nodes/{gone.shard}-[0-9][0-9][0-9]")
+    )
+    local = [node for node in found if not launcher.is_supervised(node)]
+    supervised = [node.id for node in nodes if node.id not in local]
     behind = _announce_removal(admin, launcher.topology.shards, gone, supervised, on_progress)
+    if local:
+        _owners_without(launcher, admin, gone.shard)  # an earlier release may have removed it with slots
+        launcher.stop(local)
+        for node in local:
+            launcher.delete_node(node)
     launcher.change(launcher.config)  # the file may be older than the cluster
     return Removed(nodes, supervised, behind)
 
@@ -495,7 +517,8 @@ def _close_and_archive(
     shard gave its slots away could not be restored. Raises AzimuthError."""
     statuses = ask(launcher.topology, admin, launcher.node_ids()).values()
     check_can_commit_steps(statuses)
-    archives = any(it.archive_enabled for it in statuses) and _is_known(launcher, admin, shard.id)
+    serves = any(it.shard == shard.id and it.is_primary and not it.awaits_slots for it in statuses)
+    archives = any(it.archive_enabled for it in statuses) and (serves or _is_known(launcher, admin, shard.id))
     # An interrupted attempt has stopped the nodes only after it had completed the archive.
     was_closed = shard.id in _first_record(launcher, admin).closed
     archives &= not (was_closed and launcher.state().begun.get(REMOVE, {}).get(shard.id))

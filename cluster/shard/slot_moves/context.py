@@ -188,7 +188,7 @@ class SlotLedger:
         else:
             on_done(True)
 
-    def owned(self) -> Iterable[str]:
+    def owned(self) -> list[str]:
         """Return the slot ranges that this shard owns according to its own log, formatted for a manifest."""
         logged = ShardMap(self.shard_map.topology)
         logged.learn_slots(self.record.ownership)

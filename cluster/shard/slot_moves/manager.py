@@ -13,7 +13,7 @@ routing/slot_ownership.py and context.py. This module drives both sides and owns
   move. The primary deletes them through its engine, and so on all replicas.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -39,7 +39,7 @@ from azimuth.cluster.shard.slot_moves.messages import (
 )
 from azimuth.cluster.shard.slot_moves.source import SCAN_KEYS, Export, Phase, parsed
 from azimuth.cluster.shard.slot_moves.target import Import, being_removed
-from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot
+from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot, Term
 
 SLOTS_MAX: Final = 1_024  # per move, because the names of their keys are kept in memory
 HOLD_US: Final = 500_000
@@ -47,8 +47,13 @@ HOLD_US_MAX: Final = 60_000_000
 
 
 class SlotMoves(SlotLedger):
-    def __init__(self, host: SlotsHost, shard_map: ShardMap, own: ShardId, log: Log) -> None:
+    def __init__(
+        self, host: SlotsHost, shard_map: ShardMap, own: ShardId, log: Log, was_lost: Callable[[], bool]
+    ) -> None:
         super().__init__(host, shard_map, own)
+        self.was_lost = was_lost  # returns whether an operator has accepted the loss of an earlier log
+        # For moves with a higher term than the primary's: the version that it proposed on learning of them
+        self._confirmations: dict[tuple[MoveId, Term], int] = {}
         self.export: Export | None = None
         self.last: Export | None = None  # the last outgoing move that has ended
         self.held: frozenset[Slot] = frozenset()
@@ -293,12 +298,22 @@ class SlotMoves(SlotLedger):
         be elected again and commit its decision, after the target has deleted its copy.
         """
         term = self.host.served_term()
-        if term is None or term < move.term or not self.host.has_applied_entry_of_term():
+        if term is None or self.awaits_owners or not self.host.has_applied_entry_of_term():
+            return
+        if term < move.term and not (self.was_lost() and self._maybe_confirm_lost(move, term)):
             return
         if self.export is not None and self.export.move == move:
             return
         over = MoveOver(self.shard_map.ownership.encode())
         self.host.send_slots(sender, MoveRequest(move, 0, over))
+
+    def _maybe_confirm_lost(self, move: MoveId, term: Term) -> bool:
+        """Propose an unchanged record, and return whether it has committed. That proves that this log had no
+        leader after `term` when `move` began, so the move's higher term is from a log that was lost."""
+        key = move, term
+        if key not in self._confirmations and self.change():
+            self._confirmations[key] = self.record.version + 1
+        return key in self._confirmations and self.record.version >= self._confirmations[key]
 
     def on_tick(self) -> None:
         if self._behind is not None:

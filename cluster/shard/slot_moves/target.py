@@ -222,7 +222,10 @@ class Import:
         if incoming is not None and now_us >= self._ask_us:
             self._ask_us = now_us + QUESTION_INTERVAL_US
             source = incoming.move.source
-            if source in self._ledger.record.closed and self._host.is_removed(source):
+            # A removal does not wait for a shard without slots to close the source.
+            if self._host.is_removed(source) and (
+                source in self._ledger.record.closed or not self._ledger.owned()
+            ):
                 self._end_move(incoming)  # before the removal, every slot was in its owner's log
             elif (primary := self._host.primary_of(source)) is not None:
                 self._host.send_slots(primary, MoveQuestion(incoming.move))

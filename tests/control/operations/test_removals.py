@@ -40,6 +40,7 @@ class WorldAdmin:
                 version="1",
                 shard=node.shard.id,
                 closed_shards=node.moves.record.closed,
+                awaits_slots=node.moves.awaits_owners,
                 archive_enabled=self.archives,
                 slots=node.shard_map.slots_of(node.shard.id),
                 voters=sorted(node.raft.membership.voters),
@@ -187,3 +188,29 @@ def test_first_shard_does_not_claim_the_slots_that_a_removed_shard_has_given_to_
     shards.remove_shard(launcher, THIRD, print)
     world.run(SECOND)
     assert [moves.owned() for moves in remaining] == before
+
+
+def test_repeated_removal_deletes_the_local_nodes_of_a_shard_that_has_left_the_file(monkeypatch, tmp_path):
+    world = with_shards()
+    launcher, _ = control(world, monkeypatch)
+    give_all(world, SECOND_SHARD, FIRST)
+    world.run(SECOND)
+    shards.remove_shard(launcher, SECOND_SHARD, print)
+    for name in world.members:
+        (tmp_path / "nodes" / name).mkdir(parents=True)
+    launcher.directory, launcher.topology = tmp_path, world.primary().node.topology
+    launcher.is_supervised = lambda name: name == "0002-003"
+    launcher.stop, launcher.delete_node = (stopped := []).extend, (deleted := []).append
+    shards.remove_shard(launcher, SECOND_SHARD, print)
+    assert stopped == deleted == ["0002-001", "0002-002"]
+
+
+def test_archive_is_completed_although_the_request_for_the_layout_times_out(monkeypatch):
+    world = with_shards()
+    launcher, admin = control(world, monkeypatch)
+    give_all(world, SECOND_SHARD, FIRST)
+    world.run(SECOND)
+    admin.archives = True
+    monkeypatch.setattr(shards, "complete_archive", complete := MagicMock())
+    shards.remove_shard(launcher, SECOND_SHARD, print)
+    complete.assert_called_once()
