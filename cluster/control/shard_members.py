@@ -20,7 +20,7 @@ from azimuth.cluster.types import NodeId, ShardId
 class ShardMembers:
     """The members of one shard at the time of a status request."""
 
-    topology: Topology  # from cluster.toml
+    topology: Topology  # the command's, which may be outdated
     leader: NodeStatus
     membership: Membership
     logged: Members
@@ -71,9 +71,9 @@ class ShardMembers:
             raise goals[0].conflict()
         return found
 
-    def unsaved_goal(self) -> Goal | None:
-        """Return the committed change whose new voters cluster.toml still lists as joining, or None."""
-        configured = self.topology.shard(self.leader.shard).nodes
+    def unsaved_goal(self, saved: Topology) -> Goal | None:
+        """Return the committed change whose new voters `saved` still lists as joining, or None."""
+        configured = [node for node in saved.nodes if node.shard == self.leader.shard]
         came = tuple(node for node in configured if node.joining and node.id in self.membership.voters)
         gone = tuple(node for node in configured if not node.joining and self.was_removed(node.id))
         return Goal(came, gone) if came else None
@@ -125,16 +125,16 @@ def reported_members(
 
 
 def unfinished_member_changes(
-    shards: Sequence[ShardMembers], begun: Mapping[str, Mapping[str, int]]
+    shards: Sequence[ShardMembers], saved: Topology, begun: Mapping[str, Mapping[str, int]]
 ) -> list[Unfinished]:
-    """Return the unfinished changes of the members of `shards`. `begun` is from state.json, which alone
-    knows the shards that a `replica` command has not reached yet."""
+    """Return the unfinished changes of the members of `shards`. `saved` is from cluster.toml. `begun` is
+    from state.json, which alone knows the shards that a `replica` command has not reached yet."""
     words = next((words for words in begun if words.startswith("replica ")), "")
     counts, found = begun.get(words, {}), []
     for members in shards:
         shard, running = members.leader.shard, next(iter(members.goals()), None)
         command = " ".join(["azimuth", *words.split()[:2], "--all" if len(counts) > 1 else shard])
-        unsaved = members.unsaved_goal()
+        unsaved = members.unsaved_goal(saved) if shard in begun.get("node replace", ()) else None
         if running is not None:
             is_one_of_all = len(counts) > 1 and running.command.split()[:3] == command.split()[:3]
             finish = command if is_one_of_all else running.command
@@ -142,5 +142,6 @@ def unfinished_member_changes(
         elif unsaved is not None and unsaved.replaced is not None:
             found.append(Unfinished(shard, unsaved.description, unsaved.command))
         elif shard in counts:
-            found.append(Unfinished(shard, f"the replicas of shard {shard} are being changed", command))
+            undo = f"{command} --undo" if members.replicas == counts[shard] else None
+            found.append(Unfinished(shard, f"the replicas of shard {shard} are being changed", command, undo))
     return found

@@ -165,6 +165,12 @@ class ClusterDirectory:
             self._config = current if loaded == outdated else loaded
         return self._config
 
+    @property
+    def saved_config(self) -> ClusterConfig:
+        """The configuration from which nodes would start. Unlike `config`, it ignores `using_topology`."""
+        outdated, current = _replacements.get(self.directory, (self.config, None))
+        return outdated if self.config == current else self.config
+
     @contextmanager
     def using_topology(self, topology: Topology) -> Iterator[None]:
         """Use `topology` in place of the one in cluster.toml, which is outdated, without writing the file.

@@ -167,7 +167,7 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
 def survival_risks(launcher: Launcher, shards: Sequence[ShardMembers]) -> list[str]:
     """Return the reasons why the cluster could not lose a zone or start again, even if all the nodes in
     cluster.toml are healthy. Risks that cluster.toml allows are left out."""
-    config, risks = launcher.config, []
+    config, risks = launcher.saved_config, []
     for members in shards:
         shard, voters = members.leader.shard, members.membership.voters
         if unknown := sorted(node for node in voters if members.topology.find(node) is None):
@@ -186,7 +186,7 @@ def survival_risks(launcher: Launcher, shards: Sequence[ShardMembers]) -> list[s
 
 def unfinished_operations(launcher: Launcher, seen: PolledStatus) -> list[Unfinished]:
     """Return the operations that have begun and not ended, ordered by shard."""
-    found = unfinished_member_changes(seen.members, launcher.state().begun)
+    found = unfinished_member_changes(seen.members, launcher.saved_config.topology, launcher.state().begun)
     found += unfinished_shard_changes(seen.topology, seen.answers.values())
     return sorted(found, key=lambda operation: operation.shard)
 

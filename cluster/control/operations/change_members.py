@@ -121,7 +121,8 @@ def save_members(launcher: Launcher, members: ShardMembers, dropped: Collection[
         for node in gone:
             if node not in supervised:
                 launcher.delete_node(node)
-    if (nodes := tuple(node for node in members.nodes if node.id not in gone)) != shard.nodes:
+    nodes = tuple(node for node in members.nodes if node.id not in gone)
+    if nodes != shard.nodes or launcher.config != launcher.saved_config:
         launcher.change_nodes(shard.id, nodes)
 
 

@@ -299,9 +299,27 @@ def test_status_is_degraded_by_an_unsafe_placement_unless_it_is_allowed(cluster)
 
 
 def test_status_is_degraded_if_nodes_could_not_start_from_the_file(cluster):
-    _, first, _ = cluster()
+    world, first, _ = cluster()
     with first.locked():
         first.change_nodes(SHARD, first.topology.nodes[:2])
     status = first.status()
     assert status["verdict"] == "degraded"
     assert f"lacks {THREE}" in status["reason"] and "could not start again" in status["reason"]
+    with first.using_topology(world.topology):
+        assert "could not start again" in first.status()["reason"]
+
+
+def test_status_shows_a_committed_replacement_until_its_directory_is_updated(cluster):
+    _, first, second = cluster()
+    first.run_until_goal_is_logged(f"node replace {TWO}")
+    second.run(f"node replace {TWO}")
+    with first.using_topology(second.topology):
+        (unfinished,) = first.status()["unfinished"]
+    assert (unfinished["finish"], unfinished["undo"]) == (f"azimuth node replace {TWO}", None)
+
+
+def test_command_that_ended_before_its_first_request_can_be_cancelled(cluster):
+    world, first, _ = cluster(replicas=3)
+    first.note_begun("replica remove 0001", {SHARD: 3})
+    first.run(first.status()["unfinished"][0]["undo"])
+    assert len(members(world)) == 5 and not first.status()["unfinished"]
