@@ -218,6 +218,7 @@ def replace_command(
         azimuth node replace 0001-003 --host 10.0.0.7
     """
     from azimuth.cluster.control.operations.replace_node import (
+        old_node,
         plan_replacement,
         replace_node,
         undo_replacement,
@@ -245,7 +246,7 @@ def replace_command(
             click.echo(f"{given_up.id} is gone, and {node_id} keeps its place")
             print_last_steps(then)
         return
-    old = launcher.node(node_id)
+    old = old_node(launcher, node_id)
     with progress(f"replacing {node_id}") as on_progress:
         done = replace_node(
             launcher, node_id, on_progress, host, lambda spec: print_how_to_start(launcher, spec)

@@ -112,8 +112,9 @@ def save_members(launcher: Launcher, members: ShardMembers, dropped: Collection[
     """
     shard = launcher.topology.shard(members.leader.shard)
     configured = [node.id for node in shard.nodes]
-    # A removed node may still run here although `node sync` has taken it out of cluster.toml.
-    here = {*configured, *(node for node in launcher.running() if shard_of(node) == shard.id)}
+    # The topology that the nodes report lacks removed nodes, whose processes or files may still be here.
+    saved = [node.id for node in launcher.saved_config.topology.nodes if not launcher.is_supervised(node.id)]
+    here = {node for node in (*configured, *saved, *launcher.running()) if shard_of(node) == shard.id}
     never_joined = {*dropped} - members.membership.members
     if gone := sorted(node for node in here if members.was_removed(node) or node in never_joined):
         launcher.kill(gone)

@@ -86,16 +86,20 @@ def _plan(launcher: Launcher, node_id: str, host: str | None) -> tuple[NodeSpec,
     """Return the node `node_id`, the members of its shard, and the request that replaces the node."""
     if launcher.config.durability == "async":
         raise ConfigError("nodes of an asynchronous cluster cannot be replaced")
-    gone = launcher.node(node_id)
+    gone = old_node(launcher, node_id)
     wanted = None if host is None else _host_in(gone.az, host)
-    lacks_host = wanted is None and bool(launcher.supervised([gone.id]))
+    lacks_host = wanted is None and gone in launcher.topology.nodes and bool(launcher.supervised([gone.id]))
     host_advice = f"a supervisor runs {gone.id}: give --host, the address at which you start the new node"
     try:
         members = read_members(launcher, gone.shard)
     except ConfigError as error:
         raise ConfigError(f"{error}; {host_advice}" if lacks_host else str(error)) from None
     if members.was_removed(gone.id):
-        return gone, members, Change([_successor(members, gone)], [gone.id], members.membership.voters)
+        return (
+            gone,
+            members,
+            Change([_successor(launcher, members, gone)], [gone.id], members.membership.voters),
+        )
     if gone.id not in members.membership.voters:
         raise ConfigError(f"{gone.id} is still joining its shard")
     if goal := members.goal_to_resume(lambda goal: goal.replaced == gone.id):
@@ -116,10 +120,20 @@ def _plan(launcher: Launcher, node_id: str, host: str | None) -> tuple[NodeSpec,
     )
 
 
-def _successor(members: ShardMembers, gone: NodeSpec) -> NodeSpec:
+def old_node(launcher: Launcher, node_id: str) -> NodeSpec:
+    """Return the node to replace. If its replacement was interrupted after the commit, only cluster.toml
+    still lists the node. Raises ConfigError if it is unknown."""
+    saved = launcher.saved_config.topology.find(NodeId(node_id))
+    has_left = node_id not in launcher.node_ids()
+    if saved is not None and has_left and any(shard.id == saved.shard for shard in launcher.topology.shards):
+        return saved
+    return launcher.node(node_id)
+
+
+def _successor(launcher: Launcher, members: ShardMembers, gone: NodeSpec) -> NodeSpec:
     """Return the voter that has replaced the removed node `gone`, which cluster.toml still lists. Raises
     ConfigError if there is none."""
-    saved = {node.id for node in members.topology.nodes if not node.joining}
+    saved = {node.id for node in launcher.saved_config.topology.nodes if not node.joining}
     for node in members.voters:
         if node.id not in saved and Goal((node,), (gone,)).replaced is not None:
             return node
@@ -141,10 +155,10 @@ def undo_replacement(launcher: Launcher, node_id: str, on_progress: Progress) ->
     """Cancel the replacement of `node_id`, delete the joining node and return it. Raises ConfigError or
     LaunchError."""
     with launcher.locked(on_progress):
-        stays = launcher.node(node_id)
+        stays = old_node(launcher, node_id)
         members = read_members(launcher, stays.shard)
         if members.was_removed(stays.id):
-            successor = _successor(members, stays)
+            successor = _successor(launcher, members, stays)
             raise ConfigError(f"{successor.id} has replaced it already: run the command again without --undo")
         cancelled = cancel_change(launcher, members, lambda goal: goal.replaced == stays.id, on_progress)
         if not cancelled:

@@ -315,7 +315,9 @@ def test_status_shows_a_committed_replacement_until_its_directory_is_updated(clu
     second.run(f"node replace {TWO}")
     with first.using_topology(second.topology):
         (unfinished,) = first.status()["unfinished"]
-    assert (unfinished["finish"], unfinished["undo"]) == (f"azimuth node replace {TWO}", None)
+        assert (unfinished["finish"], unfinished["undo"]) == (f"azimuth node replace {TWO}", None)
+        assert first.run(unfinished["finish"]).node.id == FOUR
+    assert (first.deleted, first.node_ids()) == ([TWO], [ONE, THREE, FOUR])
 
 
 def test_command_that_ended_before_its_first_request_can_be_cancelled(cluster):
