@@ -76,7 +76,35 @@ def current_topology(
     admin.learn(nodes)
     if removed:
         updated = _without(updated, removed, _read_owners(admin, configured, nodes))
-    return replace(configured, shards=tuple(updated))
+    return replace(configured, shards=_without_address_conflicts(updated, reported))
+
+
+def _without_address_conflicts(
+    shards: Sequence[ShardSpec], reported: Collection[ShardId]
+) -> tuple[ShardSpec, ...]:
+    """Return `shards` without the half-added shards and joining nodes that share an address with another
+    node. Commands in two directories can choose the same port, and must still be able to cancel their
+    changes. `reported` names the shards for which the nodes have a member list."""
+    shared = nodes_with_shared_address([node for shard in shards for node in shard.nodes])
+    kept = [
+        shard
+        for shard in shards
+        if shard is shards[0]
+        or shard.slots
+        or shard.id in reported
+        or all(it.joining or it.id not in shared for it in shard.nodes)
+    ]
+    shared = nodes_with_shared_address([node for shard in kept for node in shard.nodes])
+    return tuple(
+        replace(shard, nodes=tuple(it for it in shard.nodes if not (it.joining and it.id in shared)))
+        for shard in kept
+    )
+
+
+def nodes_with_shared_address(nodes: Collection[NodeSpec]) -> set[NodeId]:
+    """Return those of `nodes` that have a port that another of them has too, on the same host."""
+    counts = Counter((it.host, port) for it in nodes for port in (it.port, it.peer_port))
+    return {it.id for it in nodes if max(counts[it.host, it.port], counts[it.host, it.peer_port]) > 1}
 
 
 def _updated_shard(shard: ShardSpec, record: MembersRecord) -> ShardSpec:

@@ -212,3 +212,15 @@ def test_job_of_the_service_uses_the_real_shards(nodes) -> None:
     work = WORK["snapshot"]._replace(do=lambda task: seen.append(task.launcher().topology))
     work.run(SimpleNamespace(launcher=lambda: Launcher(nodes.directory), on_progress=lambda _: None))
     assert seen == [REAL]
+
+
+def test_sync_drops_a_joining_node_whose_address_another_directory_has_used(nodes) -> None:
+    joining = replace(ADDED.nodes[0], id="0001-004", shard="0001", joining=True)
+    nodes.write_copy(ONE_SHARD.with_nodes("0001", [*ONE_SHARD.nodes, joining]))
+    assert nodes.run("node", "sync").topology == REAL
+
+
+def test_sync_drops_a_half_added_shard_whose_address_another_directory_has_used(nodes) -> None:
+    planned = tuple(replace(it, id=it.id.replace("0002", "0003"), shard="0003") for it in ADDED.nodes)
+    nodes.write_copy(replace(REAL, shards=(*ONE_SHARD.shards, replace(ADDED, id="0003", nodes=planned))))
+    assert nodes.run("node", "sync").topology == REAL
