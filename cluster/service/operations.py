@@ -20,6 +20,7 @@ from azimuth.cluster.control.operations.move_slots import move_slots, plan_rebal
 from azimuth.cluster.control.operations.replicas import change_replicas
 from azimuth.cluster.control.operations.shards import add_shard, is_half_added, remove_shard
 from azimuth.cluster.control.operations.upgrade import upgrade
+from azimuth.cluster.control.shard_steps import shards_being_removed
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
 from azimuth.cluster.control.snapshots.create import create_set
 from azimuth.cluster.control.snapshots.locations import open_repository
@@ -183,6 +184,10 @@ def shards(task: Task) -> None:
     """Add or remove shards until their number equals the task argument `count`, and balance the slots over
     them."""
     launcher, count = task.launcher(), task.arguments["count"]
+    with launcher.admin() as admin:
+        closed = shards_being_removed(launcher.topology, admin.statuses(launcher.node_ids()).values())
+    for shard in closed:  # an earlier job has failed, and these shards can never take slots again
+        remove_shard(launcher, shard, task.on_progress)
     while len(launcher.topology.shards) < count or is_half_added(launcher):
         add_shard(launcher, task.on_progress)
     spare = [shard.id for shard in launcher.topology.shards[count:]]
