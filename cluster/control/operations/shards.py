@@ -45,7 +45,7 @@ from azimuth.cluster.control.operations.find_primary import find_primary
 from azimuth.cluster.control.operations.move_slots import read_owners
 from azimuth.cluster.control.operations.placement import check_new_shard, choose_host, parse_host, place_node
 from azimuth.cluster.control.settings import OLD_RELEASE, read_settings
-from azimuth.cluster.control.shard_steps import check_can_commit_steps, commit_step
+from azimuth.cluster.control.shard_steps import check_can_commit_steps, commit_step, nodes_without_steps
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import NO_TIMEOUT, Waiter
 from azimuth.cluster.errors import ConfigError
@@ -469,6 +469,11 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> Re
         if shard is launcher.topology.shards[0]:
             raise ConfigError(f"shard {shard.id} keeps the cluster's users and functions: it stays")
         supervised = launcher.supervised(node.id for node in shard.nodes)
+        if _is_old_plan(launcher, admin, shard):  # nothing is committed, so no files are deleted
+            launcher.stop([node.id for node in shard.nodes])
+            launcher.change_shards(others)
+            launcher.note_begun(ADD, {})
+            return Removed(shard.nodes, supervised)
         if not is_removed:
             _close_and_archive(launcher, admin, shard, on_progress)
         launcher.stop([node.id for node in shard.nodes])
@@ -480,6 +485,19 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> Re
                 launcher.delete_node(spec.id)
         launcher.note_begun(REMOVE, {})
     return Removed(shard.nodes, supervised, behind)
+
+
+def _is_old_plan(launcher: Launcher, admin: AdminClient, shard: ShardSpec) -> bool:
+    """Return whether `shard` exists only in cluster.toml, and the cluster is not upgraded yet. Its removal
+    cannot wait for `azimuth upgrade`, which needs an answer from every node in that file."""
+    statuses = ask(launcher.topology, admin, launcher.node_ids()).values()
+    return (
+        bool(nodes_without_steps(statuses))
+        and not shard.slots
+        and primary_of((it for it in statuses if it.shard == launcher.topology.shards[0].id), confirmed=True)
+        is not None
+        and all(0 < it.shards_numbers_used < int(shard.id) for it in statuses)
+    )
 
 
 def _remove_unlisted(

@@ -14,6 +14,8 @@ from azimuth.cluster.node.shard_changes import ShardStep, take_step
 from azimuth.cluster.shard.slot_moves import manager, source
 from azimuth.cluster.types import SLOT_COUNT
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, stop, with_shards
+from tests.support.statuses import node_status
+from tests.support.topologies import make_topology
 
 pytestmark = pytest.mark.nightly
 
@@ -214,3 +216,24 @@ def test_archive_is_completed_although_the_request_for_the_layout_times_out(monk
     monkeypatch.setattr(shards, "complete_archive", complete := MagicMock())
     shards.remove_shard(launcher, SECOND_SHARD, print)
     complete.assert_called_once()
+
+
+def test_shard_is_removed_before_the_upgrade_only_if_no_node_knows_it(monkeypatch):
+    world = with_shards(1)
+    launcher, admin = control(world, monkeypatch)
+    planned = replace(make_topology(shards=2).shards[1], slots=())
+    launcher.topology = replace(world.topology, shards=(*world.topology.shards, planned))
+    launcher.stop, counters = MagicMock(), {"shards_numbers_used": 2}
+    fields = {
+        "cluster_id": world.topology.cluster_id,
+        "shard": FIRST,
+        "serving": "primary",
+        "confirmed": True,
+    }
+    admin.statuses = lambda _: {"0001-001": node_status(node="0001-001", counters=counters, **fields)}
+    with pytest.raises(ConfigError, match="upgrade must finish first"):
+        shards.remove_shard(launcher, SECOND_SHARD, print)
+    counters["shards_numbers_used"] = 1
+    shards.remove_shard(launcher, SECOND_SHARD, print)
+    launcher.change_shards.assert_called_once_with(list(world.topology.shards))
+    launcher.delete_node.assert_not_called()
