@@ -31,6 +31,7 @@ from azimuth.cluster.control.shard_steps import accept_missing_slots
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.types import ShardId
 
 FORM_TIMEOUT_S: Final = 60.0
@@ -59,7 +60,23 @@ def accept_loss(launcher: Launcher, shard_id: str, on_progress: Progress) -> Acc
         if shard is None:
             known = ", ".join(one.id for one in shards)
             raise ConfigError(f"there is no shard {shard_id!r}; there are {known}")
+        unknown = _shards_never_added(admin, shards) - {shard.id}
+        shards = tuple(one for one in shards if one.id not in unknown)
         return _Acceptance(launcher, admin, shards, shard, on_progress).run()
+
+
+def _shards_never_added(admin: AdminClient, shards: tuple[ShardSpec, ...]) -> set[ShardId]:
+    """Return the shards that an interrupted `shard add` has written only to cluster.toml. A node without a
+    log may have forgotten a shard, so this needs the answer of a primary."""
+    nodes = [node.id for shard in shards for node in shard.nodes]
+    replies = admin.layouts(nodes)
+    primaries = [it.node for it in admin.statuses(nodes).values() if it.confirmed and not it.awaits_slots]
+    if not any(node in replies and replies[node].members for node in primaries):
+        return set()
+    known = {
+        node.shard for it in replies.values() for data in it.members for node in decode_nodes(data).nodes
+    }
+    return {shard.id for shard in shards if not shard.slots} - known
 
 
 class _Acceptance:
@@ -85,7 +102,7 @@ class _Acceptance:
         is_empty = has_formed_again(launcher, shard, seen) or any(
             it.archive_history_lost for it in seen.values()
         )
-        if is_empty or reporting:
+        if (is_empty or reporting) and why_not_formed(shard, seen) is None:
             self._send(reporting)
             if any(it.lacks_slots for it in seen.values()):
                 accept_missing_slots(self._admin, shard)
@@ -130,12 +147,13 @@ class _Acceptance:
                 for node in self._voters
                 if node not in answers
                 or answers[node].inherited_access_version < version
+                or answers[node].shards_known <= len(self._others)
                 or set(answers[node].voters) != set(self._voters)
             )
             if down := ", ".join(it.id for it in self._others if it.id not in able):
                 waiter.sleep_or_raise(f"a primary of shard {down}", "it may have the newest slots and users")
             elif uninformed:
-                waiter.sleep_or_raise(f"{uninformed} to learn the users and the shard's members")
+                waiter.sleep_or_raise(f"{uninformed} to learn the users, the shards and the members")
             else:
                 return lost, bool(survivors)
 

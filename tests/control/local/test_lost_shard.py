@@ -1,5 +1,6 @@
 """The advice for a shard without a usable log. It never gives up data of which a node has a copy."""
 
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -8,6 +9,7 @@ from azimuth.cluster.control.local.bootstrap import check_all_lost, why_not_form
 from azimuth.cluster.control.operations import accept_loss
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.messages import BootstrapPhase
+from azimuth.cluster.shard.routing.members import members_of
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 
@@ -43,17 +45,21 @@ def test_older_nodes_may_have_a_log_that_they_do_not_report():
 
 
 @pytest.mark.parametrize(
-    ("other", "message"),
+    ("other", "known", "message"),
     [
-        (None, "a primary of shard 0002"),
-        ({}, "upgrade must finish first"),
-        ({"incarnation": 1, "access_version": 2}, "to learn the users"),
+        (None, 2, "a primary of shard 0002"),
+        ({}, 2, "upgrade must finish first"),
+        ({"incarnation": 1, "access_version": 2}, 2, "to learn the users"),
+        ({"incarnation": 1}, 1, "to learn the users, the shards"),
     ],
 )
-def test_loss_is_not_accepted_until_the_other_shard_can_give_its_state(monkeypatch, tmp_path, other, message):
+def test_loss_is_not_accepted_until_the_other_shard_can_give_its_state(
+    monkeypatch, tmp_path, other, known, message
+):
     monkeypatch.setattr(accept_loss, "ELECTION_TIMEOUT_S", 0)
+    monkeypatch.setattr(accept_loss, "has_formed_again", lambda *_: True)  # the record of an earlier loss
     topology, voters = make_topology(shards=2), [node.id for node in SHARD.nodes]
-    counters = {"bootstrap_phase": BootstrapPhase.LOST, "incarnation": 1}
+    counters = {"bootstrap_phase": BootstrapPhase.LOST, "incarnation": 1, "shards_known": known}
     found = {node: node_status(voters=voters, counters=counters) for node in voters}
     if other is not None:
         found["0002-001"] = node_status(shard="0002", serving="primary", confirmed=True, counters=other)
@@ -61,3 +67,14 @@ def test_loss_is_not_accepted_until_the_other_shard_can_give_its_state(monkeypat
     launcher = Mock(directory=tmp_path, topology=topology)
     with pytest.raises(ConfigError, match=message):
         accept_loss._Acceptance(launcher, admin, topology.shards, topology.shards[0], print).run()
+
+
+@pytest.mark.parametrize("has_primary", [True, False])
+def test_shard_that_no_node_knows_is_ignored_only_if_a_primary_answers(has_primary):
+    *known, added = make_topology(shards=3).shards
+    admin = Mock(
+        statuses=lambda nodes: {"0002-001": node_status(node="0002-001", confirmed=has_primary)},
+        layouts=lambda nodes: {"0002-001": Mock(members=[members_of(it.nodes).encode() for it in known])},
+    )
+    ignored = accept_loss._shards_never_added(admin, (*known, replace(added, slots=())))
+    assert ignored == ({"0003"} if has_primary else set())
