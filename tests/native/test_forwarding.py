@@ -153,7 +153,7 @@ def test_client_that_accepts_indoubt_gets_errors_and_stays_connected(world, lead
         if member is not follower:
             world.crash(member.id)
     pipeline(client, "INCR n", "GET n")
-    assert list(map(text_code, replies(client, 2))) == ["INDOUBT", "TRYAGAIN"]
+    assert list(map(text_code, replies(client, 2))) == ["INDOUBT", "REFUSED"]
     assert fallbacks(follower) == before and not client.closed
 
 

@@ -220,12 +220,12 @@ def test_client_with_indoubt_capability_gets_the_error_and_stays_connected(
 ) -> None:
     assert client.call("CLIENT", "CAPA", "indoubt") == b"OK"
     client.call("SET", "k", 1)
-    client.send("FLUSHALL")  # which is not settled
+    client.send("SCRIPT", "FLUSH")  # which is not settled
     world.run(20)
     world.crash(primary.id)
     world.run(SECOND)
     assert not client.closed and text_code(client.replies[-1]) == "INDOUBT"
-    assert client.call("GET", "k") in (b"1", None)
+    assert client.call("GET", "k") == b"1"
 
 
 def test_exec_aborts_if_a_script_keeps_the_leader_busy(client: Client, primary: Member) -> None:
