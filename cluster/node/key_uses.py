@@ -12,6 +12,7 @@ from typing import Final
 import hiredis
 import msgpack
 
+from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.front.commands.config import POLICY
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
@@ -67,6 +68,8 @@ class KeyUses(Part):
         """Run TOUCH for the keys in a replica's batch, if this node is the primary."""
         try:
             database, keys, *_ = msgpack.unpackb(body)
+            if not (isinstance(database, int) and 0 <= database < DATABASES):
+                raise ValueError("not a database")
             command = hiredis.pack_command((b"TOUCH", *keys))
         except (TypeError, ValueError):
             self._context.log.warning("side_message_not_understood", peer=sender, tag=Feature.KEY_USES.value)

@@ -4,6 +4,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 import hiredis
+import msgpack
 import pytest
 
 from azimuth.cluster import native
@@ -311,6 +312,15 @@ def test_primary_touches_the_keys_that_a_replica_has_read(world, monkeypatch, po
         assert router.run(client, ("MGET", "a", "", "a"), ("EXISTS", "b"), ("TYPE", "c"))[1] == {"zone": 3}
         world.run(SECOND)
         assert calls == [(15, keys)] * count
+
+
+def test_primary_ignores_a_malformed_batch_of_used_keys(world, monkeypatch):
+    (uses,) = (part for part in world.primary().node.parts if isinstance(part, KeyUses))
+    calls = record_calls(monkeypatch, b"touch")
+    for batch in (None, [], [[], [b"a"]], [16, [b"a"]], [0, [None]], [0, [b"k"]]):
+        uses.on_message(follower_of(world).id, msgpack.packb(batch))
+    world.run(MOMENT)
+    assert calls == [(0, [b"k"])]
 
 
 def test_denied_read_touches_no_key(world, monkeypatch):
