@@ -42,9 +42,7 @@ def test_router_answers_as_a_standalone_valkey_does(tmp_path: Path, is_plain: bo
 
 
 @pytest.mark.skipif(native.core is None, reason="the native path is not built")
-@pytest.mark.parametrize(
-    "kind", [pytest.param("plain", marks=pytest.mark.feature("reference/router")), "cluster"]
-)
+@pytest.mark.parametrize("kind", ["plain", "cluster"])
 def test_router_that_reads_in_its_zone_answers_as_a_standalone_valkey_does(tmp_path: Path, kind: str) -> None:
     with a_pair(
         tmp_path / "c", is_plain=kind == "plain", is_native=True, has_router=True, reads_in_zone=True
