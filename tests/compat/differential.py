@@ -100,6 +100,7 @@ class Run:
                 if only_reads
                 else self._dialogues.a_dialogue(rng)
             )
+            steps = list(map(_without_sort_by, steps)) if pair.zone else steps
             found = self._repeated(
                 number, lambda: self._describe(self._compare_dialogue(role, steps, self.outcomes))
             )
@@ -221,6 +222,12 @@ class Run:
             return ""
         stock, node = difference.stock[:SHOWN_BYTES_MAX], difference.node[:SHOWN_BYTES_MAX]
         return f"  differs {_shown(difference.command)}\n  Valkey  {stock!r}\n  node    {node!r}"
+
+
+def _without_sort_by(step: Step) -> Step:
+    """Remove SORT with BY, because two stock servers order the ties of a large collection differently."""
+    kept = [words for words in step.commands if not (words[0].startswith(b"SORT") and b"BY" in words)]
+    return Step(step.connection, kept)
 
 
 def _shown(words: Words) -> str:
