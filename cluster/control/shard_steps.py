@@ -57,20 +57,11 @@ def commit_step(
             return [parse_slot_range(text) for text in reply.slots]
 
 
-def accept_missing_slots(admin: AdminClient, shard: ShardSpec) -> bool:
-    """Let `shard` serve, without keys, the slots that were moved to a log that it has lost. Returns whether
-    there were any. Raises AzimuthError."""
-    lacking = [it.node for it in admin.statuses([node.id for node in shard.nodes]).values() if it.lacks_slots]
-    replies = admin.slots(lacking)
-    for reply in replies.values():
-        commit_step(admin, shard, ShardStep.ACCEPT_MISSING_SLOTS, shard.id, reply.ownership)
-    return bool(replies)
-
-
-def shards_being_removed(topology: Topology, statuses: Iterable[NodeStatus]) -> list[ShardId]:
-    """Return the shards of `topology` that one of the nodes with these `statuses` has closed."""
-    closed = {shard for it in statuses for shard in it.closed_shards or ()}
-    return [shard.id for shard in topology.shards if shard.id in closed]
+def accept_missing_slots(admin: AdminClient, shard: ShardSpec, seen: Iterable[NodeStatus]) -> None:
+    """Let `shard` serve, without keys, the slots that its primary lacks according to the statuses `seen`.
+    Raises AzimuthError, also if another process is the primary by now."""
+    if primary := max((it for it in seen if it.lacks_slots), key=lambda it: it.term, default=None):
+        commit_step(admin, shard, ShardStep.ACCEPT_MISSING_SLOTS, shard.id, b"%d" % primary.incarnation)
 
 
 def unfinished_shard_changes(topology: Topology, statuses: Iterable[NodeStatus]) -> list[Unfinished]:

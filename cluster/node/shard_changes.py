@@ -35,8 +35,8 @@ def take_step(context: NodeContext, step: ShardStep, shard: ShardId, expected: b
     """Propose a `step` for `shard`, unless the log has it. Returns "" once it is committed, and until then
     what the caller is waiting for. Raises ConfigError if its condition does not hold.
 
-    `expected` holds the encoded members for a reservation, and the ownership map that the operator has seen
-    when missing slots are accepted.
+    `expected` holds the encoded members for a reservation, and for missing slots the incarnation of the
+    primary that has reported them.
     """
     moves = context.moves
     if not (context.served_term() and context.has_applied_entry_of_term()):
@@ -117,12 +117,13 @@ def _close(context: NodeContext, shard: ShardId, _: bytes) -> dict[str, Any]:
 
 
 def _accept_missing_slots(context: NodeContext, shard: ShardId, seen: bytes) -> dict[str, Any]:
-    ownership = context.shard_map.ownership
     if not context.moves.missing:
         return {}
-    if ownership.encode() != seen or context.moves.record.incoming is not None:
+    if seen != b"%d" % context.settings.incarnation:
+        raise ConfigError(f"shard {shard} has another primary: see `azimuth status` before you try again")
+    if context.moves.record.incoming is not None:
         raise ConfigError("slots are moving: check `azimuth status`, then run the command again")
-    return {"ownership": ownership}
+    return {"ownership": context.shard_map.ownership}
 
 
 def _without_reservation(context: NodeContext, shard: ShardId) -> dict[str, Any]:

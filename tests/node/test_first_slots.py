@@ -122,9 +122,9 @@ def test_slot_that_was_moved_to_another_log_of_the_shard_is_served_only_once_its
     node = world.primary(SECOND_SHARD).node
     assert world.write(SECOND_SHARD, key) != "OK"
     assert f"slots {key_slot(key.encode())} were moved" in node.moves.problems()[0]
-    with pytest.raises(ConfigError, match="slots are moving"):
-        commit(world, SECOND_SHARD, ShardStep.ACCEPT_MISSING_SLOTS, SECOND_SHARD, b"an earlier map")
-    seen = node.shard_map.ownership.encode()
+    with pytest.raises(ConfigError, match="another primary"):
+        commit(world, SECOND_SHARD, ShardStep.ACCEPT_MISSING_SLOTS, SECOND_SHARD, b"7")
+    seen = b"%d" % node.settings.incarnation
     commit(world, SECOND_SHARD, ShardStep.ACCEPT_MISSING_SLOTS, SECOND_SHARD, seen)
     assert world.write(SECOND_SHARD, key) == "OK" and not node.moves.problems()
 

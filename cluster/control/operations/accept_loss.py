@@ -104,8 +104,7 @@ class _Acceptance:
         )
         if (is_empty or reporting) and why_not_formed(shard, seen) is None:
             self._send(reporting)
-            if any(it.lacks_slots for it in seen.values()):
-                accept_missing_slots(self._admin, shard)
+            accept_missing_slots(self._admin, shard, seen.values())
             record_founders(launcher, shard, seen)
             if not is_empty:
                 return AcceptedLoss(False, [f"the keys of the slots that shard {shard.id} lacked"], [])
