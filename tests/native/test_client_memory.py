@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, WINDOW_BYTES_MAX
-from azimuth.cluster.front.engine.native_core import LostReplies, MemoryLimits
+from azimuth.cluster.front.engine.native_core import LostReplies, MemoryLimits, UpstreamKind
 from azimuth.cluster.front.protocol.resp import encode_bulk
 from tests.native.scripted_front import encode, role
 
@@ -130,3 +130,18 @@ def test_releasing_the_pages_of_a_lane_keeps_the_replies_that_are_still_wanted(f
         front.commit(max(0, offset - 8))
     front.commit(len(commands))
     assert lost and all(front.replies(client) == replies[client] for client in set(clients) - lost)
+
+
+def test_subscribers_share_one_copy_of_a_message_until_they_get_more_output(front):
+    core, lib, clients = front.core, native.core.lib, [front.client() for _ in range(10)]
+    data = native.core.ffi.from_buffer(ELEMENT)
+    for client in clients:
+        core.upstreams.open(client, UpstreamKind.SUBSCRIPTIONS, 0)
+        lib.pubsub_send(core._front, core._clients[client], (data, len(ELEMENT)))
+    core.sweep()
+    assert len({core._clients[client].out.data for client in clients}) == 1
+    assert sum(lib.client_memory(core._clients[client]) for client in clients) == len(ELEMENT)
+    core.close(clients.pop())
+    core.write(clients[0], b"+more\r\n")
+    front.turn()
+    assert [front.replies(client) for client in clients] == [ELEMENT + b"+more\r\n", *[ELEMENT] * 8]

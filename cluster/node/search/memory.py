@@ -42,10 +42,10 @@ class SearchMemory:
     @property
     def reply_bytes_max(self) -> int:
         """The limit on the replies of all shards to one query."""
-        return min(REPLY_BYTES_MAX, self.share_bytes)
+        return min(REPLY_BYTES_MAX, self.share_bytes, self.budget().ceiling_bytes)
 
     def reply_too_large(self) -> Err:
-        setting = ", or raise client_memory_bytes_max" if self.share_bytes < REPLY_BYTES_MAX else ""
+        setting = ", or raise client_memory_bytes_max" if self.reply_bytes_max < REPLY_BYTES_MAX else ""
         return Err(
             f"The shards' replies are larger than {self.reply_bytes_max >> 20} MB: {LESS_DATA}{setting}"
         )

@@ -27,14 +27,16 @@ BUSY_REFRESH_US: Final = 100_000
 CHANGE_BYTES_MIN: Final = 1 << 20
 
 
+def _smallest_pool_bytes(pools: Sequence[MemoryPool]) -> int:
+    return min(pool.total_bytes for pool in pools)
+
+
 class HeadroomMonitor:
     """The comparison of the size of this process and its engine with the system's limits."""
 
     def __init__(
         self,
-        share_bytes: Callable[[Sequence[MemoryPool]], int] = lambda pools: min(
-            pool.total_bytes for pool in pools
-        ),
+        share_bytes: Callable[[Sequence[MemoryPool]], int] = _smallest_pool_bytes,
         engine_pid: Callable[[], int] = lambda: 0,
     ) -> None:
         """Record the size of the process without clients. `share_bytes` returns the part of the pools that
