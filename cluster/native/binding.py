@@ -507,7 +507,13 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         """Let the commands run that wait for the client's announced input, except for its last
         `unsent_bytes`. `release` is a `Release` (cluster/front/engine/arrival_order.py)."""
         lib.order_release(self._front, self._clients[number], unsent_bytes, release)
+        lib.thread_admit_follower(self._thread)
         self._wake_for_order()
+
+    @locked
+    def set_lane_idle(self, number: int, is_idle: bool) -> None:
+        """Record whether the session's next commands would be written at once to a lane of its own."""
+        self._clients[number].order.idle_from_batch = self._front.order.batches_flushed + 1 if is_idle else 0
 
     @locked
     def suspend_order(self, number: int) -> None:

@@ -169,3 +169,39 @@ def test_select_does_not_wait_but_all_commands_behind_it_do(front):
     front.send(first, "SELECT 1; INCR k")
     front.send(second, "SELECT 1; INCR other; SELECT 0; INCR k")
     assert (front.unread[first], front.unread[second]) == (encode("SELECT 1"), encode("SELECT 1; INCR other"))
+
+
+@pytest.mark.parametrize("has_polled", [True, False])
+def test_tracking_client_writes_directly_behind_another_once_the_engine_has_polled_its_lane(
+    front, has_polled
+):
+    clients = front.client(), front.client()
+    lanes = [front.core.adopt_lane(client, -1, 77) for client in clients]
+    for number in (1, 0) if has_polled else (0, 1):
+        front.send(clients[number], "GET a")
+        front.answer(lanes[number], b"$-1\r\n" + role())
+        front.sent(lanes[number])
+    for client in clients:
+        front.send(client, "INCR k")
+    assert [bool(front.sent(lane)) for lane in lanes] == [True, has_polled]
+
+
+@pytest.mark.parametrize("obstacle", ["", "busy lane", "unpolled lane", "subscription"])
+def test_clients_in_python_with_quiet_lanes_need_no_round_trip_between_them(front, obstacle):
+    first, second = clients = front.client(), front.client()
+    for client in clients:
+        front.send(client, "ECHO e")
+        front.core.set_lane_idle(client, True)
+    front.send(front.client(), "GET a")
+    front.answer(front.shared, b"$-1\r\n" + role())
+    if obstacle.endswith("lane"):
+        front.core.set_lane_idle(second, obstacle == "unpolled lane")
+    for client in clients:
+        subscribes = client == second and obstacle == "subscription"
+        front.core.add_input(client, encode("INCR k; SUBSCRIBE c" if subscribes else "INCR k"))
+        front.core.read_on(client)
+        front.turn()
+    assert b"INCR" not in front.unread[second]
+    front.core.release_others(first, 0, Release.WRITTEN)
+    front.turn()
+    assert (b"INCR" in front.unread[second]) == (not obstacle)

@@ -14,6 +14,7 @@ an outage. An outage also ends the waits of all commands behind it, because each
 same primary in turn.
 
 With the native path, cluster/native/c/order.c keeps the same rule for all clients, and this class is unused.
+It also avoids most waits between clients that have lanes of their own (`has_quiet_lane`), or pipeline SELECT.
 """
 
 from collections.abc import Callable, Iterator

@@ -274,6 +274,7 @@ class ClientLane:
         self._sent: list[tuple[Receiver, bytes]] = []  # flushed commands, kept for `on_slow`
         self._sent_us = 0
         self.submitted_count = 0  # of the clients' commands and transactions
+        self.on_activity: Callable[[], None] | None = None  # called when a batch is sent or answered
         self._on_sent: list[Callable[[], None]] = []
         self._is_connected = False  # the engine has accepted the connection, and answered on it
         self._replies: list[_Reply] = []  # replies of the batch whose ROLE has not been answered yet
@@ -496,6 +497,8 @@ class ClientLane:
     def _write(self, out: list[bytes]) -> None:
         if out:
             self._turns.expect(sum(map(len, out)))
+            if self.on_activity is not None:
+                self.on_activity()
             self._lane.write(b"".join(out))
 
     def _add_role(self) -> None:
@@ -800,6 +803,8 @@ class ClientLane:
             self._note_slow()
         if self._scheduled:
             self._call_soon(self.flush)
+        elif self.on_activity is not None:
+            self.on_activity()
         offset = role_offset(reply)
         if self._gate is None:
             return

@@ -12,7 +12,7 @@ from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.engine.arrival_order import Release
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.native_core import LostReplies
+from azimuth.cluster.front.engine.native_core import LostReplies, NativeRoute
 from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, NativePath, lost_replies
 from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.order_release import OrderRelease
@@ -123,6 +123,7 @@ class ThreadClient(SocketTransport):
         self._gone = False
         self._is_return_due = False  # `_return_or_borrow` is scheduled
         self._order: OrderRelease | None = None  # most clients never need one
+        self._is_lane_idle = False  # as C knows it
         self._must_lend = False  # the client could not return to C, so the session needs the next run
 
     def send_progress(self, written: int) -> SendProgress:
@@ -220,6 +221,8 @@ class ThreadClient(SocketTransport):
         if self._gone or not (self._native_path.serves and session.can_use_native_path):
             return False
         session.prepare_native_path()
+        if self._is_lane_idle:  # it has moved to C
+            self._report_lane()
         if self._is_handed_off:
             self._core.set_large_reply_bytes(self._number, session.replies.large_reply_bytes)
         self._is_handed_off = self._waits = self._must_lend = False
@@ -257,6 +260,8 @@ class ThreadClient(SocketTransport):
         session = self.session
         if not self._is_handed_off or session is None:
             return
+        if self._is_lane_idle or session.lanes.has_settings:
+            self._report_lane()
         if self.delays_others:
             self._order = self._order or OrderRelease(
                 session, session.pipeline, session.subscriber, self, self._native_path.call_soon
@@ -267,6 +272,22 @@ class ThreadClient(SocketTransport):
         if session.pipeline.stall is Stall.BORROWED or (not self._waits and session.can_use_native_path):
             self._is_return_due = True  # later, because the caller may be a lane that the return closes
             self._native_path.call_soon(partial(call_for, session, self._return_or_borrow, session))
+
+    def _report_lane(self) -> None:
+        """Report to C whether the client has an idle lane with settings, now and when that lane is used."""
+        session, is_idle = self.session, False
+        if self._gone or session is None:
+            return
+        if (
+            (lane := session.lanes.dedicated)
+            and session.lanes.has_settings
+            and self._native_path.route is NativeRoute.PRIMARY
+        ):
+            lane.on_activity = self._report_lane
+            is_idle = session.pipeline.is_answered and not (lane.asking or lane.closed)
+        if is_idle != self._is_lane_idle:
+            self._is_lane_idle = is_idle
+            self._core.set_lane_idle(self._number, is_idle)
 
     def _return_or_borrow(self, session: Session) -> None:
         """Return the client to C after its last reply, or else let the session borrow the next run."""

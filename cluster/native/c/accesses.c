@@ -13,6 +13,7 @@ uint64_t accesses_shard_bit(uint16_t shard) { return (uint64_t)1 << shard % SHAR
 
 static void add_all_names(Accesses *accesses, Access kind) {
     buffer_append(&accesses->items, &kind, sizeof kind);
+    accesses->is_complex = true;
     accesses->shards |= kind & ACCESS_IS_CHANNEL ? CHANNELS : ~CHANNELS;
 }
 
@@ -20,6 +21,7 @@ static void add_name(const Front *front, Accesses *accesses, Slice name, Access 
     Access hash = key_hash(name.data, name.size) * SPREADING_FACTOR | ACCESS_KINDS;
     Access access = hash / ACCESS_KINDS * ACCESS_KINDS + kind;
     buffer_append(&accesses->items, &access, sizeof access);
+    accesses->is_complex |= (kind & ACCESS_IS_CHANNEL) != 0;
     if (kind & ACCESS_IS_CHANNEL)
         accesses->shards |= CHANNELS;
     else if (front->route == ROUTE_SHARDS)
@@ -63,6 +65,7 @@ static void add_keys(Front *front, Accesses *accesses, const Slice *args, int co
         for (int at = ranges[i].first; at <= ranges[i].last; at += ranges[i].step)
             add_name(front, accesses, args[at], spec->flags & COMMAND_MAY_WRITE ? ACCESS_WRITES : 0);
     accesses->may_publish |= is_valid && may_publish(front, spec, args);
+    accesses->is_complex |= is_valid && spec->flags & COMMAND_RUNS_SCRIPT;
     accesses->has_keyless |= ranges_count <= 0 && !slice_is(args[0], "multi") && !slice_is(args[0], "exec");
 }
 

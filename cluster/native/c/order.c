@@ -5,6 +5,7 @@
 
 /* As in cluster/front/engine/arrival_order.py, which explains them: */
 enum { WINDOW_BYTES = 16 << 10, OUTAGE_US = 10000000, OTHER_SHARD_US = 250000, CHECK_US = 50000 };
+enum { SIMPLE_BYTES_MAX = WINDOW_BYTES / 4 }; /* leaves room for what a lane adds */
 enum { UNCONFIRMED_MAX = 32 }; /* arrivals that wait for a later batch, before one is sent for them */
 
 typedef enum {
@@ -35,10 +36,12 @@ struct Arrival {
     Arrival *blocker;   /* the arrival for which it waits, or NULL */
     int64_t start, end; /* positions in the client's input */
     bool may_publish;
-    bool has_no_place; /* the commands wait for earlier ones, but delay no later ones */
-    bool is_admitted;  /* Python may borrow the commands */
-    bool was_paused;   /* a forwarder has read the commands just after a pause, so they may be much older */
-    uint64_t shards;   /* on which the commands may depend, as in `Accesses` */
+    bool has_no_place;    /* the commands wait for earlier ones, but delay no later ones */
+    bool is_simple;       /* the commands are short, all have keys, and none is a script */
+    bool uses_quiet_lane; /* Python writes them to such a lane, so the engine gets them in one read */
+    bool is_admitted;     /* Python may borrow the commands */
+    bool was_paused; /* a forwarder has read the commands just after a pause, so they may be much older */
+    uint64_t shards; /* on which the commands may depend, as in `Accesses` */
     /* Later: */
     uint64_t lane, reply; /* the lane's id, and the number of the last reply */
     uint64_t batch;       /* the last one that C had flushed when Python wrote the commands */
@@ -170,11 +173,42 @@ static bool is_confirmed(const Front *front, const Arrival *arrival) {
            front->order.batch_answered > lane->batch_number;
 }
 
+/* Return whether the client's lane with settings is *quiet*: it is idle, and the engine has polled its
+   sockets since it last read from that lane. The engine's poll reports such a socket behind all that became
+   readable earlier, so commands on it need not wait until the engine has read those. `next` is the client's
+   next arrival. */
+static bool has_quiet_lane(const Front *front, const Client *client, const Arrival *next) {
+    uint64_t batch = 0;
+    if (client->holder == HERE && client->has_settings && client->dedicated != NULL &&
+        lane_is_idle(client->dedicated))
+        batch = client->dedicated->idle_from_batch;
+    else if (client->holder == HANDED_OFF && !client->python_notified && next->is_simple &&
+             next->start == input_start(client))
+        batch = client->order.idle_from_batch;
+    return batch != 0 && front->order.batch_answered >= batch && front->route == ROUTE_PRIMARY;
+}
+
+/* Return whether the arrival's commands are in a socket of the engine, which will get them in one read. */
+static bool is_readable(const Front *front, const Arrival *arrival) {
+    const Lane *lane = arrival->state == ARRIVAL_ON_LANE ? lane_find(front, arrival->lane) : NULL;
+    if (lane == NULL)
+        return arrival->state == ARRIVAL_WRITTEN && arrival->uses_quiet_lane;
+    return lane->idle_from_batch != 0 && arrival->reply < lane->replies.sent &&
+           buffer_size(&lane->out) == 0 && buffer_size(&lane->last_batch.commands) <= SIMPLE_BYTES_MAX;
+}
+
+/* Return whether a waiting arrival can be written directly behind its blocker. */
+static bool can_follow(const Front *front, const Arrival *arrival) {
+    return arrival->blocker != NULL && is_readable(front, arrival->blocker) &&
+           has_quiet_lane(front, client_find(front, arrival->client), arrival);
+}
+
 /* Commands that are about to be sent, or to be announced to Python. */
 typedef struct {
     uint64_t number; /* of their arrival; UINT64_MAX if they have only just arrived */
     uint64_t client;
     uint64_t lane; /* the id of the lane that C will use; 0 if there is none */
+    bool has_quiet_lane;
 } Candidate;
 
 static bool may_overtake(const Front *front, const Candidate *candidate, const Arrival *arrival) {
@@ -182,6 +216,8 @@ static bool may_overtake(const Front *front, const Candidate *candidate, const A
         return false;
     if (arrival->state == ARRIVAL_UNSENT)
         return arrival->number < candidate->number;
+    if (candidate->has_quiet_lane && is_readable(front, arrival))
+        return false;
     return (arrival->state == ARRIVAL_WRITTEN || arrival->lane != candidate->lane) &&
            !is_confirmed(front, arrival);
 }
@@ -264,6 +300,7 @@ static void add_unsent(Front *front, Client *client, const Accesses *accesses, i
     arrival->client = client->id;
     arrival->start = start, arrival->end = end;
     arrival->may_publish = accesses->may_publish;
+    arrival->is_simple = end - start <= SIMPLE_BYTES_MAX && !accesses->has_keyless && !accesses->is_complex;
     arrival->was_paused = is_forwarder(front) && forward_is_paused(front);
     own->shards |= accesses->shards | shards_in_flight(client);
     arrival->shards = accesses->has_keyless ? UINT64_MAX : own->shards;
@@ -416,7 +453,8 @@ static void wait_for(Front *front, Arrival *arrival, Arrival *blocker) {
 /* Return an arrival for which the request, or the transaction that it executes, must wait, or NULL. */
 static Arrival *find_blocker(Front *front, const Client *client, const Request *request) {
     const Arrival *own = client->order.oldest;
-    Candidate candidate = {own != NULL ? own->number : UINT64_MAX, client->id, front->order.unmarked_lane};
+    Candidate candidate = {own != NULL ? own->number : UINT64_MAX, client->id, front->order.unmarked_lane,
+                           has_quiet_lane(front, client, own)};
     Accesses *accesses = accesses_begin(front);
     bool is_exec = client->transaction.is_open;
     accesses_add(front, accesses, is_exec ? buffer_slice(&client->transaction.commands) : request->bytes,
@@ -460,7 +498,7 @@ static void admit_arrivals(Front *front, Client *client) {
         if (arrival->blocker != NULL)
             return;
         switch_lane(front, NULL);
-        Candidate candidate = {arrival->number, client->id, 0};
+        Candidate candidate = {arrival->number, client->id, 0, has_quiet_lane(front, client, arrival)};
         Arrival *blocker = arrival->may_publish ? find_subscription(front, &candidate) : NULL;
         for (size_t i = 0; blocker == NULL && i < arrival->marks_count; i++)
             blocker = find_conflict(front, &candidate, arrival->marks[i].access);
@@ -469,7 +507,21 @@ static void admit_arrivals(Front *front, Client *client) {
             return;
         }
         arrival->is_admitted = true;
+        arrival->uses_quiet_lane = candidate.has_quiet_lane;
     }
+}
+
+Client *order_admit_follower(Front *front) {
+    for (Arrival *arrival = front->order.oldest; front->order.waiting > 0 && arrival != NULL;
+         arrival = arrival->newer) {
+        Client *client = can_follow(front, arrival) ? client_find(front, arrival->client) : NULL;
+        if (client != NULL && client->holder == HANDED_OFF) {
+            set_blocker(&front->order, arrival, NULL);
+            admit_arrivals(front, client);
+            return client;
+        }
+    }
+    return NULL;
 }
 
 size_t order_admitted_size(const Client *client) {
@@ -552,7 +604,7 @@ static bool is_in_outage(const Front *front, const Arrival *arrival) {
 /* End the wait of an unsent arrival, or its order, if the time has come. Returns whether it does. */
 static bool advance_unsent(Front *front, Arrival *arrival) {
     const Arrival *blocker = arrival->blocker;
-    bool is_unblocked = blocker != NULL && blocker->state == ARRIVAL_FINISHED;
+    bool is_unblocked = blocker != NULL && (blocker->state == ARRIVAL_FINISHED || can_follow(front, arrival));
     bool has_outage = is_in_outage(front, arrival) || (is_unblocked && blocker->had_outage);
     bool has_several_shards = front->route == ROUTE_SHARDS && (arrival->shards & (arrival->shards - 1)) != 0;
     bool has_expired = has_outage || (has_several_shards && turn_us() - arrival->since_us >= OTHER_SHARD_US);

@@ -203,6 +203,7 @@ void lane_on_replies(Front *front, Lane *lane, int64_t now_us) {
         stamp_replies(front, lane, 0, true, now_us);
     if (replies->answered == replies->sent) {
         lane_set_working(front, lane, false);
+        lane->idle_from_batch = front->order.batches_flushed + 1;
         if (lane->batch_number > front->order.batch_answered)
             front->order.batch_answered = lane->batch_number;
         if (replies->queued > replies->sent)

@@ -526,6 +526,12 @@ bool thread_watch_lane(DataThread *thread, const Lane *lane) {
     return sys()->epoll_ctl(thread->lanes_epoll, EPOLL_CTL_ADD, lane->wire.socket, &event) == 0;
 }
 
+void thread_admit_follower(DataThread *thread) {
+    Client *client = order_admit_follower(&thread->front);
+    if (client != NULL && has_input_for_python(client))
+        note(thread, client);
+}
+
 void thread_write(DataThread *thread, Client *client, const char *data, size_t size) {
     /* epoll reports sockets in the order in which they became readable, but only from their registration on. */
     if (client->interest == 0)

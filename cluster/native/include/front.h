@@ -264,6 +264,8 @@ size_t order_admitted_size(const Client *client); /* returns how much of its inp
 void order_announce(Front *front, Client *client); /* sets `announced` to that size */
 /* Release the announced commands, except those in their last `unsent_bytes`. */
 void order_release(Front *front, Client *client, size_t unsent_bytes, Release release);
+/* End one wait of a client in Python that can write directly behind its blocker. Returns that client, or NULL. */
+Client *order_admit_follower(Front *front);
 /* Let the commands that the client has sent so far neither wait nor delay others. */
 void order_exempt(Front *front, Client *client, Release release);
 void order_on_outage(Front *front); /* lets the next `order_advance` end all waits */

@@ -125,6 +125,7 @@ struct Lane {
     /* To the engine */
     Batch gathered, last_batch; /* the next batch, and the one that was flushed last */
     uint64_t last_batch_first;  /* the number of the first reply to `last_batch` */
+    uint64_t idle_from_batch;   /* the first one after the last reply on this lane; 0 before any reply */
     uint64_t batch_number;      /* of `last_batch`, counted over all lanes (order.h) */
     size_t commands_since_role;
     size_t bytes_since_role;

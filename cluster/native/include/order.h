@@ -23,6 +23,7 @@ enum { ACCESS_WRITES = 1, ACCESS_IS_CHANNEL = 2 };
 typedef struct {
     Buffer items;     /* `Access` items */
     bool may_publish; /* a script may write any channel */
+    bool is_complex;  /* a command is a script, uses channels, or accesses all keys */
     bool has_keyless; /* a command has neither keys nor channels */
     uint64_t shards; /* at a router with shards: a bit for each shard, and the highest one for all channels */
 } Accesses;
@@ -40,6 +41,7 @@ typedef struct {
     Buffer incomplete;        /* a copy of an incomplete command or transaction, which Python may borrow */
     uint64_t shards;          /* of its arrivals since it was last idle in C */
     uint64_t advanced_in;     /* the call of `order_advance` that last ended one of its waits */
+    uint64_t idle_from_batch; /* as in `Lane`, for its lane with settings in Python; 0 if that is not idle */
     size_t mark_bytes;        /* the memory of its arrivals */
     bool has_announced;       /* Python must release an arrival. Only Python's calls change this */
     bool is_suspended;        /* Python takes no input now, so that further input has no order */

@@ -79,6 +79,7 @@ bool thread_watch_lane(DataThread *thread, const Lane *lane); /* likewise for a 
 int thread_detach_lane(DataThread *thread, Lane *lane);       /* returns the lane's socket, which the caller then owns */
 void thread_free_lanes(DataThread *thread);                   /* closes the sockets of closed lanes, and frees them */
 void thread_read_lanes(DataThread *thread);                   /* reads what has arrived on any lane until now */
+void thread_admit_follower(DataThread *thread); /* passes the client of `order_admit_follower` to Python */
 void thread_write(DataThread *thread, Client *client, const char *data, size_t size);
 /* Close the client's connection, immediately or after its replies are sent. */
 void thread_finish(DataThread *thread, Client *client, bool at_once);
