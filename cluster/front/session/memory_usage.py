@@ -33,6 +33,7 @@ def memory_usage(session: Session) -> MemoryUsage:
     is_executing = in_c.awaits_replies or (bool(replies) and replies.blocked_in is None)
     is_waiting = is_executing or session.pipeline.stall is not None or session.pipeline.awaits_memory
     is_own_delay = session.output.is_backpressured or replies.blocked_in is not None
+    is_own_delay |= session.pipeline.awaits_memory and progress.unsent > 0  # reading would free memory
     return MemoryUsage(
         held_bytes,
         progress.sent + session.connection_record.bytes_in,

@@ -7,6 +7,7 @@ import pytest
 
 from azimuth.cluster.front.clients.memory_budget import STALL_S, Headroom, MemoryBudget
 from azimuth.cluster.front.commands.effect_guards import EFFECT_BYTES_MAX
+from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.runtime.memory import connections, headroom
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
@@ -37,6 +38,17 @@ def test_slow_readers_beyond_the_budget_stay_until_they_reach_another_limit(limi
         budget.ceiling_bytes = 4 * BUDGET
     give(world, (3 if limit == "memory" else 20) * BUDGET)
     assert budget.evicted == 5
+
+
+def test_client_that_waits_for_memory_is_stalled_if_it_leaves_its_output_unread() -> None:
+    world = prepare(World())
+    request_values(reader := SlowReader(world, world.primary()), 1)
+    world.run(SECOND)
+    reader.session.set_backpressure(False)
+    reader.session.pipeline.awaits_memory = True
+    assert not memory_usage(reader.session).waits_for_node
+    reader.read(len(reader.raw))
+    assert memory_usage(reader.session).waits_for_node
 
 
 def test_limits_on_writes_and_cached_scripts_follow_the_headroom() -> None:
