@@ -65,7 +65,8 @@ class NodeContext(ABC):
         self.roster = Roster(topology, node_id, log)
         self.features = PeerFeatures(node_id, settings.features)
         self.gossip_received_us: dict[NodeId, int] = {}  # when each peer last sent gossip
-        self.script_cache = ScriptCache(lambda: self.wall_ms() * 1000)
+        self.script_budget_bytes = settings.client_budget_bytes  # the client manager updates it
+        self.script_cache = ScriptCache(lambda: self.wall_ms() * 1000, lambda: self.script_budget_bytes)
         self.committed_log = CommittedLog(self)
         self.ledger: Ledger = PythonLedger()  # replaced by that of the native path
         self.installing = False  # a snapshot is replacing the log and data, and all input is ignored

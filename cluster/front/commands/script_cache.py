@@ -74,7 +74,7 @@ class ScriptCache:
     ) -> None:
         """Create an empty cache. `wall_us` returns the Unix time for the timestamps of changes, and
         `budget_bytes` the budget for the memory of clients."""
-        self.budget_bytes = budget_bytes
+        self._budget_bytes = budget_bytes
         self.flushed = 0  # the timestamp of the last SCRIPT FLUSH
         self.position = 0  # of the last change; it grows by the weight of each script
         self._wall_us = wall_us
@@ -205,7 +205,7 @@ class ScriptCache:
         self._loaded.remove(digest)
         self._evaluated.remove(digest)
         pool = self._pool(script.is_loaded)
-        weight = pool.weight_of(script, min(POOL_BYTES_MAX, self.budget_bytes() // BUDGET_SHARE))
+        weight = pool.weight_of(script, min(POOL_BYTES_MAX, self._budget_bytes() // BUDGET_SHARE))
         before, self.position = self.position, self.position + weight
         if before // _RECHECK_BYTES != self.position // _RECHECK_BYTES:
             self.on_outdated.notify()

@@ -186,9 +186,8 @@ class Clients(Part):
         )
         self.memory_budget = self.open_sessions.memory_budget
         self.memory_budget.ceiling_bytes = context.settings.client_memory_bytes_max
-        self.memory_budget.on_measured.add(self._limit_effects)
-        self._limit_effects()
-        context.script_cache.budget_bytes = lambda: self.memory_budget.affordable_bytes
+        self.memory_budget.on_measured.add(self._follow_budget)
+        self._follow_budget()
         self.connection_limit = self.open_sessions.connection_limit
         self.sessionless = SessionlessClients(
             turns,
@@ -254,9 +253,10 @@ class Clients(Part):
             fetch_progress=context.fetch_progress,
         )
 
-    def _limit_effects(self) -> None:
-        """Keep the effects of XREADGROUP and similar commands below the present limit on a log entry."""
+    def _follow_budget(self) -> None:
+        """Update the limits on cached scripts, and on the effects of XREADGROUP and similar commands."""
         budget = self.memory_budget
+        self._context.script_budget_bytes = budget.affordable_bytes
         budget.flow.effect_bytes_max = effect_bytes_max(write_bytes_max(budget.affordable_bytes))
 
     # -- sessions --------------------------------------------------------------------------------------

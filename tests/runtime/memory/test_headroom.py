@@ -63,7 +63,7 @@ def test_limits_on_writes_and_cached_scripts_follow_the_headroom() -> None:
         assert (
             node.replica.batcher.entry_bytes_max(),
             flow.effect_bytes_max,
-            node.script_cache.budget_bytes(),
+            node.script_cache._budget_bytes(),
         ) == expected
 
 
