@@ -34,7 +34,7 @@ HANDSHAKE_BYTES: Final = 44 * KB  # of a connection during its TLS handshake
 # Of twice the budget, the connections leave one half for commands and replies, but at most this much.
 WORK_BYTES_MAX: Final = 96 << 20
 FEW_CONNECTIONS_SHARE: Final = 4  # connections that take less than 1/4 of the budget restrict no command
-WORK_HEADROOM_SHARE: Final = 8  # connections leave 1/8 of the headroom for commands and replies
+WORK_HEADROOM_SHARE: Final = 16  # connections leave 1/16 of the headroom for commands and replies
 BUDGET_BYTES_MIN: Final = 16 << 20  # a smaller budget is no bound, so it allows as many connections as this
 REFUSED_HANDSHAKES_MAX: Final = 16  # beyond the limit, so that a TLS client can receive the error
 LOG_INTERVAL_US: Final = 60_000_000
