@@ -710,6 +710,7 @@ class NodeProcess:
             *follower_problems(self.node),
             *self.node.first_slots.problems(),
             *self.node.moves.problems(),
+            *self.node.roster.problems,
             *self.node.contradictions.problems(),
             *self.node.functions.problems(),
             *gray_failure_problems(self.node.health),

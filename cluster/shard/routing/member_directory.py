@@ -56,6 +56,7 @@ class Roster:
         self._followed: Membership | None = None
         self.epoch = 0
         self.was_removed = False
+        self.problems: list[str] = []  # why `topology` lacks the newest records, for `azimuth status`
         self.first_owners: FirstOwners = tuple((it.id, slots) for it in topology.shards for slots in it.slots)
         self.orphans: frozenset[Slot] = frozenset()  # initial slots of removed shards; all have new owners
         self.on_records_changed = Subscribers[[list[MembersRecord]]]()
@@ -197,11 +198,13 @@ class Roster:
         remaining = sorted((shard for shard in updated if shard.nodes), key=lambda shard: shard.id)
         shards, orphans = with_first_owners(remaining, self.first_owners)
         self.orphans = frozenset(Slot(slot) for low, high in orphans for slot in range(low, high + 1))
+        self.problems = []
         if shards != self.topology.shards or was_removed != self.was_removed:
             try:
                 self.topology = replace(self.topology, shards=shards)
             except ConfigError as error:  # the records of two shards may differ in age and conflict
                 self._log.warning("members_contradict", reason=str(error))
+                self.problems = [f"the members of two shards conflict ({error}): undo one of the changes"]
 
     def _is_without_us(self, members: Members) -> bool:
         """Return whether the member list `members` shows that this node has been removed from its shard.

@@ -37,6 +37,15 @@ def test_added_and_removed_shards_survive_a_restart(tmp_path: Path) -> None:
     assert roster.orphans == set(range(8192, 16384)), "it must not serve the removed shard's slots"
 
 
+def test_members_with_the_ports_of_another_shard_are_reported_until_they_are_gone(tmp_path: Path) -> None:
+    roster, _ = start(tmp_path)
+    first, *others = THREE.shard("0003").nodes
+    roster.hear(replace(ADDED, data=members_of([replace(first, port=7001), *others]).encode()))
+    assert "already used by node 0001-001" in roster.problems[0]
+    roster.hear(replace(REMOVED, shard="0003"))
+    assert not roster.problems
+
+
 def test_node_of_a_removed_shard_stays_removed(tmp_path: Path) -> None:
     roster, _ = start(tmp_path, node="0002-001")
     before = roster.topology
