@@ -19,7 +19,7 @@ from azimuth.cluster.az.replicas import Goal
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.cluster_status import describe_states
-from azimuth.cluster.control.layout import check_upgraded
+from azimuth.cluster.control.layout import check_upgraded, nodes_with_shared_address
 from azimuth.cluster.control.local.cluster_directory import ensure_certificates
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.status import ask
@@ -122,9 +122,15 @@ def save_members(launcher: Launcher, members: ShardMembers, dropped: Collection[
         for node in gone:
             if node not in supervised:
                 launcher.delete_node(node)
-    nodes = tuple(node for node in members.nodes if node.id not in gone)
+    left_out = {*gone, *_joining_at_taken_address(members)}
+    nodes = tuple(node for node in members.nodes if node.id not in left_out)
     if nodes != shard.nodes or launcher.config != launcher.saved_config:
         launcher.change_nodes(shard.id, nodes)
+
+
+def _joining_at_taken_address(members: ShardMembers) -> set[NodeId]:
+    """Return the joining nodes whose address another shard has given to a node at the same time."""
+    return nodes_with_shared_address(members.cluster_nodes) & {node.id for node in members.joining}
 
 
 def begin_change(
@@ -142,6 +148,11 @@ def begin_change(
     save_members(launcher, members)
     if not change.comes:
         return []
+    if taken := _joining_at_taken_address(members) & {node.id for node in change.comes}:
+        raise ConfigError(
+            f"a node of another shard has the address of {min(taken)}: cancel this command with --undo, and "
+            "run it again"
+        )
     shard = members.leader.shard
     for node in change.comes:
         if on_added is not None:

@@ -325,3 +325,17 @@ def test_command_that_ended_before_its_first_request_can_be_cancelled(cluster):
     first.note_begun("replica remove 0001", {SHARD: 3})
     first.run(first.status()["unfinished"][0]["undo"])
     assert len(members(world)) == 5 and not first.status()["unfinished"]
+
+
+def test_change_can_be_cancelled_after_another_shard_has_taken_the_address_of_its_new_node(cluster):
+    world, first, second = cluster()
+    first.run_until_goal_is_logged(f"node replace {TWO}")
+    (shard,) = second.topology.shards
+    other = replace(first.node(FOUR), id="0002-001", shard="0002", joining=False)
+    with second.locked():
+        second.change(replace(second.config, allow_unsafe_placement=True))
+        second.change_shards([shard, replace(shard, id="0002", slots=(), nodes=(other,))])
+    with pytest.raises(ConfigError, match="with --undo"):
+        second.run(f"node replace {TWO}")
+    second.run(f"node replace {TWO} --undo")
+    assert members(world) == [ONE, TWO, THREE]
