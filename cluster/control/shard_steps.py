@@ -64,6 +64,12 @@ def accept_missing_slots(admin: AdminClient, shard: ShardSpec, seen: Iterable[No
         commit_step(admin, shard, ShardStep.ACCEPT_MISSING_SLOTS, shard.id, b"%d" % primary.incarnation)
 
 
+def shards_being_removed(topology: Topology, statuses: Iterable[NodeStatus]) -> list[ShardId]:
+    """Return the shards of `topology` that one of the nodes with these `statuses` has closed."""
+    closed = {shard for it in statuses for shard in it.closed_shards or ()}
+    return [shard.id for shard in topology.shards if shard.id in closed]
+
+
 def unfinished_shard_changes(topology: Topology, statuses: Iterable[NodeStatus]) -> list[Unfinished]:
     """Return the additions and removals of shards that the primaries among `statuses` report as begun."""
     primaries = primaries_by_shard(statuses).values()
