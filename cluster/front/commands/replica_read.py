@@ -16,9 +16,10 @@ HOLDS_SHARED_STATE = False
 
 UNAVAILABLE: Final = TryAgain("unavailable: this node serves no reads for routers now")
 # Their replies depend on the node's clock or memory, although the engine's tips do not always show that.
-# TOUCH must take effect before its reply.
+# TOUCH must take effect before its reply. SORT_RO with ALPHA compares only up to a zero byte, and leaves
+# the members of a set that are equal so far in the order of its hash table.
 _ONLY_AT_PRIMARIES: Final = frozenset(
-    {"hpttl", "httl", "memory", "touch", "xinfo"}
+    {"hpttl", "httl", "memory", "sort_ro", "touch", "xinfo"}
     | {"bf.debug", "bf.info", "bf.scandump", "cf.debug", "cf.info", "cf.scandump", "json.debug"}
 )
 # The reads that do not count as a use of their keys. The engine's table does not show that.

@@ -9,6 +9,7 @@ import hiredis
 import pytest
 
 from azimuth.cluster.errors import CrossSlot, EngineError, Err
+from azimuth.cluster.front.commands.replica_read import may_read_at_replicas
 from azimuth.cluster.front.protocol import command_table
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import encode_command
@@ -504,3 +505,8 @@ def test_plain_cluster_allows_keys_of_different_slots(valkey: StockEngine) -> No
     for script, disposition in (("FLUSHALL", Disposition.PLAIN), ("set_repl", Disposition.REFUSED)):
         code = f"redis.call('{script}')" if script.isupper() else f"redis.{script}(redis.REPL_NONE)"
         assert plain.lookup([b"EVAL", code.encode(), b"0"]).disposition is disposition
+
+
+def test_replicas_answer_no_read_that_shows_the_order_of_a_hash_table(table: CommandTable) -> None:
+    reads = [b"SORT_RO k ALPHA", b"SMEMBERS k", b"HKEYS k", b"SSCAN k 0", b"ZSCAN k 0", b"SCARD k"]
+    assert [read for read in reads if may_read_at_replicas(table.lookup(read.split()))] == [b"SCARD k"]
