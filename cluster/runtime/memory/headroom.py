@@ -47,8 +47,10 @@ class HeadroomMonitor:
         self._refresh(self._initial_bytes + anonymous_bytes(engine_pid()))
 
     def measure(self) -> Headroom:
-        """Return the present headroom."""
+        """Return the present headroom, which is zero while the process cannot open files to measure it."""
         own_bytes = anonymous_bytes(os.getpid())
+        if self._initial_bytes and not own_bytes:  # the cgroup's limit would seem absent too
+            return Headroom()
         used_bytes = own_bytes + anonymous_bytes(self._engine_pid())
         has_changed = abs(used_bytes - self._refreshed_bytes) >= CHANGE_BYTES_MIN
         if now_us() - self._refreshed_us >= (BUSY_REFRESH_US if has_changed else IDLE_REFRESH_US):

@@ -1,6 +1,8 @@
 """Clients may exceed their budget while the process has free memory, and only then."""
 
+import errno
 import os
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -96,3 +98,12 @@ def test_headroom_follows_the_process_its_engine_and_other_programs(monkeypatch)
     assert monitor.measure() == (270 * MB, 300 * MB)
     pools[0], clock.return_value = MemoryPool("", 4000 * MB, 20 * MB), headroom.BUSY_REFRESH_US
     assert monitor.measure() == (0, 30 * MB)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_process_without_a_free_descriptor_has_no_headroom(monkeypatch) -> None:
+    monitor = headroom.HeadroomMonitor()
+    with monkeypatch.context() as patch:
+        patch.setattr("pathlib.Path.read_text", Mock(side_effect=OSError(errno.EMFILE, "too many files")))
+        assert monitor.measure() == (0, 0)
+    assert monitor.measure() != (0, 0)
