@@ -27,7 +27,7 @@ from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.nightly
 
-DEFINITE = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT")
+DEFINITE = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "REFUSED", "READONLY", "EXECABORT")
 CLIENTS = 6
 FAULTS = 14
 

@@ -9,46 +9,18 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.clients.memory_budget import STALL_S
 from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, GROWTH_BYTES_MIN
 from azimuth.cluster.front.session.memory_usage import memory_usage
-from azimuth.cluster.front.session.output import SendProgress
 from azimuth.cluster.front.session.read_window import INFLIGHT_MAX, next_window
 from azimuth.cluster.shard.acl import Access, User
-from tests.support.node_world import Client, Member, World, text
+from tests.support.client_budgets import BUDGET, VALUE, SlowReader, prepare, request_values
+from tests.support.node_world import Member, World, text
 
 pytestmark = pytest.mark.nightly
 
 SECOND, KB = 1_000_000, 1 << 10
-BUDGET = 1000 * KB
-VALUE = b"v" * (100 * KB)
-
-
-class SlowReader(Client):
-    """A client whose socket takes only the bytes that the test passes to `read`."""
-
-    def __init__(self, world: World, member: Member) -> None:
-        super().__init__(world, member)
-        self._sent = 0
-        self.session.output.send_progress = lambda: SendProgress(self._sent, len(self.raw) - self._sent)
-
-    def write(self, data: bytes) -> None:
-        self.raw += data
-        if len(self.raw) - self._sent > 64 * KB and not self.session.output.is_backpressured:
-            self.session.set_backpressure(True)
-
-    def read(self, size: int) -> None:
-        self._sent += size
 
 
 class PlainWorld(World):
     plain = True
-
-
-def prepare(world: World) -> World:
-    writer = world.client(world.primary())
-    assert (writer.call("SET", "k", VALUE), writer.call("RPUSH", "list", *[VALUE] * 15)) == (b"OK", 15)
-    world.converge()
-    for member in world.members.values():
-        member.node.clients.memory_budget.bytes_max = BUDGET
-    return world
 
 
 @pytest.fixture
@@ -63,10 +35,6 @@ def plain_world() -> World:
 
 def follower_of(world: World) -> Member:
     return next(member for member in world.members.values() if member is not world.primary())
-
-
-def request_values(client: Client, count: int) -> None:
-    client.send("LRANGE", "list", 0, count - 1)
 
 
 def check_largest_stalled_reader_is_disconnected(world: World, member: Member) -> None:

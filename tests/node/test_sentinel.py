@@ -155,6 +155,7 @@ def test_failed_node_is_reported_as_down(world: World) -> None:
 @pytest.mark.parametrize("planned", [False, True])
 def test_failover_is_published_once_and_disturbs_no_client(world: World, planned: bool) -> None:
     old = world.primary()
+    world.run(SECOND // 10)  # a node publishes the changes after its first tick with a leader
     members = list(world.members.values()) if planned else followers(world)
     resp2 = [subscriber(world, member, "+switch-master") for member in members]
     resp3 = [subscriber(world, member, "+switch-master", protocol=3) for member in members]
@@ -188,6 +189,7 @@ def test_failure_and_return_of_a_follower_are_published(world: World) -> None:
 
 def test_planned_failover_announces_both_replicas_on_every_node(world: World) -> None:
     old = world.primary()
+    world.run(SECOND // 10)  # a node publishes the changes after its first tick with a leader
     clients = [subscriber(world, member, *INSTANCE_CHANNELS) for member in world.members.values()]
     old.node.transfer(None)
     world.run(10 * SECOND)

@@ -8,28 +8,12 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX, GROWTH_BYTES_MIN
 from azimuth.cluster.node.host import NodeSettings
 from azimuth.cluster.runtime.memory import connections
-from azimuth.cluster.runtime.memory.connections import NODE, REFUSED_HANDSHAKES_MAX, ConnectionMemory
+from azimuth.cluster.runtime.memory.connections import REFUSED_HANDSHAKES_MAX
 from azimuth.cluster.runtime.net.native_sockets import ThreadIo
+from tests.support.client_budgets import charge
 from tests.support.node_world import World, text
 
 SECOND, KB, MB = 1_000_000, 1 << 10, 1 << 20
-
-
-def charge(
-    world: World, budget_bytes: int, log: Mock, *, forwards: bool = False, native_path=None
-) -> ConnectionMemory:
-    clients = world.primary().node.clients
-    clients.memory_budget.bytes_max = budget_bytes
-    return ConnectionMemory(
-        NODE._replace(loopback_reserve=2),
-        clients.connection_limit,
-        clients.memory_budget,
-        native_path,
-        log,
-        clients_use_tls=True,
-        links_use_tls=False,
-        is_forwarding=(lambda: True) if forwards else None,
-    )
 
 
 @pytest.fixture

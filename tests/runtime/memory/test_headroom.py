@@ -13,8 +13,7 @@ from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.runtime.memory import connections, headroom
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
-from tests.node.test_client_budgets import BUDGET, SlowReader, prepare, request_values
-from tests.runtime.memory.test_connections import charge
+from tests.support.client_budgets import BUDGET, SlowReader, charge, prepare, request_values
 from tests.support.node_world import World
 
 SECOND, KB, MB = 1_000_000, 1 << 10, 1 << 20

@@ -34,6 +34,7 @@ SNAPSHOT = Snapshot(
     google_crc32c.value(DUMP),
 )  # fmt: skip
 FORMAT_2 = msgpack.packb([2, "anything"])
+FORMAT_3 = msgpack.packb([3, "anything"])
 
 
 @contextmanager
@@ -136,7 +137,7 @@ NEWER = {
     "effects": lambda data: add_entry(data, EntryKind.EFFECTS, b"\x02" + bytes(30)),
     "tag": lambda data: add_entry(data, EntryKind.RECORD, msgpack.packb(["later", bytes(1000)])),
     "users": lambda data: add_entry(data, EntryKind.CONTROL, FORMAT_2),
-    "slots": lambda data: add_entry(data, EntryKind.SLOTS, FORMAT_2),
+    "slots": lambda data: add_entry(data, EntryKind.SLOTS, FORMAT_3),
     "membership": lambda data: add_entry(data, EntryKind.MEMBERSHIP, FORMAT_2),
     "members": lambda data: add_entry(
         data, EntryKind.MEMBERSHIP, encode_membership(Membership(frozenset("a"), details=FORMAT_2))
@@ -146,7 +147,7 @@ NEWER = {
     "loaded file": lambda data: add_entry(data, EntryKind.LOAD, bytes(8) + b'{"format": 2}'),
     "manifest": lambda data: add_snapshot(data, format=2),
     "key of a manifest": lambda data: add_snapshot(data, compression="zstd"),
-    "record in a manifest": lambda data: add_snapshot(data, moves=FORMAT_2.hex()),
+    "record in a manifest": lambda data: add_snapshot(data, moves=FORMAT_3.hex()),
     "settings file": lambda data: (data / "snapshots/settings").write_bytes(
         with_checksum(msgpack.packb(["c", FORMAT_2, []]))
     ),

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.errors import WalCorrupt
+from azimuth.cluster.node.settlement.retention import RETENTION_US
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard import ledger
 from azimuth.cluster.shard.envelope import Envelope
@@ -43,7 +44,10 @@ def test_log_of_recorded_replies_is_compacted_although_the_data_do_not_change(mo
     monkeypatch.setattr("tests.shard.snapshot.follower.ENTRIES", [*ENTRIES[:5], *records])
     follower = Follower()
     follower.tell(5)
-    made = [follower.snapshot(entries=2) for _ in range(3)]
+    made = [follower.snapshot(entries=2) for _ in range(2)]
+    assert follower.storage.first_index <= made[0], "a forwarder may still ask for these records"
+    follower.run_for(RETENTION_US + 1_000_000)
+    made.append(follower.snapshot(entries=2))
     assert follower.storage.first_index == made[1] + 1
     follower.engines[0].crash("out of memory")
     follower.run_for(1_000_000)

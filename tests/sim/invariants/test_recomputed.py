@@ -53,7 +53,7 @@ def test_reply_without_a_confirmation_is_reported(monkeypatch):
 
 def test_vote_during_a_lease_is_reported(monkeypatch):
     monkeypatch.setattr(ElectionClock, "is_leader_sticky", lambda self: False)
-    cut = PlannedFault(0, "cut_pair", 0.0, 500_000, 0.5)
+    cut = PlannedFault(100_000, "cut_pair", 0.0, 500_000, 0.5)  # once all logs are equal
     assert "after a leader's message" in first_violation(replace(CONFIG, faults=(cut,), workloads=()))
 
 
