@@ -114,6 +114,21 @@ class NodeContext(ABC):
         raft, applied = self.raft, self.replica.stream.index
         return applied >= raft.first_index - 1 and raft.term_at(applied) == raft.term
 
+    def may_write_new_format(self) -> bool:
+        """Return whether this shard may log records of storage format 5 without a command asking for them.
+
+        A shard with data waits for all nodes of the cluster, so that an unfinished upgrade can be undone.
+        One without data may be new, and must not depend on nodes that have not started yet.
+        """
+        features, needed = self.features, Feature.OPERATIONS
+        if self.moves.record.has_new_format or self.moves.awaits_owners:
+            return True
+        if not features.all_have(self.raft.membership.members, needed):
+            return False
+        if self.replica.commit_offset:
+            return features.all_have(self.peers, needed)
+        return not features.known_to_lack(self.peers, needed)
+
     def has_applied_log(self) -> bool:
         """Return whether this node has applied every entry that its leader is known to have committed."""
         raft = self.raft

@@ -99,13 +99,16 @@ class FirstSlots(Part):
         """Propose the next record, if this node is the primary and the log has no first owners yet."""
         context, moves = self._context, self._context.moves
         record = moves.record
-        if record.first_owners or not (self._is_enabled and context.served_term()) or moves.why_old_format():
+        if record.first_owners or not (self._is_enabled and context.served_term()):
             return
         is_new = not (record.version or context.replica.commit_offset)
+        is_lost = is_new and moves.was_lost() and not moves.why_old_format()
+        if not (is_lost or context.may_write_new_format()):
+            return
         if record.awaited:
             if not (self._missing() or moves.is_changing):
                 self._record_answers()
-        elif is_new and moves.was_lost():
+        elif is_lost:
             moves.await_owners(Awaited.ALL_SHARDS)
         elif is_new and context.shard.id != context.topology.shards[0].id:
             moves.await_owners(Awaited.FIRST_SHARD)

@@ -1,6 +1,6 @@
 """Keeps a shard's history record (shard/history.py) in its log.
 
-1. The first leader whose members can all read the record commits its own random incarnation as the history
+1. The first leader that may write the record commits its own random incarnation as the history
    id. That happens when the shard forms, or at the end of its upgrade.
 2. A sequencer's version is committed here before it is used (shard/sequencer.py).
 3. After the loss of all disks, other shards may hold a member list whose version is an index of the lost log.
@@ -41,11 +41,10 @@ class HistoryLog(Part):
 
     @property
     def is_enabled(self) -> bool:
-        """Whether the log has the record already, or all members can read it."""
+        """Whether the log has the record already, or may get it."""
         context = self._context
         return bool(self.record.history_id) or (
-            bool(context.settings.incarnation)
-            and context.features.all_have(context.raft.membership.members, Feature.OPERATIONS)
+            bool(context.settings.incarnation) and context.may_write_new_format()
         )
 
     def learn(self, data: bytes) -> None:

@@ -56,8 +56,8 @@ MUTANTS = (
     Mutant(
         why="the history id is logged before all members can read it",
         file="cluster/node/history.py",
-        old="all_have(context.raft.membership.members,",
-        new="all_have((),",
+        old="context.may_write_new_format()",
+        new="True",
         test=NODE_TESTS + "test_history_id_is_written_when_the_last_member_is_upgraded",
     ),
     Mutant(

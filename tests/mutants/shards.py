@@ -13,7 +13,7 @@ MUTANTS = (
     Mutant(
         why="a lost shard does not ask the others which slots have moved",
         file="cluster/node/first_slots.py",
-        old="elif is_new and moves.was_lost():",
+        old="elif is_lost:",
         new="elif False:",
         test="tests/node/test_first_slots.py",
     ),
@@ -34,8 +34,8 @@ MUTANTS = (
     Mutant(
         why="a record is written that an old member cannot read",
         file="cluster/node/first_slots.py",
-        old=" or moves.why_old_format():",
-        new=":",
+        old="context.may_write_new_format()",
+        new="True",
         test="tests/node/test_first_slots.py",
     ),
     Mutant(

@@ -1,7 +1,5 @@
 """A shard serves only the slots that its own log has, whatever cluster.toml and gossip say."""
 
-from dataclasses import replace
-
 import pytest
 
 from azimuth.cluster.errors import ConfigError
@@ -129,15 +127,21 @@ def test_slot_that_was_moved_to_another_log_of_the_shard_is_served_only_once_its
     assert world.write(SECOND_SHARD, key) == "OK" and not node.moves.problems()
 
 
-def test_new_format_is_written_only_in_shards_whose_members_are_all_upgraded(monkeypatch):
-    monkeypatch.setattr(FormingWorld, "old", (FIRST, "0002-003"))
-    world = formed(3)
-    assert all(world.write(shard, key_of(world, shard)) == "OK" for shard in (FIRST, SECOND_SHARD, THIRD))
-    records = [world.primary(shard).node.moves.record for shard in (FIRST, SECOND_SHARD, THIRD)]
-    assert [record.has_new_format for record in records] == [False, False, True]
+def test_new_format_is_written_only_once_all_nodes_are_upgraded(monkeypatch):
+    shards = (FIRST, SECOND_SHARD)
+    monkeypatch.setattr(FormingWorld, "old", shards)
+    world = formed(2)
+
+    def restart(*started, old):
+        stop(world, *shards)
+        world.old = old
+        world.start_shards(*started)
+        assert all(world.write(shard, key_of(world, shard)) == "OK" for shard in started)
+        return [world.primary(shard).node.moves.record.has_new_format for shard in started]
+
+    assert restart(*shards, old=shards) == [False, False]
+    assert restart(FIRST, old=()) == [False]
+    assert restart(*shards, old=("0002-003",)) == [False, False]
     with pytest.raises(ConfigError, match="the upgrade must finish first"):
-        commit(world, SECOND_SHARD, ShardStep.CLOSE, "0004")
-    stop(world, FIRST, SECOND_SHARD, THIRD)
-    world.old = ()
-    world.start_shards(SECOND_SHARD)
-    assert world.primary(SECOND_SHARD).node.moves.record == replace(records[2], version=1)
+        commit(world, SECOND_SHARD, ShardStep.CLOSE, THIRD)
+    assert restart(*shards, old=()) == [True, True]
