@@ -1,15 +1,33 @@
 """The description of an operation that has begun and not ended, as `azimuth status` shows it."""
 
+from collections.abc import Collection
 from dataclasses import dataclass
+from shlex import quote
+from typing import Final
 
 from azimuth.cluster.types import ShardId
+
+UPGRADE: Final = "upgrade"  # in state.json, with the nodes that are to be restarted
+ROTATION: Final = "keys rotate"  # in state.json, with the key provider that an unfinished rotation replaces
 
 
 @dataclass(frozen=True, slots=True)
 class Unfinished:
     """An operation that is still running or was interrupted. Its fields are those of `status --json`."""
 
-    shard: ShardId
+    shard: ShardId | None  # None if it concerns the whole cluster
     description: str  # a clause, such as "0001-004 is taking the place of 0001-003"
     finish: str  # the command that finishes it, such as "azimuth node replace 0001-003"
     undo: str | None = None  # the command that cancels it, if that is possible
+
+
+def unfinished_cluster_changes(begun: Collection[str], versions: set[str], provider: str) -> list[Unfinished]:
+    """Return an unfinished upgrade and key rotation. `begun` names the commands in state.json, `versions` are
+    the releases that the nodes run, and `provider` is the key provider in cluster.toml."""
+    found = []
+    if UPGRADE in begun or len(versions) > 1:
+        found.append(Unfinished(None, "the nodes are being upgraded", "azimuth upgrade"))
+    if ROTATION in begun:
+        finish = f"azimuth keys rotate --to {quote(provider)}"
+        found.append(Unfinished(None, "the master key is being replaced", finish))
+    return found

@@ -15,10 +15,10 @@ from typing import Final
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.layout import LayoutReplies, current_key_provider, current_topology
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.unfinished import ROTATION
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.security.tls import caller
 
-ROTATION: Final = "keys rotate"  # in state.json, with the key provider that an unfinished rotation replaces
 _COPY_AGAIN: Final = "copy cluster.toml from a running node's host, and run `azimuth node sync`"
 
 

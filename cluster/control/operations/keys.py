@@ -16,7 +16,6 @@ from azimuth.cluster.control.archive.keys import check_needs_no_key, read_key, r
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.key_uses import record_cluster
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.local.layout_refresh import ROTATION
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
 from azimuth.cluster.control.operations.plan_hosts import pack_all
@@ -34,6 +33,7 @@ from azimuth.cluster.control.snapshots.rewrap import (
     unwrap_set_key,
 )
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.control.unfinished import ROTATION
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply

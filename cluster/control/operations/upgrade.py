@@ -42,6 +42,7 @@ from azimuth.cluster.control.operations.drain import (
 from azimuth.cluster.control.operations.failover import FailedOver, check_has_successor
 from azimuth.cluster.control.progress import within
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.unfinished import UPGRADE
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.node_status import NodeStatus, parse_release
@@ -52,7 +53,6 @@ from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
 from azimuth.cluster.shard.modules import Versions, describe
 from azimuth.cluster.types import NodeId
 
-COMMAND = "upgrade"
 RESTART_S = 120.0  # from the end of the operator's command until the node answers
 
 
@@ -93,7 +93,7 @@ def upgrade(
         with launcher.admin() as admin:
             now_ms = time.time_ns() // 1_000_000
             answers = ask(launcher.topology, admin, launcher.node_ids())
-            begun = launcher.state().begun.get(COMMAND, {})
+            begun = launcher.state().begun.get(UPGRADE, {})
             silent = [node for node in launcher.node_ids() if node not in answers]
             if missing := [node for node in silent if node not in begun]:
                 how = "start it on its host" if restart else "`azimuth up` starts what is missing"
@@ -115,13 +115,13 @@ def upgrade(
             due = [node for node, it in answers.items() if all_nodes or node in left or is_old(it, done)]
             for node in due:
                 check_has_successor(launcher, launcher.node(node).shard, [node])
-            launcher.note_begun(COMMAND, dict.fromkeys([*silent, *due], now_ms))
+            launcher.note_begun(UPGRADE, dict.fromkeys([*silent, *due], now_ms))
             if is_other_engine:
                 launcher.change(config)
             if silent:
                 _restart_nodes(launcher, admin, silent, done, on_progress, restart)
             restart_each(launcher, admin, due, answers, done, on_progress, restart)
-            launcher.note_begun(COMMAND, {})
+            launcher.note_begun(UPGRADE, {})
             await_modules(launcher, on_progress)
     return done
 

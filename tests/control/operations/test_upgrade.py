@@ -3,6 +3,7 @@
 import pytest
 
 from azimuth.cluster.control.operations.upgrade import Upgraded, check_no_step_back, is_old
+from azimuth.cluster.control.unfinished import ROTATION, UPGRADE, unfinished_cluster_changes
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.node_status import NodeStatus
 from tests.support.statuses import node_status
@@ -32,3 +33,12 @@ def test_downgrade_is_refused_with_the_reason() -> None:
         check_no_step_back([node("0.2.0", ""), node("0.10.0", "")], "0.2.0", "Valkey 9.1.2")
     with pytest.raises(ConfigError, match=r"Valkey 9\.1\.2, and Valkey 9\.0\.4 could not apply"):
         check_no_step_back([node("0.2.0", "Valkey 9.1.2")], "0.2.0", "Valkey 9.0.4")
+
+
+def test_status_names_the_commands_that_finish_an_upgrade_and_a_key_rotation():
+    def commands(begun, *versions):
+        return [it.finish for it in unfinished_cluster_changes(begun, set(versions), "file:a key")]
+
+    assert commands([], "0.7.0") == []
+    assert commands([UPGRADE], "0.7.0") == commands([], "0.6.0", "0.7.0") == ["azimuth upgrade"]
+    assert commands([ROTATION], "0.7.0") == ["azimuth keys rotate --to 'file:a key'"]
