@@ -123,10 +123,10 @@ _TEMPLATES: Final = [
     Template("CF.LOADCHUNK @new <dump>", dump="CF.ADD filter a|CF.SCANDUMP filter 0"),
     # The modules report this command, and those for aliases and dictionaries, as read-only.
     Template("CF.COMPACT @one", f"CF.RESERVE @one 4|CF.INSERT @one ITEMS {_MANY_ITEMS}|CF.DEL @one 0"),
+    Template("SWAPDB 2 3", "SELECT 2|SET @one 1|SELECT 0"),
     *(
         Template(command, setup, query, dump, is_settled=False)
         for command, setup, query, dump in [
-            ("SWAPDB 2 3", "SELECT 2|SET @one 1|SELECT 0", "", ""),
             (_LOAD, "", _LIBRARY, ""),
             ("FUNCTION DELETE <name>", _LOAD, _LIBRARY, ""),
             ("FUNCTION RESTORE <dump>", "", _LIBRARY, f"{_LOAD}|FUNCTION DUMP"),
@@ -145,8 +145,8 @@ _TEMPLATES: Final = [
 ]
 # These remove the data or the functions of all other examples, so they cannot share a failover with them.
 FLUSHES: Final = [
-    Template("FLUSHALL", "SET @one 1", is_settled=False),
-    Template("FLUSHDB", "SET @one 1", is_settled=False),
+    Template("FLUSHALL", "SET @one 1"),
+    Template("FLUSHDB", "SET @one 1"),
     Template("FUNCTION FLUSH", _LOAD, _LIBRARY, is_settled=False),
 ]
 # No outcome may depend on the time: nothing expires during a test, and a claim needs no idle time.
