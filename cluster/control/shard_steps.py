@@ -10,9 +10,9 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.unfinished import Unfinished
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.node.shard_changes import ShardStep
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb.admin_pb2 import ChangeShardsRequest
+from azimuth.cluster.shard.routing.slot_ownership import ShardStep
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.types import ShardId
 

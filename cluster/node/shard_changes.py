@@ -11,7 +11,6 @@ Each step compares the request with the committed record, so any command may rep
 """
 
 from dataclasses import replace
-from enum import StrEnum
 from typing import Any
 
 from azimuth.cluster.az.topology import ShardSpec
@@ -20,15 +19,8 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import FIRST_VERSION, GONE_VERSION, decode_nodes, members_of
 from azimuth.cluster.shard.routing.shard_map import ShardMap
-from azimuth.cluster.shard.routing.slot_ownership import Reservation
+from azimuth.cluster.shard.routing.slot_ownership import Reservation, ShardStep
 from azimuth.cluster.types import ShardId
-
-
-class ShardStep(StrEnum):
-    RESERVE = "reserve"
-    FINISH_ADDING = "finish adding"
-    CLOSE = "close"
-    ACCEPT_MISSING_SLOTS = "accept missing slots"
 
 
 def take_step(context: NodeContext, step: ShardStep, shard: ShardId, expected: bytes = b"") -> str:

@@ -23,7 +23,7 @@ import grpc
 from azimuth import __version__
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
 from azimuth.cluster.node.health.monitor import ClockAhead
-from azimuth.cluster.node.shard_changes import ShardStep, check_introduction, take_step
+from azimuth.cluster.node.shard_changes import check_introduction, take_step
 from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, serve_reads
@@ -40,7 +40,7 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import decode_nodes, members_of
-from azimuth.cluster.shard.routing.slot_ownership import checked_shard_id, decode_record
+from azimuth.cluster.shard.routing.slot_ownership import ShardStep, checked_shard_id, decode_record
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.shard.slot_moves.manager import HOLD_US, HOLD_US_MAX
 from azimuth.cluster.shard.snapshot.bulk_load import Upload

@@ -50,7 +50,6 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import NO_TIMEOUT, Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.shard_changes import (
-    ShardStep,
     check_has_no_slots,
     finish_or_cancel,
     has_other_nodes,
@@ -67,6 +66,7 @@ from azimuth.cluster.shard.routing.members import (
 )
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
+    ShardStep,
     SlotRecord,
     decode_record,
 )

@@ -22,7 +22,7 @@ import zlib
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from itertools import pairwise
 from typing import Any, Final, NamedTuple, cast
 
@@ -222,6 +222,15 @@ class Awaited(IntEnum):
     NOTHING = 0
     FIRST_SHARD = 1
     ALL_SHARDS = 2
+
+
+class ShardStep(StrEnum):
+    """A change of the slot record that a command can request (node/shard_changes.py)."""
+
+    RESERVE = "reserve"
+    FINISH_ADDING = "finish adding"
+    CLOSE = "close"
+    ACCEPT_MISSING_SLOTS = "accept missing slots"
 
 
 class Reservation(NamedTuple):
