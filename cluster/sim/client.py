@@ -118,6 +118,7 @@ class Connection:
         """Connect to `machine`. `settlement` checks the errors and disconnects that a forwarder causes."""
         self._client = client
         self._sim = client.sim
+        self._was_outage = False  # the last error was LOADING, or REFUSED in its place
         self._settlement = settlement if self._sim.setup.plain or machine.id == ROUTER else None
         self._address = f"client-{client.number}"
         self.machine = machine
@@ -264,8 +265,10 @@ class Connection:
     def _check_error(self, reply: object) -> None:
         if self._settlement is not None and isinstance(reply, hiredis.ReplyError) and (op := self._oldest_op):
             cause = str(reply).rpartition(" replied: ")[2]  # of a command that has run for only some slots
-            if cause.startswith("REFUSED ") and _OUTAGE_TEXT.search(cause):
+            follows_outage = self._was_outage and " failed before it" in cause
+            if cause.startswith("REFUSED ") and (follows_outage or _OUTAGE_TEXT.search(cause)):
                 cause = "LOADING"  # it has another code behind a write, but needs the same reason
+            self._was_outage = cause.startswith("LOADING")
             self._settlement.on_error(
                 self.machine.id, self._address, op, cause.partition(" ")[0], self._unanswered_commands
             )
