@@ -268,7 +268,8 @@ class Connection:
             follows_outage = self._was_outage and " failed before it" in cause
             if cause.startswith("REFUSED ") and (follows_outage or _OUTAGE_TEXT.search(cause)):
                 cause = "LOADING"  # it has another code behind a write, but needs the same reason
-            self._was_outage = cause.startswith("LOADING")
+            if not cause.startswith("ERR "):  # such as a command between them that is too large
+                self._was_outage = cause.startswith("LOADING")
             self._settlement.on_error(
                 self.machine.id, self._address, op, cause.partition(" ")[0], self._unanswered_commands
             )
