@@ -57,6 +57,7 @@ class NativeRecord(ConnectionRecord, Guarded):
     accepts_indoubt = _client_flag("accepts_indoubt")
     needs_login = _client_flag("needs_login")
     may_not_transact = _client_flag("may_not_transact")
+    has_failed_watch = _client_flag("has_failed_watch")
     is_restricted = _client_flag("is_restricted")
     forwards = _client_flag("forwards")
     is_forwarded = _client_flag("is_forwarded")

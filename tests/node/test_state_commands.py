@@ -6,6 +6,7 @@ import pytest
 from azimuth.cluster.errors import Err
 from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.replica_host import Serving
+from tests.native.native_world import NativeWorld
 from tests.support.node_world import Client, Member, World, text_code
 
 pytestmark = pytest.mark.nightly
@@ -130,12 +131,16 @@ def test_redirected_watch_does_not_fail_a_transaction_on_other_keys(watch: list[
     assert pipeline(client, "WATCH a", *watch, "MULTI", "INCR b", "EXEC")[-1] is None, "it is pipelined"
 
 
-def test_refused_watch_does_not_fail_a_later_transaction() -> None:
-    world, primary, _ = started(access="~* +@all")
+@pytest.mark.parametrize("kind", [World, NativeWorld])
+def test_refused_watch_fails_the_next_transaction_after_any_delay(kind: type[World]) -> None:
+    world, primary, _ = started(kind, access="~* +@all")
     client = world.client(primary)
     assert unavailable_for_first_reply(client, primary, "WATCH n") == ["CLUSTERDOWN"]
-    world.run(2 * SECOND)
-    assert pipeline(client, "MULTI", "INCR n", "EXEC")[-1] == [1]
+    for line in ("GET n", "SELECT 0", "SELECT 0", "GET n"):
+        world.run(SECOND)
+        pipeline(client, line)
+    assert not client.session.needs_python
+    assert [pipeline(client, "MULTI", "INCR n", "EXEC")[-1] for _ in range(2)] == [None, [1]]
 
 
 def test_watch_at_the_old_leader_is_broken_when_the_clients_node_takes_over() -> None:

@@ -36,6 +36,7 @@ class ConnectionRecord:
     # The session derives these for C, each time before it returns the client (`prepare_native_path`):
     needs_login: bool = False
     may_not_transact: bool = False  # the user lacks MULTI, EXEC or UNWATCH
+    has_failed_watch: bool = False  # the session must see the next transaction (session/watch.py)
     is_restricted: bool = False  # the client is a subscriber in RESP2, which may run no data command
     forwards: bool = False  # the client's upstream to the leader is logged in and idle
     is_forwarded: bool = False  # the connection comes from a router or another node

@@ -121,9 +121,9 @@ class Dispatcher:
         if transaction is None and not self._follows_client_command:
             self._lanes.end_caching()
         self._follows_client_command = command.args[0].lower() == b"client"
-        if transaction is None and self._watch.fails_exec:
+        if transaction is None and self._watch.is_refusal_pipelined:
             has_input = bool(self._pipeline.commands.buffered) or command.args[0].lower() == b"multi"
-            self._watch.on_command_outside_transaction(host.now_us(), has_input=has_input)
+            self._watch.on_command_outside_transaction(has_input=has_input)
         if host.monitors and host.table is not None:
             queued = None if transaction is None else transaction.commands_to_execute
             host.monitors.report(self._client, command, queued, host.table)
@@ -159,7 +159,7 @@ class Dispatcher:
             transaction.is_invalid |= not is_transient(error.resp())
         elif isinstance(error, CommandTooLarge) and error.name == b"watch":
             has_input = bool(self._pipeline.commands.buffered)
-            self._watch.on_refused(UNKNOWN_KEYS, self._host.now_us(), is_redirect=False, has_input=has_input)
+            self._watch.on_refused(UNKNOWN_KEYS, is_redirect=False, has_input=has_input)
         self._host.errors[error.code] += 1
         self._record.rejected += 1
         table = self._host.table
@@ -410,7 +410,6 @@ class Dispatcher:
         elif name == "watch":
             self._watch.on_refused(
                 command.args[1:],
-                self._host.now_us(),
                 is_redirect=isinstance(error, Moved),
                 has_input=bool(self._pipeline.commands.buffered),
             )

@@ -390,7 +390,7 @@ class LaneSelector:
             elif reply[:1] == b"-" and self._host.server_state.routes_to_shards():
                 undo()
                 has_input = bool(self._pipeline.commands.buffered)
-                self._watch.on_refused(keys, self._host.now_us(), is_redirect=False, has_input=has_input)
+                self._watch.on_refused(keys, is_redirect=False, has_input=has_input)
             return reply
 
         return on_reply

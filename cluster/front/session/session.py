@@ -296,7 +296,8 @@ class Session:
         """Whether the session has state that the native path lacks, such as an open transaction."""
         return bool(
             self.transactions.is_in_progress
-            or self.watch.fails_exec
+            or self.watch.is_lost
+            or self.watch.is_refusal_pipelined
             or self.replies.mode.is_off
             or self.replies.mode.skips_next
             or self.output.is_backpressured
@@ -494,6 +495,7 @@ class Session:
         record, binding = self.connection_record, self.pipeline.binding
         record.forwards = lane is not None and self.lanes.leader_agrees and not lane.busy
         record.is_restricted, record.is_forwarded = self.subscriber.is_restricted, bool(self.farewell)
+        record.has_failed_watch = self.watch.fails_exec
         record.session_key = b"" if binding is None else binding.key
         self.native.set_greeting(self.greeting)
         if self.lanes.has_settings:

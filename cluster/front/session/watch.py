@@ -1,10 +1,11 @@
 """A client's watched keys. The engine detects changes, on the client's dedicated lane. This module records
 the cases in which the engine cannot, so that EXEC returns null instead of running unguarded.
 
-After a WATCH that failed with a transient error, the client may already have sent its transaction. But a
-client that has read the error abandons the transaction, and a connection pool then reuses the connection. So
-the failure applies to a transaction that was pipelined behind the WATCH, and for `IN_TRANSIT_US` to one that
-may have been in transit. After MOVED, which clients expect, the latter must also use one of the keys.
+After a WATCH that failed with a transient error, the client may already have sent its transaction, and that
+can arrive after any delay. So the failure lasts as long as the WATCH would have, or until its keys are
+watched again. If a pool reuses the connection without UNWATCH, one transaction may get a needless null.
+Clients expect MOVED, so that error applies only to a transaction that was pipelined behind the WATCH or uses
+one of its keys.
 """
 
 from collections import Counter
@@ -17,7 +18,6 @@ from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Slot
 
-IN_TRANSIT_US: Final = 1_000_000
 UNKNOWN_KEYS: Final = (b"\0the keys of a WATCH that was too large to parse",)  # it counts as transient
 _KEY_OVERHEAD_BYTES: Final = 80  # a bytes object and its place in a set
 
@@ -32,8 +32,7 @@ class Watch:
         self._keys = Counter[bytes]()  # with the number of WATCH commands for each
         self._refused_keys: set[bytes] = set()  # their WATCH failed with a transient error
         self._redirected_keys: set[bytes] = set()  # those of them that got MOVED
-        self._is_refusal_pipelined = False  # the input has not run out since the failed WATCH
-        self._refusal_ends_us = 0
+        self.is_refusal_pipelined = False  # the input has not run out since the failed WATCH
 
     @property
     def key_count(self) -> int:
@@ -68,7 +67,7 @@ class Watch:
         self.is_active = bool(watched)
         self.is_lost &= self.is_active
 
-    def on_refused(self, keys: Sequence[bytes], now_us: int, *, is_redirect: bool, has_input: bool) -> None:
+    def on_refused(self, keys: Sequence[bytes], *, is_redirect: bool, has_input: bool) -> None:
         """Record that a WATCH of `keys` failed with a transient error. `has_input` is whether the client has
         already sent more."""
         self.memory_bytes += _memory_bytes(keys, self._refused_keys)
@@ -77,22 +76,17 @@ class Watch:
             self._redirected_keys.update(keys)
         else:
             self._redirected_keys.difference_update(keys)
-        self._is_refusal_pipelined, self._refusal_ends_us = has_input, now_us + IN_TRANSIT_US
+        self.is_refusal_pipelined = has_input
 
-    def on_command_outside_transaction(self, now_us: int, *, has_input: bool) -> None:
-        """Forget a failed WATCH if the client's new command was sent too late to rely on it. `has_input` is
-        whether more input follows the command, or the command opens a transaction."""
-        if self._is_refusal_pipelined:
-            self._is_refusal_pipelined, self._refusal_ends_us = has_input, now_us + IN_TRANSIT_US
-        elif now_us >= self._refusal_ends_us:
-            self._refused_keys.clear()
-            self._redirected_keys.clear()
-            self.memory_bytes = _memory_bytes(self._keys, ())
+    def on_command_outside_transaction(self, *, has_input: bool) -> None:
+        """Record whether the pipeline of a failed WATCH continues. `has_input` is whether more input follows
+        the command, or the command opens a transaction."""
+        self.is_refusal_pipelined &= has_input
 
     def forget_unrelated_refusals(self, queued: Iterable[tuple[Command, CommandSpec]]) -> None:
         """Forget a redirected WATCH, unless the transaction with the commands `queued` was pipelined behind
         it or uses one of its keys."""
-        if not self._redirected_keys or self._is_refusal_pipelined:
+        if not self._redirected_keys or self.is_refusal_pipelined:
             return
         if all(self._redirected_keys.isdisjoint(spec.keys(command.args)) for command, spec in queued):
             self._refused_keys -= self._redirected_keys
@@ -107,7 +101,7 @@ class Watch:
             self.is_lost = True
 
     def clear(self) -> None:
-        self.is_active = self.is_lost = False
+        self.is_active = self.is_lost = self.is_refusal_pipelined = False
         self.memory_bytes = 0
         self._keys = Counter()
         self._refused_keys.clear()

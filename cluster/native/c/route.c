@@ -30,7 +30,7 @@ HandoffReason route_request(const Front *front, const Client *client, const Requ
         return REASON_HELD;
     if (front->policy.holds_writes && client->id_of_command.number > 0)
         return REASON_HELD; /* Python decides whether the reply to a read is logged */
-    if (client->is_restricted || (client->may_not_transact && request->spec->kind != KIND_DATA))
+    if (client->is_restricted || ((client->may_not_transact || client->has_failed_watch) && request->spec->kind != KIND_DATA))
         return REASON_COMMAND;
     if (front->route == ROUTE_LEADER && client->inflight == 0 && is_queued_only(client, request))
         return REASON_NONE;

@@ -125,6 +125,7 @@ typedef struct {
     bool accepts_indoubt;
     bool is_restricted; /* a subscriber in RESP2, which may run no data command */
     bool may_not_transact; /* its user lacks MULTI, EXEC or UNWATCH, so Python checks these commands */
+    bool has_failed_watch; /* Python decides whether the next transaction may run */
     bool forwards;      /* Python has logged in on the upstream to the leader, and awaits no reply there */
     bool has_settings;  /* CLIENT TRACKING or NO-TOUCH is on, so all commands need the lane that Python has passed */
     bool is_forwarded;  /* the connection comes from a router or another node */
