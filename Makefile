@@ -12,7 +12,7 @@ C_FILES = $(filter-out $(shell grep -v '^\#' .clang-format-ignore),$(shell git l
 STATEFUL_TESTS = $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
 VALKEY := $(VENV)/valkey/bin/valkey-server
 
-.PHONY: demo test test-processes test-stories test-features test-kubernetes tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes coredns clean
+.PHONY: demo test test-ci test-release test-sample test-processes test-stories test-features test-kubernetes tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes coredns clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -66,9 +66,26 @@ lock:
 demo: $(VENV)/.installed
 	$(BIN)/azimuth demo
 
+# Tests have three tiers: `test` before each commit, `test-ci` in CI, and `test-release` before a release.
+
 # The tests that start no process, and the few that are marked `quick`. Each further worker would import them again.
 test: $(VENV)/.installed-test
 	$(BIN)/pytest -n 2 --dist loadgroup --no-loadscope-reorder --quick --cpu-report
+
+# .ci/run installs Debian's packages before this target, and runs `test-python` after it.
+test-ci: tools check cross-compile test test-processes test-sample
+	$(MAKE) test-features PYTEST_OPTIONS=--no-skips
+
+# The long checks of tests/release/checks.py. Repeat it to resume, or choose some with CHECKS="upgrades kubelets".
+test-release: tools
+	$(BIN)/python -m tests.release $(CHECKS)
+
+# The following test targets are the parts of these tiers.
+
+# A sample of each file's long tests (tests/support/selection.py), and of the mutants.
+test-sample: $(VENV)/.installed-dev
+	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e and not extended" --sample --cpu-report
+	$(BIN)/python -m tests.mutants sim_wal --simulator --one-per-test --seeds 0
 
 # The tests that start an engine, a command or another process. They often wait, so there are more workers.
 test-processes: $(VENV)/.installed-test
@@ -83,7 +100,7 @@ tools: $(VENV)/.installed-dev modules valkey helm redis8 kubernetes
 
 # Each feature of the manual on real nodes, with conda-forge's build of Valkey.
 test-features: tools
-	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup -m "feature or story" $(PYTEST_OPTIONS)
+	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup -m "feature or story" --durations 15 $(PYTEST_OPTIONS)
 
 # The native, TLS and story tests on another interpreter: make test-python PYTHON=python3.15. Each version gets an
 # environment of its own inside .venv. Needs a C compiler.
@@ -98,25 +115,25 @@ test-in-venv: $(VENV)/.installed-test
 		tests/runtime/net/test_listener.py tests/runtime/net/test_admin_proxy.py
 	AZIMUTH_NATIVE=1 $(MAKE) test-stories
 
-# What `make test` and `make test-processes` leave out.
+# The test suites of `test-release`, on any work tree and up to the first failure.
 nightly: nightly-pure nightly-extended mutants fuzz nightly-nodes
 	AZIMUTH_NATIVE=0 $(MAKE) test test-processes test-stories
 	$(MAKE) test-kubernetes
 
-# What comes out the same on any machine. CI runs this, too.
+# The long tests without real nodes.
 nightly-pure: $(VENV)/.installed-dev
 	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e and not extended"
 	AZIMUTH_EXAMPLES=30 $(STATEFUL_TESTS)
 	$(BIN)/python -m tests.mutants sim_raft sim_wal --simulator --one-per-test --seeds 0
 
-# The same random tests with further seeds and examples. Too long for CI.
+# The same random tests with further seeds and examples, and the native tests with sanitizers.
 nightly-extended: $(VENV)/.installed-dev
 	$(BIN)/pytest -n 2 --dist loadgroup -m "extended and not e2e"
 	AZIMUTH_EXAMPLES=150 $(STATEFUL_TESTS)
 
 # The tests on real nodes that `make test` leaves out. Run them before a release.
 nightly-nodes: tools
-	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup -m "nightly and e2e"
+	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup -m "nightly and e2e" $(PYTEST_OPTIONS)
 
 # Builds the image, and runs the Helm chart under real kubelets. Needs root; docs/internals/testing.md has the options.
 test-kubernetes: $(VENV)/.installed-dev valkey kubernetes coredns

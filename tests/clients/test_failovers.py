@@ -123,7 +123,6 @@ def test_valkey_glide_survives_failovers_and_new_addresses(cluster: AzimuthClust
     print_summary("valkey-glide, moved", live_through_new_addresses(cluster, command, moved(tmp_path)))
 
 
-@pytest.mark.feature("use/connect")
 @pytest.mark.e2e
 def test_ioredis_survives_failovers_and_new_addresses(cluster: AzimuthCluster, tmp_path: Path) -> None:
     command = ioredis_writer(tmp_path)

@@ -122,7 +122,6 @@ def test_ioredis_finds_the_new_leader(
     assert acknowledged() <= stored(cluster, new, "list")
 
 
-@pytest.mark.feature("use/plain")
 def test_ioredis_follows_the_message_about_a_planned_failover(
     cluster: RunningCluster, ioredis: Path, tmp_path: Path
 ) -> None:

@@ -38,7 +38,7 @@ def follower_of(cluster: RunningCluster) -> tuple[tuple[str, int], psutil.Proces
     return cluster.address(node["id"]), psutil.Process(node["pid"])
 
 
-@pytest.mark.parametrize("native", [pytest.param("1", marks=pytest.mark.feature("operate/memory")), "0"])
+@pytest.mark.parametrize("native", ["1", "0"])
 def test_stalled_readers_are_disconnected_and_their_memory_is_returned(plain: RunningCluster) -> None:
     address, process = follower_of(plain)
     bystander, before = Connection(address), process.memory_info().rss

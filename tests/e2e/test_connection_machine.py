@@ -20,7 +20,7 @@ SHARDED = (*PLAIN, "move", "empty or refill")
     ("is_plain", "changes", "runs"),
     [
         pytest.param(False, SHARDED, 8, marks=IN_CI, id="sharded-short"),
-        pytest.param(True, PLAIN, 8, marks=IN_CI, id="plain-short"),
+        pytest.param(True, PLAIN, 8, id="plain-short"),
         pytest.param(False, (*SHARDED, "kill", "add or remove"), 30, id="sharded-long"),
         pytest.param(True, (*PLAIN, "kill"), 30, id="plain-long"),
     ],

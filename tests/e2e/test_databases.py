@@ -26,7 +26,6 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.feature("use/plain")
 def test_cache_and_queue_in_separate_databases_survive_a_zone_loss(
     make_cluster: Callable[..., RunningCluster],
 ) -> None:

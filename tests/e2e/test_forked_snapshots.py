@@ -47,9 +47,7 @@ def restart_all(cluster, with_snapshots=NODES):
     assert all(cluster.events(node, "data_opened")[-1]["snapshot"] > 0 for node in with_snapshots)
 
 
-@pytest.mark.parametrize(
-    "encrypted", [pytest.param(False, marks=pytest.mark.feature("operate/snapshots")), True]
-)
+@pytest.mark.parametrize("encrypted", [False, True])
 def test_every_node_forks_under_load_and_restarts_from_its_file(tmp_path, encrypted):
     key = f"file:{tmp_path / 'master.keys'}" if encrypted else None
     with SmallLogs(tmp_path / "c", encrypt=key) as cluster:

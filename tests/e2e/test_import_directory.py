@@ -10,7 +10,6 @@ from tests.support.stock_engine import valkey_binary
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.feature("operate/migrate")
 def test_directory_with_append_only_files_is_refused_and_the_advice_brings_all_keys(make_cluster):
     cluster = make_cluster(plain=True)
     with source_server(valkey_binary(), "--appendonly", "yes") as server:

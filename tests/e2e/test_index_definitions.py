@@ -39,7 +39,6 @@ def test_vectors_of_two_shards_are_found_and_deleted_with_their_index(make_clust
     assert check(cluster).returncode == 0
 
 
-@pytest.mark.feature("operate/consistency")
 def test_check_names_a_key_and_an_index_that_differ_until_they_are_repaired(make_cluster):
     cluster = make_cluster(shards=1, plain=True, modules=(SEARCH,))
     primary = cluster.primary()

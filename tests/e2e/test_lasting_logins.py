@@ -77,7 +77,7 @@ def count_while(client, counts, action):
         running.result()
 
 
-@pytest.mark.parametrize("kills", [pytest.param(2, marks=pytest.mark.feature("use/failovers")), 10])
+@pytest.mark.parametrize("kills", [2, 10])
 def test_client_whose_token_has_expired_works_through_zone_kills(make_cluster, kills):
     cluster = make_cluster(shards=2, tls=True)
     azimuth(cluster, "user", "create", "app", "--iam")

@@ -131,7 +131,6 @@ def test_huge_reply_reaches_a_client_that_reads_and_only_such_a_client(
         wait_until(lambda: b"name=idle" not in db.call("CLIENT", "LIST"), "the client is disconnected")
 
 
-@pytest.mark.feature("use/limits")
 def test_too_many_arguments_are_refused(db: Connection) -> None:
     assert "exceeds 1048576 arguments" in str(db.call("RPUSH", "list", *[b"1"] * 1_100_000))
     assert db.call("EXISTS", "list") == 0

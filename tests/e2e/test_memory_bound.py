@@ -209,7 +209,6 @@ def check(
     assert not problems
 
 
-@pytest.mark.feature("operate/memory")
 def test_slow_tls_readers_are_slowed_down_within_the_budget() -> None:
     check((client_loads.slow_readers,), "router", tls=True)
 
@@ -220,17 +219,14 @@ def test_short_form_of_the_main_loads_stays_within_twice_the_smallest_budget(pla
     check(MAIN_LOADS, place, tls=True, small=True, load_factor=0.45)
 
 
-@pytest.mark.feature("operate/memory")
 def test_sidecar_refuses_the_connections_that_do_not_fit_and_serves_the_others() -> None:
     check((client_loads.as_many_connections_as_fit,), "router", tls=True, small=True)
 
 
-@pytest.mark.feature("operate/memory")
 def test_scripts_that_log_much_stay_within_twice_the_smallest_budget_beside_a_stopped_follower() -> None:
     check((client_loads.amplifying_scripts,), "primary with a stopped follower", tls=True, small=True)
 
 
-@pytest.mark.feature("operate/memory")
 def test_short_form_of_the_largest_scripts_stays_within_twice_the_budget_on_all_members() -> None:
     loads = client_loads.largest_scripts, client_loads.oversized_deletion
     check(loads, "all members", tls=True, load_factor=0.45)

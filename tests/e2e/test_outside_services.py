@@ -14,7 +14,6 @@ from tests.support.waiting import DEADLINE_S, wait_until, written_text
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.feature("operate/hosts")
 @pytest.mark.skipif(os.geteuid() != 0, reason="namespaces need root")
 def test_cluster_starts_and_serves_while_name_servers_fail(short_path: Path) -> None:
     argv = ["unshare", "--net", "--mount", sys.executable, "-m", "tests.e2e.name_server_outage", short_path]
@@ -22,7 +21,6 @@ def test_cluster_starts_and_serves_while_name_servers_fail(short_path: Path) -> 
     assert done.returncode == 0, done.stderr + written_text(short_path / "1.log")
 
 
-@pytest.mark.feature("operate/security")
 def test_node_waits_for_a_throttling_kms_and_can_be_stopped_meanwhile(make_cluster, monkeypatch) -> None:
     with running_kms() as kms:
         for name, value in kms.environment.items():

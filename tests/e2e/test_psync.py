@@ -185,7 +185,6 @@ def test_redis_can_follow_and_gets_payloads_in_a_version_that_it_reads(
         wait_until(lambda: server.call(b"FUNCTION", b"LIST") == [], "the library is deleted")
 
 
-@pytest.mark.feature("operate/followers")
 def test_redis_never_looks_in_sync_without_a_write_that_it_cannot_apply(cluster: RunningCluster) -> None:
     if (binary := redis8_binary()) is None:
         pytest.skip("Redis 8 is not installed")

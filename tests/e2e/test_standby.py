@@ -109,7 +109,6 @@ def test_standby_with_users_and_tls_survives_the_loss_of_a_zone_on_each_side(
         assert client.set("written", "after the promotion")
 
 
-@pytest.mark.feature("operate/regions")
 def test_plain_standby_keeps_a_consistent_prefix_when_its_source_is_lost(make_cluster: MakeCluster) -> None:
     source, standby = make_cluster(shards=1, plain=True), make_cluster(shards=1, replicas=1, plain=True)
     primary = source.primary()

@@ -45,7 +45,6 @@ def test_shard_elects_a_leader_after_its_followers_hung_with_long_timeouts(make_
         cluster.try_until_acked(client, "INCR", "key")
 
 
-@pytest.mark.feature("operate/gray-failures")
 def test_bytes_end_no_node_and_a_primary_without_descriptors_hands_over(make_cluster):
     cluster = make_cluster(shards=1)
     cluster.wait_caught_up()

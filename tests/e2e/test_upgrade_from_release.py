@@ -28,7 +28,7 @@ LIBRARY = (
 
 @pytest.mark.parametrize(
     "release",
-    ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.feature("operate/upgrade")), "0.4.0", "0.5.0", "0.6.0"],
+    ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"],
 )
 def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
     old = install_release(release, tmp_path)

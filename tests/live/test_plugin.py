@@ -171,7 +171,7 @@ class TestWithACluster:
     @pytest.mark.parametrize(
         "option",
         [
-            pytest.param("--azimuth-shards=2", marks=pytest.mark.feature("use/testing-your-app")),
+            "--azimuth-shards=2",
             "--azimuth-plain",
         ],
     )

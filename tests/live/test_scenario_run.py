@@ -204,7 +204,6 @@ def assert_nothing_left(short_path: Path) -> None:
 
 
 @pytest.mark.e2e
-@pytest.mark.feature("use/scenarios")
 def test_zone_that_loses_power_loses_no_checked_write(short_path: Path) -> None:
     done = run(short_path, "scenario", "run", str(write(short_path, POWER_CUT)), "--json")
     assert done.returncode == 0, (done.stdout, done.stderr)

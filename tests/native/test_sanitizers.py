@@ -23,7 +23,7 @@ def library(name: str) -> str:
     return found.stdout.strip()
 
 
-@pytest.mark.nightly
+@pytest.mark.extended
 @pytest.mark.timeout(1_000)
 @pytest.mark.skipif(native.core is None, reason="the native path is not built")
 def test_sanitizers_report_no_errors(tmp_path: Path) -> None:

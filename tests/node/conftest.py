@@ -1,4 +1,4 @@
-"""Runs tests of whole nodes on the default command path. `make nightly` also runs them on the Python path."""
+"""Runs tests of whole nodes on the default command path. Their cases for the Python path are `nightly`."""
 
 import pytest
 

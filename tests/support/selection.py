@@ -1,13 +1,14 @@
 """A pytest plugin that decides which `make` target runs a test, and reports what a run has left out.
 
-| markers                        | target                  |
-|--------------------------------|-------------------------|
-| none, or `quick`               | `make test`             |
-| `process`                      | `make test-processes`   |
-| `e2e` and `feature` or `story` | `make test-features`    |
-| `nightly`                      | `make nightly-pure`     |
-| `extended`                     | `make nightly-extended` |
-| `e2e`                          | `make nightly-nodes`    |
+| markers                        | tier                        | target                  |
+|--------------------------------|-----------------------------|-------------------------|
+| none, or `quick`               | commit                      | `make test`             |
+| `process`                      | CI                          | `make test-processes`   |
+| `e2e` and `feature` or `story` | CI                          | `make test-features`    |
+| `nightly`                      | CI, only those of a sample  | `make test-sample`      |
+| `nightly`                      | release                     | `make nightly-pure`     |
+| `extended`                     | release                     | `make nightly-extended` |
+| `e2e`                          | release                     | `make nightly-nodes`    |
 
 Only `make test-kubernetes` collects tests/deploy/real_kubelets (see tests/deploy/conftest.py).
 
@@ -35,13 +36,13 @@ SLOW_FILE = re.compile(
 ENGINE_FOLDERS = {TESTS / "engine", TESTS / "runtime" / "valkey", TESTS / "sim" / "model"}
 DEV_PACKAGES = {"celery", "glide", "moto", "numpy", "playwright", "redisvl", "requests", "rq"}
 OTHER_TARGETS = {
-    "test-processes": "start an engine, a command or another process",
-    "test-features": "check a feature on real nodes",
-    "nightly-pure": "take long",
-    "nightly-extended": "repeat a test with further seeds",
-    "nightly-nodes": "run on real nodes",
-    "test-kubernetes": "run under real kubelets",
+    "test-ci": "start a process or check a feature on real nodes, and a sample of the long ones",
+    "test-release": "take long",
 }
+# The stride is a prime, so that a sample has different values of a parameter with two or three values.
+SAMPLE_STRIDE = 7
+# Most long tests in these folders run whole simulations.
+SIMULATION_FOLDERS = ("tests/sim/", "tests/cli/sim/", "tests/cli/testing/")
 
 
 def needs_tool(name: str) -> str:
@@ -52,11 +53,14 @@ def needs_tool(name: str) -> str:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail the run if a test is skipped")
     parser.addoption("--quick", action="store_true", help="run only the tests of `make test`")
+    parser.addoption("--sample", action="store_true", help="run only CI's sample of the selected tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--quick"):
         config.pluginmanager.register(QuickRun(config))
+    if config.getoption("--sample"):
+        config.pluginmanager.register(SampleRun())
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
@@ -76,6 +80,22 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         boots_engine = "make" in fixtures and params.get("kind") in ("valkey", "redis")
         if boots_engine or fixtures & PROCESS_FIXTURES:
             item.add_marker("process")
+
+
+class SampleRun:
+    """The rule of `--sample`: run the first case of each test function, and every seventh case after it.
+    In the folders with simulations, the cases of a whole file are counted together."""
+
+    @pytest.hookimpl(trylast=True)  # after -m selects
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        counts: Counter[tuple[Path, str]] = Counter()
+        sample = []
+        for item in items:
+            function = "" if item.nodeid.startswith(SIMULATION_FOLDERS) else item.name.partition("[")[0]
+            if counts[item.path, function] % SAMPLE_STRIDE == 0:
+                sample.append(item)
+            counts[item.path, function] += 1
+        items[:] = sample
 
 
 class QuickRun:
@@ -124,7 +144,7 @@ class QuickRun:
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.section("tests that other targets run")
         for name, kind in OTHER_TARGETS.items():
-            terminalreporter.line(f"make {name:17} runs those that {kind}")
+            terminalreporter.line(f"make {name:13} runs those that {kind}")
 
 
 @pytest.hookimpl(wrapper=True)

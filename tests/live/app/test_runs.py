@@ -168,7 +168,6 @@ def test_a_program_that_works_through_a_zone_loss_holds(run, tmp_path):
     assert [event["f"] for event in events if event["process"] == "nemesis"] == ["kill", "start"]
 
 
-@pytest.mark.feature("use/testing-your-app")
 def test_a_program_that_is_idle_during_the_faults_is_not_verified(run):
     result = run("--plain", "--tls", "--users", "--app", python("write_once_and_wait", "plain"))
     assert (result["result"], unmet(result)) == ("not_verified", {"app_traffic": "not_verified"})

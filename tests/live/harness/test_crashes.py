@@ -65,7 +65,6 @@ def test_an_exit_is_a_crash_unless_the_last_process_has_logged_its_reason(lines,
 
 
 @pytest.mark.e2e
-@pytest.mark.feature("use/scenarios")
 def test_a_run_is_broken_by_a_crash_that_no_client_notices(monkeypatch):
     kill = LiveCluster.kill
 

@@ -1,0 +1,1 @@
+"""`make test-release`: `checks` lists the long checks, and `runner` runs them on one commit."""

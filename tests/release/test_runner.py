@@ -1,0 +1,102 @@
+"""The runner of `make test-release`, with shell commands as its checks."""
+
+import fcntl
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.release.checks import release_checks
+from tests.release.runner import Check, ReleaseError, ReleaseRun, clean_commit
+
+pytestmark = pytest.mark.process
+
+ROOT = Path(__file__).parents[2]
+COMMIT = "git -c user.name=test -c user.email=test@example.com commit -q --allow-empty -m change"
+
+
+@pytest.fixture
+def clone(tmp_path):
+    (tmp_path / ".gitignore").write_text(".release/\n")
+    subprocess.run(f"git init -q && git add . && {COMMIT}", shell=True, cwd=tmp_path, check=True)
+    return tmp_path
+
+
+def run(clone, *names, **scripts):
+    checks = [Check(name, ["sh", "-c", script], ["no allocator"]) for name, script in scripts.items()]
+    return ReleaseRun(clone, clean_commit(clone), checks).run(names)
+
+
+def outcomes(capsys):
+    return re.findall(r"(?m)^\w+ +(passed|failed|skipped|not run) ", capsys.readouterr().out)
+
+
+def test_only_checks_that_have_not_passed_on_this_commit_are_repeated(clone, capsys):
+    assert not run(clone, a="false", b="true")
+    assert outcomes(capsys) == ["failed", "passed"]
+    assert run(clone, a="true", b="false")
+    assert "the previous attempt failed" in capsys.readouterr().out
+    subprocess.run(COMMIT, shell=True, cwd=clone, check=True)
+    assert not run(clone, a="true", b="false")
+
+
+@pytest.mark.parametrize(
+    ("line", "outcome"),
+    [
+        ("    2 skipped: needs root", "skipped"),
+        ("[1/9] gate: a reply is early: skipped, the C extension is not in use", "skipped"),
+        ("    1 skipped: the model has no allocator", "passed"),
+    ],
+)
+def test_check_that_skips_an_applicable_test_has_not_passed(clone, capsys, line, outcome):
+    assert run(clone, a=f"echo '{line}'") == (outcome == "passed")
+    assert outcomes(capsys) == [outcome]
+
+
+def test_selected_checks_do_not_pass_for_the_others(clone, capsys):
+    assert not run(clone, "b", a="true", b="true")
+    assert outcomes(capsys) == ["not run", "passed"]
+    with pytest.raises(ReleaseError, match="no check c"):
+        run(clone, "c", a="true")
+
+
+def test_interruption_ends_the_running_check_and_keeps_earlier_results(clone, capsys, monkeypatch):
+    real_wait, interrupted = subprocess.Popen.wait, []
+
+    def wait(process, timeout=None):
+        if "sleep 600" in process.args and not interrupted:
+            interrupted.append(process.pid)
+            raise KeyboardInterrupt
+        return real_wait(process, timeout)
+
+    monkeypatch.setattr(subprocess.Popen, "wait", wait)
+    with pytest.raises(KeyboardInterrupt):
+        run(clone, a="true", b="sleep 600")
+    assert outcomes(capsys) == ["passed", "not run"]
+    with pytest.raises(ProcessLookupError):
+        os.kill(interrupted[0], 0)
+    assert run(clone, a="false", b="true")
+
+
+@pytest.mark.parametrize("change", ["touch new.py", "echo x >> .gitignore", COMMIT])
+def test_result_is_discarded_if_the_source_changes_during_the_check(clone, capsys, change):
+    with pytest.raises(ReleaseError):
+        run(clone, a=change, b="true")
+    assert outcomes(capsys) == ["not run", "not run"]
+
+
+def test_second_run_in_a_work_tree_is_refused(clone):
+    run(clone, a="false")
+    with (clone / ".release/lock").open("wb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(ReleaseError, match="another run"):
+            run(clone, a="true")
+
+
+def test_checks_name_existing_targets_and_files():
+    for check in release_checks("0123abcd"):
+        assert all((ROOT / path).exists() for path in re.findall(r"tests/\S+", " ".join(check.command)))
+        if "make" in check.command:
+            subprocess.run([*check.command, "-n"], cwd=ROOT, check=True, capture_output=True)
