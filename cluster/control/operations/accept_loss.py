@@ -103,7 +103,8 @@ class _Acceptance:
             it.archive_history_lost for it in seen.values()
         )
         if (is_empty or reporting) and why_not_formed(shard, seen) is None:
-            self._send(reporting)
+            founders = {node: it for node, it in seen.items() if it.founder_id and not it.recovering}
+            self._send(reporting | (founders if is_empty else {}))
             accept_missing_slots(self._admin, shard, seen.values())
             record_founders(launcher, shard, seen)
             if not is_empty:

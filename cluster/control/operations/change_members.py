@@ -2,7 +2,7 @@
 
 1. `read_members` asks the shard's leader for the committed members, from which the command plans.
 2. `begin_change` adds the new nodes to cluster.toml as `joining`, has the leader commit the goal, which
-   reserves their ids, and only then starts them.
+   reserves their ids and addresses (control/address_claims.py), and only then starts them.
 3. `finish_change` repeats the request until the change has committed.
 4. `save_members` deletes the nodes that have left, and writes the committed members to cluster.toml. A node
    that has lost its disk recovers from the members in that file (cluster/raft/recovery.py).
@@ -17,6 +17,7 @@ from dataclasses import replace
 
 from azimuth.cluster.az.replicas import Goal
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec
+from azimuth.cluster.control.address_claims import nodes_to_withdraw, read_other_nodes
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.cluster_status import describe_states
 from azimuth.cluster.control.layout import check_upgraded, nodes_with_shared_address
@@ -27,6 +28,7 @@ from azimuth.cluster.control.operations.placement import (
     Host,
     check_new_nodes,
     has_own_addresses,
+    host_of,
     place_node,
 )
 from azimuth.cluster.control.progress import Part
@@ -36,7 +38,7 @@ from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.shard.routing.member_change import Change, check_expected_voters
-from azimuth.cluster.shard.routing.members import decode_nodes, newcomer_like, shard_of
+from azimuth.cluster.shard.routing.members import decode_nodes, members_of, newcomer_like, shard_of
 from azimuth.cluster.types import NodeId, ShardId
 
 LEADER_S = 5.0  # timeout for an election among nodes that answer
@@ -139,31 +141,25 @@ def begin_change(
     change: Change,
     on_progress: Progress,
     on_added: Callable[[NodeSpec], None] | None,
-) -> list[NodeId]:
-    """Commit the goal of `change`, have its new nodes started, and return those that run from this directory.
+) -> tuple[Change, list[NodeId]]:
+    """Commit the goal of `change`, and have its new nodes started. Returns the change to finish, which has
+    other new nodes if another shard has taken an address, and the nodes that run from this directory.
 
     If a supervisor runs the new nodes, `on_added` receives each that the operator must start. The caller must
     have held the directory's lock since it read `members`. Raises ConfigError or LaunchError.
     """
     save_members(launcher, members)
     if not change.comes:
-        return []
-    if taken := _joining_at_taken_address(members) & {node.id for node in change.comes}:
-        raise ConfigError(
-            f"a node of another shard has the address of {min(taken)}: cancel this command with --undo, and "
-            "run it again"
-        )
+        return change, []
     shard = members.leader.shard
-    for node in change.comes:
-        if on_added is not None:
-            launcher.mark_supervised(node.id)
-        if node not in members.nodes:
-            launcher.add(node)
-    try:
-        _repeat_request(launcher, shard, change, on_progress, until_logged=True)
-    except ConfigError:
-        launcher.change_nodes(shard, members.nodes)
-        raise
+    if conflict := _find_address_conflict(launcher, shard, change):
+        change = _with_free_addresses(members, change, *conflict)
+    while True:
+        _commit_goal(launcher, members, change, on_progress, is_supervised=on_added is not None)
+        if not (conflict := _find_address_conflict(launcher, shard, change)):
+            break
+        members = read_members(launcher, shard, wait_for_majority=True)
+        change = _with_free_addresses(members, change, *conflict)
     elsewhere = launcher.answering_elsewhere(node.id for node in change.comes)
     to_start = [node for node in change.comes if node.id not in elsewhere]
     if to_start and launcher.config.tls and members.logged.goal is not None:
@@ -176,7 +172,59 @@ def begin_change(
             on_added(node)
     if launcher.state().isolated:
         launcher.apply_isolation()
-    return [node.id for node in to_start if on_added is None]
+    return change, [node.id for node in to_start if on_added is None]
+
+
+def _commit_goal(
+    launcher: Launcher, members: ShardMembers, change: Change, on_progress: Progress, *, is_supervised: bool
+) -> None:
+    """Add the new nodes of `change` to cluster.toml, and wait until the shard has them as learners."""
+    shard = members.leader.shard
+    for node in change.comes:
+        if is_supervised:
+            launcher.mark_supervised(node.id)
+        if node not in members.nodes:
+            launcher.add(node)
+    try:
+        _repeat_request(launcher, shard, change, on_progress, until_logged=True)
+    except ConfigError:
+        save_members(launcher, members)
+        raise
+    if members.membership.learners.intersection(change.goes):  # their addresses may be another shard's
+        save_members(launcher, read_members(launcher, shard, wait_for_majority=True))
+
+
+def _find_address_conflict(
+    launcher: Launcher, shard: ShardId, change: Change
+) -> tuple[list[NodeSpec], list[NodeSpec]] | None:
+    """Return the new nodes of `change` whose address another shard has taken, and the nodes of all other
+    shards. Returns None if no address is taken."""
+    with launcher.admin() as admin:
+        others = read_other_nodes(admin, launcher.topology, shard)
+        withdrawn = nodes_to_withdraw(admin, change.comes, others)
+    return (withdrawn, others) if withdrawn else None
+
+
+def _with_free_addresses(
+    members: ShardMembers, change: Change, withdrawn: Sequence[NodeSpec], others: Sequence[NodeSpec]
+) -> Change:
+    """Return `change` with a node at free ports of the same host in place of each `withdrawn` one. `others`
+    are the nodes of the other shards. Raises ConfigError if the change has ended meanwhile."""
+    comes, goes = [node for node in change.comes if node not in withdrawn], [*change.goes]
+    used = members_of(change.comes, members.numbers_used).numbers_used
+    # Two commands that withdraw at the same time must not choose the same ports again.
+    skipped = sum(node.joining and node.shard < members.leader.shard for node in others)
+    for node in withdrawn:
+        if members.was_removed(node.id) or node.id in members.membership.voters:
+            raise ConfigError(f"another command has ended the addition of {node.id}: see `azimuth status`")
+        nodes = [*others, *members.cluster_nodes, *comes]
+        if any(node.id == known.id for known in members.nodes):  # an id never changes its address
+            comes.append(newcomer(nodes, node, used, host_of(node, len(withdrawn) + skipped)))
+            goes.append(node.id)
+            used += 1
+        else:
+            comes.append(place_node(node, host_of(node), nodes, node.port))
+    return replace(change, comes=sorted(comes, key=lambda node: node.id), goes=goes)
 
 
 def finish_change(

@@ -198,6 +198,14 @@ def on_host(
     raise ConfigError(f"no ports up to {PORT_MAX} are free on {host.name}: write {host.name},port=NUMBER")
 
 
+def host_of(node: NodeSpec, ports_skipped: int = 0) -> Host:
+    """Return the host and the address settings of `node`, with each port higher by `ports_skipped`."""
+    values = {key: getattr(node, key) for key in HOST_KEYS}
+    for _ in range(ports_skipped):
+        values = _next_ports(values)
+    return Host(node.host, values)
+
+
 def _next_ports(values: Mapping[str, Any], keys: Collection[str] = PORT_KEYS) -> dict[str, Any]:
     return {key: value + 1 if key in keys and value else value for key, value in values.items()}
 

@@ -67,9 +67,12 @@ def replace_node(
             or any(map(launcher.is_supervised, (comes.id, gone.id)))
         )
         launcher.note_begun(COMMAND, {gone.shard: 0})
-        started = []
+        started = list[NodeId]()
         if comes.joining:
-            started = begin_change(launcher, members, change, on_progress, on_added if supervised else None)
+            change, started = begin_change(
+                launcher, members, change, on_progress, on_added if supervised else None
+            )
+            (comes,) = change.comes
     finish_change(launcher, gone.shard, change, on_progress, started)
     launcher.note_begun(COMMAND, {})
     return Replaced(gone.id, replace(comes, joining=False), time.monotonic() - begin, supervised)

@@ -157,7 +157,7 @@ def change_replicas(
                 node.id for node in launcher.topology.shard(shard).nodes if not node.joining
             )
         on_added = None if supervised is None else supervised.on_added
-        started = begin_change(launcher, members, change, on_progress, on_added)
+        change, started = begin_change(launcher, members, change, on_progress, on_added)
     replicas = finish_change(launcher, shard, change, on_progress, started).replicas
     gone = tuple(node for node in members.nodes if node.id in change.goes)
     return Changed(shard, replicas, tuple(change.comes), gone, time.monotonic() - begin)

@@ -4,7 +4,7 @@ A new shard owns no slots, so nothing depends on it until `azimuth slots rebalan
 shard without slots can be removed. The shards' logs check both (node/shard_changes.py), so a command may be
 interrupted or delayed at any step, and any copy of the directory can finish it. To add a shard:
 
-1. The first shard reserves its id.
+1. The first shard reserves its id and its addresses (control/address_claims.py).
 2. The shard is added to cluster.toml. Its nodes start, here or under a supervisor, and elect a primary.
 3. Each node is notified (`Introduce`) and stores the change. A node that misses this learns it by gossip.
 4. The new nodes receive the cluster's users, settings and functions, and the reservation ends.
@@ -22,6 +22,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
+from azimuth.cluster.control.address_claims import nodes_to_withdraw, read_other_nodes
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.archive.complete import ArchiveIncomplete, complete_archive
 from azimuth.cluster.control.cluster_status import describe_states, lacks_functions, primary_of
@@ -126,6 +127,7 @@ def add_shard(
         with launcher.admin() as admin:
             if not (is_known := _is_known(launcher, admin, shard.id)):
                 commit_step(admin, launcher.topology.shards[0], ShardStep.RESERVE, shard.id, _members(shard))
+                _cancel_if_address_is_taken(launcher, admin, shard, on_progress)
         if shard not in launcher.topology.shards:
             if is_known:
                 raise ConfigError(f"shard {shard.id} has been added meanwhile: run `azimuth node sync`")
@@ -165,6 +167,19 @@ def add_shard(
         if is_planned_here:
             launcher.note_begun(ADD, {})
     return Added(shard, time.monotonic() - begin, behind)
+
+
+def _cancel_if_address_is_taken(
+    launcher: Launcher, admin: AdminClient, shard: ShardSpec, on_progress: Progress
+) -> None:
+    """Remove the reserved `shard` and raise ConfigError, if another shard has taken one of its addresses."""
+    withdrawn = nodes_to_withdraw(admin, shard.nodes, read_other_nodes(admin, launcher.topology, shard.id))
+    if withdrawn and not _is_known(launcher, admin, shard.id):
+        remove_shard(launcher, shard.id, on_progress)
+        raise ConfigError(
+            f"another command has given {withdrawn[0].host}:{withdrawn[0].port} to a new node at the same "
+            f"time, so the addition of shard {shard.id} was cancelled: add a shard again"
+        )
 
 
 def plan_shard(launcher: Launcher, shard_id: str | None, hosts: Hosts) -> tuple[ShardSpec, bool]:

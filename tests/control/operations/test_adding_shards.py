@@ -1,11 +1,13 @@
-"""A new shard gets no slots while it lacks the cluster's functions."""
+"""A new shard gets no slots while it lacks the cluster's functions, and no address of another shard."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from azimuth.cluster.control.operations import move_slots, shards
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.shard.routing.members import members_of
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 
@@ -34,3 +36,14 @@ def test_slots_do_not_move_to_a_shard_whose_addition_is_unfinished():
     launcher = SimpleNamespace(topology=TOPOLOGY, config=SimpleNamespace(durability="sync"), node_ids=list)
     with pytest.raises(AzimuthError, match="being added, so it takes no slots"):
         move_slots.move_slots(launcher, admin, [0], "0002", 0, print)
+
+
+def test_addition_is_cancelled_if_another_shard_has_logged_one_of_its_addresses(monkeypatch):
+    removed, new = [], make_topology(shards=3).shards[2]
+    monkeypatch.setattr(shards, "remove_shard", lambda launcher, shard, on_progress: removed.append(shard))
+    learner = replace(new.nodes[0], id="0001-004", shard="0001")
+    admin = admin_with(learners=[learner.id], members=members_of([learner]).encode())
+    admin.slots = admin.layouts = admin.learn = lambda nodes: {}
+    with pytest.raises(AzimuthError, match="was cancelled: add a shard again"):
+        shards._cancel_if_address_is_taken(SimpleNamespace(topology=TOPOLOGY), admin, new, print)
+    assert removed == ["0003"]

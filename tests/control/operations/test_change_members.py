@@ -23,6 +23,8 @@ from azimuth.cluster.raft.messages import RecoveryRequest
 from azimuth.cluster.runtime.admin import AdminService
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.shard.routing.member_change import Change, UnhealthyMembers
+from azimuth.cluster.shard.routing.members import members_of
+from azimuth.cluster.shard.routing.slot_ownership import Reservation, SlotRecord
 from tests.support.node_world import Member, World
 from tests.support.statuses import node_status
 
@@ -48,8 +50,15 @@ class WorldAdmin(AdminClient):
     def __init__(self, world, is_old):
         self.world, self.is_old = world, is_old
         self.before_request = lambda: None
+        self.reservation = None
 
     def learn(self, nodes): ...
+
+    def layouts(self, names):
+        return {}
+
+    def slots(self, names):
+        return {ONE: SimpleNamespace(record=SlotRecord(reservation=self.reservation).encode())}
 
     def statuses(self, names):
         return {
@@ -327,7 +336,8 @@ def test_command_that_ended_before_its_first_request_can_be_cancelled(cluster):
     assert len(members(world)) == 5 and not first.status()["unfinished"]
 
 
-def test_change_can_be_cancelled_after_another_shard_has_taken_the_address_of_its_new_node(cluster):
+@pytest.mark.parametrize(("option", "result"), [("--undo", [ONE, TWO, THREE]), ("", [ONE, THREE, FIVE])])
+def test_change_can_end_after_another_shard_has_taken_the_address_of_its_new_node(cluster, option, result):
     world, first, second = cluster()
     first.run_until_goal_is_logged(f"node replace {TWO}")
     (shard,) = second.topology.shards
@@ -335,7 +345,26 @@ def test_change_can_be_cancelled_after_another_shard_has_taken_the_address_of_it
     with second.locked():
         second.change(replace(second.config, allow_unsafe_placement=True))
         second.change_shards([shard, replace(shard, id="0002", slots=(), nodes=(other,))])
-    with pytest.raises(ConfigError, match="with --undo"):
-        second.run(f"node replace {TWO}")
-    second.run(f"node replace {TWO} --undo")
-    assert members(world) == [ONE, TWO, THREE]
+    world.members[other.id] = Member(other.id)
+    second.run(f"node replace {TWO} {option}")
+    assert members(world) == result
+
+
+@pytest.mark.parametrize("command", [f"node replace {TWO}", "replica add 0001"])
+@pytest.mark.parametrize("is_concurrent", [False, True])
+def test_new_node_does_not_start_at_an_address_that_another_shard_has_logged(cluster, command, is_concurrent):
+    world, first, _ = cluster()
+    last = first.node(THREE)
+    other = replace(last, id="0002-001", shard="0002", port=last.port + 1, peer_port=last.peer_port + 1)
+
+    def reserve():
+        first.client.reservation = Reservation("0002", members_of([other]).encode())
+
+    if is_concurrent:
+        first.pause_before_next_request(reserve)
+    else:
+        reserve()
+    first.run(command)
+    assert members(world) == first.node_ids() and (FOUR in members(world)) != is_concurrent
+    assert other.port not in {node.port for node in world.topology.nodes}
+    assert not first.status()["unfinished"]
