@@ -203,6 +203,9 @@ class Gossiping(Part):
         shard_map.health.record_loading(sender, gossip.loading)
         if context.primary_of(shard_of(sender)) == sender:
             shard_map.health.record_silent(shard_of(sender), gossip.silent)
+            if not (gossip.loading or self._is_member(sender)):
+                users = context.users
+                users.version_elsewhere = max(users.version_elsewhere or 0, gossip.access_version)
         self._receive_side_messages(sender, gossip)
         context.moves.on_gossip(sender, gossip.slots_digest)
         if gossip.access_version < context.users.access.version:

@@ -13,7 +13,7 @@ Rules:
    disk before any snapshot that covers its entries, and a leader sends it ahead of a snapshot.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -231,7 +231,11 @@ class ClusterSettings(Part):
         replaying the log."""
         context = self._context
         asked = {node.id for node in (*context.shard.nodes, *context.topology.shards[0].nodes)}
-        for peer in sorted(asked - {context.node_id}):
+        self.ask(sorted(asked - {context.node_id}))
+
+    def ask(self, peers: Iterable[NodeId]) -> None:
+        """Send gossip to `peers`, and ask for their gossip and settings in return."""
+        for peer in peers:
             self._send(peer, self.update(wants_reply=True))
 
     def send_record(self, peer: NodeId) -> None:

@@ -54,6 +54,7 @@ class Admission(Part):
         self.access = Access()
         self.inherited = Access()  # the newest users that peers sent while this node had no log
         self.version_min = 0  # after an accepted loss, no client is admitted with older users
+        self.version_elsewhere: int | None = None  # the highest that another shard's leader has sent
         self.is_open = True  # no login is needed; caches `access.is_open` for the hot path
         self.logins_refused = 0
         self._verify_token = verify_token

@@ -1,6 +1,7 @@
 """The history id, and what a shard takes from the other shards after it has lost all its disks."""
 
 import asyncio
+from copy import deepcopy
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -149,3 +150,22 @@ def test_no_version_is_logged_between_the_pieces_of_an_upload(world) -> None:
     last_index = node.raft.last_index
     assert not node.history.maybe_store("functions", (1, 1), lambda: None)
     assert node.raft.last_index == last_index
+
+
+def test_first_shard_on_older_disks_changes_users_only_after_it_has_the_newest(world) -> None:
+    copies = {node.node_id: deepcopy(world.members[node.node_id].storage) for node in world.nodes()}
+    world.primary().node.propose_access(USERS)
+    world.run_until(lambda: all(node.users.access == USERS for node in world.nodes("0002")))
+    for name in world.members:
+        world.crash(name)
+    world.run(SECOND)
+    for name, storage in copies.items():
+        world.members[name].storage = storage
+        world.start(name)
+    node = world.primary().node
+    world.run(SECOND)
+    assert "may have newer users" in node.why_users_cannot_change()
+    for name in sorted(world.members.keys() - copies):
+        world.start(name)
+    world.run_until(lambda: not node.why_users_cannot_change())
+    assert node.users.access == USERS
