@@ -21,6 +21,7 @@ from azimuth.cluster.control.operations.move_slots import (
     read_owners,
 )
 from azimuth.cluster.control.progress import Part
+from azimuth.cluster.control.settings import recorded_rebalance
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.types import ShardId, Slot
@@ -172,10 +173,11 @@ def rebalance(without: tuple[str, ...], dry_run: bool, pause_ms: int, directory:
     with launcher.admin() as client:
         planned = plan_rebalance(read_owners(launcher, client), [ShardId(shard) for shard in without])
         if not dry_run:
-            for each in planned:
-                wanted = [Slot(slot) for first, last in each.slots for slot in range(first, last + 1)]
-                with reported(f"shard {each.source} to {each.to}") as report:
-                    move_slots(launcher, client, wanted, each.to, pause_ms, report)
+            with recorded_rebalance(launcher, without):
+                for each in planned:
+                    wanted = [Slot(slot) for first, last in each.slots for slot in range(first, last + 1)]
+                    with reported(f"shard {each.source} to {each.to}") as report:
+                        move_slots(launcher, client, wanted, each.to, pause_ms, report)
     if as_json:
         print_json({"done": not dry_run, "moves": [plain(each) for each in planned]})
         return

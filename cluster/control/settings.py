@@ -6,8 +6,8 @@ and takes no lock, with two exceptions on this machine: a stopped cluster, and n
 """
 
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
@@ -16,6 +16,7 @@ from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.stopped_settings import Edit, change_stored, read_stored, write_files
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.unfinished import REBALANCE
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
@@ -211,6 +212,26 @@ def change_settings(launcher: Launcher, edit: Edit) -> Settings:
             _undo(launcher, nodes, before, wanted)
             raise ConfigError(f"the engine of node {refusing[0]} {refusal}. The change was undone")
         return nodes.summary(nodes.newest().merged(wanted).values, wanted)
+
+
+def record_unfinished(launcher: Launcher, name: str, value: str | None) -> None:
+    """Commit the setting `name` that makes `azimuth status` list an operation, or with None, remove it.
+
+    Does nothing if the first shard has no leader or runs an older release, since no operation depends on it.
+    """
+    with suppress(AzimuthError), launcher.admin() as admin:
+        nodes = _Nodes(launcher, admin)
+        nodes.survey()
+        if nodes.replies:
+            _commit(launcher, nodes, lambda values: {} if values.get(name) == value else {name: value})
+
+
+@contextmanager
+def recorded_rebalance(launcher: Launcher, without: Iterable[str]) -> Iterator[None]:
+    """List a rebalance that empties the shards `without` as unfinished, until the block has succeeded."""
+    record_unfinished(launcher, REBALANCE, " ".join(without))
+    yield
+    record_unfinished(launcher, REBALANCE, None)
 
 
 def _edit_within_limits(edit: Edit, values: Values) -> Changes:

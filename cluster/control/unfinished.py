@@ -1,14 +1,17 @@
 """The description of an operation that has begun and not ended, as `azimuth status` shows it."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from shlex import quote
 from typing import Final
 
+from azimuth.cluster.node.setting_names import UNFINISHED_PREFIX
 from azimuth.cluster.types import ShardId
 
 UPGRADE: Final = "upgrade"  # in state.json, with the nodes that are to be restarted
 ROTATION: Final = "keys rotate"  # in state.json, with the key provider that an unfinished rotation replaces
+REBALANCE: Final = UNFINISHED_PREFIX + "rebalance"  # a setting, with the shards that get no slots
+DRAIN: Final = UNFINISHED_PREFIX + "drain."  # followed by a zone, the name of a setting with an empty value
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,4 +33,17 @@ def unfinished_cluster_changes(begun: Collection[str], versions: set[str], provi
     if ROTATION in begun:
         finish = f"azimuth keys rotate --to {quote(provider)}"
         found.append(Unfinished(None, "the master key is being replaced", finish))
+    return found
+
+
+def unfinished_in_settings(values: Mapping[str, str], shards: Collection[str]) -> list[Unfinished]:
+    """Return the rebalance and the drains that the settings `values` name, in a cluster with `shards`."""
+    found = []
+    emptied = values.get(REBALANCE, "").split()
+    options = "".join(f" --without {shard}" for shard in emptied if shard in shards)
+    if REBALANCE in values and (options or not emptied):
+        found.append(Unfinished(None, "the slots are being rebalanced", f"azimuth slots rebalance{options}"))
+    for az in sorted(name.removeprefix(DRAIN) for name in values if name.startswith(DRAIN)):
+        finish, undo = f"azimuth az drain {az}", f"azimuth az undrain {az}"
+        found.append(Unfinished(None, f"{az} is being drained", finish, undo))
     return found

@@ -23,6 +23,7 @@ import grpc
 from azimuth import __version__
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
 from azimuth.cluster.node.health.monitor import ClockAhead
+from azimuth.cluster.node.setting_names import UNFINISHED_PREFIX
 from azimuth.cluster.node.shard_changes import check_introduction, take_step
 from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
@@ -121,6 +122,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 awaits_slots=awaits_slots,
                 lacks_slots=bool(node.moves.problems()),
             ),
+            unfinished={
+                name: value
+                for name, value in node.cluster_settings.values.items()
+                if name.startswith(UNFINISHED_PREFIX)
+            },
             tells_slots=True,
             slots=[str(slots) for slots in node.shard_map.slots_of(node.shard.id)],
             voters=sorted(node.raft.membership.voters),
@@ -536,11 +542,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         if node.shard.id != node.topology.shards[0].id or not node.is_primary or node.users.engine is None:
             raise ConfigError(f"{node.node_id} is not the primary of shard {node.topology.shards[0].id}")
         deadline = time.monotonic() + CHANGE_TIMEOUT_S
-        while not node.has_settled_users:
+        node.request_newer_users()
+        while reason := node.why_users_cannot_change():
             if time.monotonic() > deadline:
-                raise ConfigError(
-                    "an earlier change of users may still commit: nothing was changed, try again"
-                )
+                raise ConfigError(f"{reason}: nothing was changed, see `azimuth status` and try again")
             await asyncio.sleep(CHANGE_POLL_S)
         before = node.users.access
         wanted = users.change(before, action, fields)
@@ -551,7 +556,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                 reason: str = await _answer(partial(node.users.engine.probe, user.access), CHANGE_TIMEOUT_S)
                 if reason:
                     raise ConfigError(f"access string: {reason}")
-        if node.users.access is not before or not node.has_settled_users:
+        if node.users.access is not before or node.why_users_cannot_change():
             raise ConfigError("the users or the primary changed meanwhile: nothing was changed, try again")
         node.propose_access(wanted)
         async with asyncio.timeout(CHANGE_TIMEOUT_S):

@@ -113,6 +113,7 @@ class NodeStatus:
     lacks_slots: bool  # it is a primary, and slots were moved to its shard but not to its log
     reserved_shard: ShardId | None  # the shard that is being added; only the first shard reports it
     closed_shards: tuple[ShardId, ...] | None  # those that are being removed, or were
+    unfinished: Mapping[str, str]  # the settings of control/unfinished.py
     shards_known: int
     shards_numbers_used: int  # the highest number that a shard has ever had
     members_numbers_used: int  # the highest number that a node of its shard has ever had
@@ -199,6 +200,7 @@ class NodeStatus:
             closed_shards=tuple(map(ShardId, reply.shard_changes.closed))
             if reply.HasField("shard_changes")
             else None,
+            unfinished=dict(reply.unfinished),
             shards_known=counters.get("shards_known", 0),
             shards_numbers_used=counters.get("shards_numbers_used", 0),
             members_numbers_used=counters.get("members_numbers_used", 0),

@@ -20,6 +20,7 @@ from azimuth.cluster.control.operations.move_slots import move_slots, plan_rebal
 from azimuth.cluster.control.operations.replicas import change_replicas
 from azimuth.cluster.control.operations.shards import add_shard, is_half_added, remove_shard
 from azimuth.cluster.control.operations.upgrade import upgrade
+from azimuth.cluster.control.settings import recorded_rebalance
 from azimuth.cluster.control.shard_steps import shards_being_removed
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
 from azimuth.cluster.control.snapshots.create import create_set
@@ -200,14 +201,15 @@ def rebalance(launcher: Launcher, without: list[ShardId], task: Task) -> None:
     with launcher.admin() as admin:
         planned = plan_rebalance(read_owners(launcher, admin), without)
         total, before = sum(each.count for each in planned), 0
-        for each in planned:
-            wanted = [Slot(slot) for first, last in each.slots for slot in range(first, last + 1)]
+        with recorded_rebalance(launcher, without):
+            for each in planned:
+                wanted = [Slot(slot) for first, last in each.slots for slot in range(first, last + 1)]
 
-            def report(done: int, _: int, before: int = before) -> None:
-                task.report("moving slots", before + done, total)
+                def report(done: int, _: int, before: int = before) -> None:
+                    task.report("moving slots", before + done, total)
 
-            move_slots(launcher, admin, wanted, each.to, HOLD_MS, report)
-            before += each.count
+                move_slots(launcher, admin, wanted, each.to, HOLD_MS, report)
+                before += each.count
 
 
 def balance(task: Task) -> None:

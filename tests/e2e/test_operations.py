@@ -12,8 +12,10 @@ from contextlib import closing
 import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.status import collect
 from azimuth.cluster.control.operations import drain
 from azimuth.cluster.control.operations.upgrade import upgrade
+from azimuth.cluster.control.settings import recorded_rebalance
 from azimuth.cluster.live.clients.raw_client import Connection
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.runtime.valkey.binary import find_engine
@@ -169,6 +171,26 @@ def test_the_only_engine_of_a_shard_is_replaced_when_it_is_lost(cluster: Azimuth
     azimuth_json(cluster, "status", "--wait")
     with RunningCluster(Launcher(cluster.directory)).client() as client:
         load.verify(client)
+
+
+def test_status_in_any_directory_names_the_command_that_finishes_a_drain_or_rebalance(tmp_path) -> None:
+    def interrupt(text: str) -> None:
+        if "stopping" in text:
+            raise InterruptedError
+
+    def unfinished() -> list[str]:
+        with Launcher(tmp_path).admin() as admin:
+            return [it["finish"] for it in collect(Launcher(tmp_path), admin)["unfinished"]]
+
+    with closing(AzimuthCluster.start(shards=2)) as cluster:
+        launcher = Launcher(cluster.directory)
+        shutil.copy(launcher.config_path, tmp_path)
+        with pytest.raises(InterruptedError), recorded_rebalance(launcher, ["0002"]):
+            drain.drain(launcher, "az-a", interrupt)
+        assert unfinished() == ["azimuth slots rebalance --without 0002", "azimuth az drain az-a"]
+        for command in unfinished():
+            azimuth_json(cluster, *command.split()[1:])
+        assert not unfinished()
 
 
 def test_drain_does_not_count_recovering_nodes_as_voters(

@@ -41,7 +41,7 @@ from azimuth.cluster.control.modules import await_modules
 from azimuth.cluster.control.operations.move_slots import move_slots, plan_rebalance, read_owners
 from azimuth.cluster.control.operations.shards import add_shard, remove_shard
 from azimuth.cluster.control.operations.users import change_access, read_access
-from azimuth.cluster.control.settings import change_settings
+from azimuth.cluster.control.settings import change_settings, recorded_rebalance
 from azimuth.cluster.control.shard_steps import UpgradeUnfinished, nodes_without_steps
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, render
@@ -320,7 +320,7 @@ class Hooks:
     def _rebalance(self, without: Collection[ShardId] = ()) -> None:
         """Spread the slots evenly over all shards except those in `without`."""
         launcher, pause_ms = self._stored.launcher(), self._release.value("hooks.slotPauseMs")
-        with launcher.admin() as admin:
+        with launcher.admin() as admin, recorded_rebalance(launcher, without):
             for move in plan_rebalance(read_owners(launcher, admin), without):
                 self._log(f"moving {move.count:,} slots from shard {move.source} to {move.to}")
                 slots = [Slot(slot) for first, last in move.slots for slot in range(first, last + 1)]

@@ -56,7 +56,7 @@ from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
 from azimuth.cluster.control.shard_members import ShardMembers, reported_members, unfinished_member_changes
 from azimuth.cluster.control.shard_steps import unfinished_shard_changes
-from azimuth.cluster.control.unfinished import Unfinished, unfinished_cluster_changes
+from azimuth.cluster.control.unfinished import Unfinished, unfinished_cluster_changes, unfinished_in_settings
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
 from azimuth.cluster.runtime.config import check_exposure, check_survives_a_zone
@@ -188,6 +188,8 @@ def unfinished_operations(launcher: Launcher, seen: PolledStatus) -> list[Unfini
     """Return the operations that have begun and not ended, ordered by shard."""
     begun, versions = launcher.state().begun, {it.version for it in seen.answers.values()}
     found = unfinished_cluster_changes(begun, versions, launcher.config.encryption)
+    if answer := min(seen.answers.values(), key=lambda it: (not it.confirmed, it.node), default=None):
+        found += unfinished_in_settings(answer.unfinished, [shard.id for shard in seen.topology.shards])
     found += unfinished_member_changes(seen.members, launcher.saved_config.topology, begun)
     found += unfinished_shard_changes(seen.topology, seen.answers.values())
     return sorted(found, key=lambda operation: operation.shard or "")

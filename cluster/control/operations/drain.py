@@ -23,7 +23,9 @@ from azimuth.cluster.control.local.status import ask, collect, has_caught_up
 from azimuth.cluster.control.operations.failover import FailedOver, check_has_successor, fail_over
 from azimuth.cluster.control.progress import Part, within
 from azimuth.cluster.control.regions import effective_topology
+from azimuth.cluster.control.settings import record_unfinished
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.unfinished import DRAIN
 from azimuth.cluster.control.waiting import Deadline, Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus
@@ -56,6 +58,7 @@ def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
         change.left = launcher.supervised(zone)
         for shard in launcher.topology.shards:
             stands_without(launcher, admin, shard.id, zone, on_progress)
+        record_unfinished(launcher, DRAIN + az, "")
         leave(launcher, admin, zone, change.moved, on_progress)
         for number, shard in enumerate(launcher.topology.shards):
             here = [node.id for node in shard.nodes if node.id in zone]
@@ -68,6 +71,7 @@ def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
             change.nodes += launcher.stop(here)
             # A command in another directory may have stopped a second zone meanwhile.
             stands_without(launcher, admin, shard.id, here, step_progress)
+        record_unfinished(launcher, DRAIN + az, None)
     return change
 
 
@@ -152,6 +156,7 @@ def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: flo
         away = set(launcher.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
         change.nodes = launcher.start([node for node in zone if node not in away])
         await_serving(launcher, on_progress=within(on_progress, "starting", 0, 3))
+        record_unfinished(launcher, DRAIN + az, None)
         with launcher.admin() as admin:
             await_caught_up(launcher, admin, zone, within(on_progress, "catching up", 1, 3))
             await_clients(admin, dict.fromkeys(zone, reconnect_s), on_progress)

@@ -11,7 +11,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "shard_changes", "tells_slots", "slots", "voters", "learners", "members", "members_committed", "version", "problems", "blocked", "installed_modules", "needed_modules", "loaded_modules", "replication")
+    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "shard_changes", "tells_slots", "slots", "voters", "learners", "members", "members_committed", "unfinished", "version", "problems", "blocked", "installed_modules", "needed_modules", "loaded_modules", "replication")
     class CountersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -19,6 +19,13 @@ class StatusReply(_message.Message):
         key: str
         value: int
         def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    class UnfinishedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     class InstalledModulesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +74,7 @@ class StatusReply(_message.Message):
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    UNFINISHED_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
@@ -101,6 +109,7 @@ class StatusReply(_message.Message):
     learners: _containers.RepeatedScalarFieldContainer[str]
     members: bytes
     members_committed: bool
+    unfinished: _containers.ScalarMap[str, str]
     version: str
     problems: _containers.RepeatedScalarFieldContainer[str]
     blocked: bool
@@ -108,7 +117,7 @@ class StatusReply(_message.Message):
     needed_modules: _containers.ScalarMap[str, int]
     loaded_modules: _containers.ScalarMap[str, int]
     replication: ReplicationStatus
-    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., shard_changes: _Optional[_Union[ShardChanges, _Mapping]] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., members: _Optional[bytes] = ..., members_committed: _Optional[bool] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., installed_modules: _Optional[_Mapping[str, int]] = ..., needed_modules: _Optional[_Mapping[str, int]] = ..., loaded_modules: _Optional[_Mapping[str, int]] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., shard_changes: _Optional[_Union[ShardChanges, _Mapping]] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., members: _Optional[bytes] = ..., members_committed: _Optional[bool] = ..., unfinished: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., installed_modules: _Optional[_Mapping[str, int]] = ..., needed_modules: _Optional[_Mapping[str, int]] = ..., loaded_modules: _Optional[_Mapping[str, int]] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
 
 class ShardChanges(_message.Message):
     __slots__ = ("reserved", "closed", "awaits_slots", "lacks_slots")

@@ -3,6 +3,7 @@
 import copy
 import json
 import tempfile
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -64,6 +65,7 @@ class FakeKubernetes:
         ):
             monkeypatch.setattr(hooks, name, getattr(self, name))
         monkeypatch.setattr(hooks, "read_access", lambda launcher: self.access)
+        monkeypatch.setattr(hooks, "recorded_rebalance", lambda *_: nullcontext())
         monkeypatch.setattr(hooks, "Rollout", lambda *_: SimpleNamespace(run=self.step))
         monkeypatch.setattr(hooks, "ask", self.ask)
         monkeypatch.setattr(preflight, "ask", self.ask)
