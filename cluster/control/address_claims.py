@@ -7,6 +7,7 @@ that does not answer is not awaited, because a repair must need only the majorit
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
@@ -26,7 +27,8 @@ def read_other_nodes(admin: AdminClient, topology: Topology, shard: ShardId) -> 
     known = [node for node in current_topology(admin, topology).nodes if node.shard != shard]
     for status in admin.statuses([node.id for node in known]).values():
         members = {*status.voters, *status.learners}
-        nodes += [node for node in decode_nodes(status.members).nodes if node.id in members]
+        logged = [node for node in decode_nodes(status.members).nodes if node.id in members]
+        nodes += [replace(node, joining=node.id in status.learners) for node in logged]
     return list({(it.id, it.host, it.port): it for it in (*nodes, *known) if it.shard != shard}.values())
 
 

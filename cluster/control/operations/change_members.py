@@ -155,9 +155,14 @@ def begin_change(
     if conflict := _find_address_conflict(launcher, shard, change):
         change = _with_free_addresses(members, change, *conflict)
     while True:
-        _commit_goal(launcher, members, change, on_progress, is_supervised=on_added is not None)
-        if not (conflict := _find_address_conflict(launcher, shard, change)):
-            break
+        try:
+            _commit_goal(launcher, members, change, on_progress, is_supervised=on_added is not None)
+        except Refused:  # the leader may have learned of the other shard's node first
+            if not (conflict := _find_address_conflict(launcher, shard, change)):
+                raise
+        else:
+            if not (conflict := _find_address_conflict(launcher, shard, change)):
+                break
         members = read_members(launcher, shard, wait_for_majority=True)
         change = _with_free_addresses(members, change, *conflict)
     elsewhere = launcher.answering_elsewhere(node.id for node in change.comes)

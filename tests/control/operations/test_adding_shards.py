@@ -47,3 +47,4 @@ def test_addition_is_cancelled_if_another_shard_has_logged_one_of_its_addresses(
     with pytest.raises(AzimuthError, match="was cancelled: add a shard again"):
         shards._cancel_if_address_is_taken(SimpleNamespace(topology=TOPOLOGY), admin, new, print)
     assert removed == ["0003"]
+    assert replace(learner, joining=True) in shards.read_other_nodes(admin, TOPOLOGY, new.id)
