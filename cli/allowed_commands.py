@@ -8,10 +8,10 @@ from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import progress
 from azimuth.cli.settings import show_change, show_settings
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.stopped_settings import Edit
-from azimuth.cluster.control.settings import Settings, change_settings, read_settings
+from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
+from azimuth.cluster.operations.settings import Edit, Settings, read_settings
 from azimuth.cluster.runtime.settings.commands import allowed_commands, command_name
 from azimuth.cluster.shard.settings import Changes, Values
 

@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from azimuth.cli.terminal import EscapingStream, escape_controls
-from azimuth.cluster.control.progress import Part
+from azimuth.cluster.operations.progress import Part
 
 if TYPE_CHECKING:
     from rich.progress import TextColumn

@@ -6,7 +6,7 @@ from typing import Final
 import click
 
 from azimuth.cli.output import print_json
-from azimuth.cluster.control.settings import NOT_IN_ASYNC, Settings
+from azimuth.cluster.operations.settings import NOT_IN_ASYNC, Settings
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.valkey.parameters import without_effect
 

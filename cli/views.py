@@ -10,9 +10,9 @@ from rich.table import Table
 from rich.text import Text
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.migration.report import ENDED, summary
 from azimuth.cluster.control.modules import module_captions
+from azimuth.cluster.errors import counted
 
 STATE_STYLES = {"paused": "yellow", "silent": "yellow", "dead": "red"}
 VERDICT_STYLES = {"ok": "bold green", "degraded": "bold yellow", "down": "bold red"}

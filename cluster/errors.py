@@ -37,6 +37,10 @@ def clipped(text: str, most: int = SHOWN_CHARS_MAX) -> str:
     return text if len(text) <= most else f"{text[:most]}…"
 
 
+def counted(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
 class AzimuthError(Exception):
     """The base class of all errors that Azimuth raises deliberately."""
 
@@ -63,6 +67,10 @@ class NewerFormat(ConfigError):
     def __init__(self, finding: str) -> None:
         super().__init__(f"{finding}: a newer release of Azimuth wrote this, so upgrade to that release")
         self.finding = finding
+
+
+class LaunchError(AzimuthError):
+    """A process failed to start or stop, or an operation on running nodes failed. The message is one line."""
 
 
 class EngineError(AzimuthError):

@@ -16,6 +16,7 @@ from azimuth.cli.sim.coverage.python_lines import PURE_PACKAGES
 
 ROOT = Path(__file__).resolve().parent.parent
 PURE = tuple(f"cluster.{package}" for package in PURE_PACKAGES)
+ADMIN_MESSAGES = "cluster.runtime.pb.admin_pb2"  # generated data classes, without gRPC
 NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks", "cluster.lua_files")
 
 # What each of our packages may import, besides itself and the neutral modules. A longer name counts first.
@@ -46,7 +47,11 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "cluster.rdb",
     ),
     "cluster.forwarder": ("cluster.front", "cluster.engine.protocol", "cluster.shard.ledger"),
-    "cluster.node": tuple(package for package in PURE if package != "cluster.router"),
+    "cluster.node": (
+        *(it for it in PURE if it not in ("cluster.router", "cluster.operations")),
+        ADMIN_MESSAGES,
+    ),
+    "cluster.operations": (*PURE, ADMIN_MESSAGES),
     "cluster.router": (
         "cluster.front",
         "cluster.engine.protocol",
@@ -56,7 +61,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "cluster.forwarder",
     ),
     "cluster.native": ("cluster.front", "cluster.engine.protocol", "cluster.shard.ledger"),
-    "cluster.sim": (*PURE, "cluster.native"),
+    "cluster.sim": (*PURE, "cluster.native", ADMIN_MESSAGES),
     # The native path speaks gRPC's bytes.
     "cluster.sim.native.frames": (*PURE, "cluster.runtime.net.codec"),
     "cluster.sim.native.peer_links": (*PURE, "cluster.sim", "cluster.native", "cluster.runtime.net.codec"),

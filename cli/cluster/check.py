@@ -10,8 +10,8 @@ import click
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import print_json, progress
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.operations.check import ShardCheck, check_cluster
+from azimuth.cluster.errors import counted
 from azimuth.cluster.runtime.consistency.compare import LIBRARY, Mismatch
 
 # By `Mismatch.is_definition`.

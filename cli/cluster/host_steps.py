@@ -10,10 +10,11 @@ from shlex import quote
 import click
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME, unit_name
+from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations.plan_hosts import pack, pack_all
 from azimuth.cluster.control.operations.systemd_unit import DATA, shared_directory
+from azimuth.cluster.operations.platform import unit_name
 from azimuth.cluster.runtime.config import ClusterConfig
 
 # Shell commands to run as root. The systemd unit is enabled where it was copied.

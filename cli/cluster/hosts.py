@@ -18,11 +18,9 @@ from azimuth.cluster.az.topology import PORT_MAX
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.layout_refresh import read_key_provider, refresh_layout
+from azimuth.cluster.control.local.layout_refresh import read_key_provider
 from azimuth.cluster.control.local.ports import WILDCARDS, node_here
-from azimuth.cluster.control.local.status import ask
-from azimuth.cluster.control.local.up import DEFAULT_PORT, counted
-from azimuth.cluster.control.operations.placement import hosts_by_zone
+from azimuth.cluster.control.local.up import DEFAULT_PORT
 from azimuth.cluster.control.operations.plan_hosts import (
     pack_all,
     plan_hosts,
@@ -30,9 +28,11 @@ from azimuth.cluster.control.operations.plan_hosts import (
     write_out_seeded,
 )
 from azimuth.cluster.control.operations.systemd_unit import DATA, shared_directory
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, counted
+from azimuth.cluster.operations.node_status import SERVING_ROLES
+from azimuth.cluster.operations.placement import hosts_by_zone
+from azimuth.cluster.operations.topology_refresh import sync_topology
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, ClusterConfig, flag_values, load, render
-from azimuth.cluster.runtime.node_status import SERVING_ROLES
 from azimuth.cluster.runtime.readiness import why_not_ready
 from azimuth.cluster.runtime.security.master_keys import is_command
 from azimuth.cluster.runtime.security.tls import caller
@@ -327,22 +327,8 @@ def sync(directory: Path, as_json: bool) -> None:
         azimuth node sync --dir demo
     """
     launcher = Launcher(directory)
-    with launcher.admin() as admin:
-        if not ask(launcher.topology, admin, launcher.node_ids()):
-            raise ConfigError(f"no node of the cluster in {launcher.directory} answers")
-    launcher = refresh_layout(directory)  # the nodes may have started since the first layout request
+    changed = sync_topology(launcher, lambda: sync_key_provider(launcher))
     with launcher.locked():
-        config = replace(launcher.config, encryption=read_key_provider(launcher))
-        if config.encryption != launcher.config.encryption:
-            if is_command(config.encryption):  # a node must not choose a program for this machine to run
-                raise ConfigError(
-                    f"the nodes are encrypted with {config.encryption}. If you trust that program, set it as "
-                    f"`key` under [encryption] in {launcher.config_path}, and run the command again"
-                )
-            click.echo(f"azimuth: the master key is now {config.encryption}", err=True)
-        changed = config != load(launcher.config_path)
-        if changed:
-            launcher.change(config)
         then = (
             copy_steps(pack_all(launcher.config_path)) if (launcher.directory / HOSTS_NAME).is_dir() else []
         )
@@ -353,3 +339,19 @@ def sync(directory: Path, as_json: bool) -> None:
     has = f"{counted(len(topology.nodes), 'node')} in {counted(len(topology.shards), 'shard')}"
     click.echo(f"{launcher.config_path} {'is updated' if changed else 'was up to date'}: {has}")
     print_last_steps(then)
+
+
+def sync_key_provider(launcher: Launcher) -> bool:
+    """Write the nodes' key provider to cluster.toml, and return whether the file named another one. Raises
+    ConfigError if the new provider is a program."""
+    provider = read_key_provider(launcher)
+    if provider == launcher.config.encryption:
+        return False
+    if is_command(provider):  # a node must not choose a program for this machine to run
+        raise ConfigError(
+            f"the nodes are encrypted with {provider}. If you trust that program, set it as "
+            f"`key` under [encryption] in {launcher.config_path}, and run the command again"
+        )
+    click.echo(f"azimuth: the master key is now {provider}", err=True)
+    launcher.change(replace(launcher.config, encryption=provider))
+    return True

@@ -31,7 +31,6 @@ from azimuth.cluster.control.local.up import (
     DEFAULT_SHARDS,
     UpOptions,
     UpResult,
-    counted,
 )
 from azimuth.cluster.control.local.up import (
     down as bring_down,
@@ -40,7 +39,8 @@ from azimuth.cluster.control.local.up import (
     up as bring_up,
 )
 from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.errors import counted
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
 
 WATCH_INTERVAL_S = 0.5
@@ -287,7 +287,7 @@ def wait_until_healthy(poll: Callable[[], dict[str, Any]], wait_s: float) -> tup
     """
     targets: dict[str, int] = {}
     with progress("waiting") as on_progress:
-        for _ in Waiter(wait_s, poll_s=WATCH_INTERVAL_S).polls():
+        for _ in Waiter(wait_s, poll_s=WATCH_INTERVAL_S, clock=time).polls():
             found = poll()
             if found["verdict"] == "ok" and has_caught_up(found["shards"], targets):
                 return found, True

@@ -217,7 +217,7 @@ def replace_command(
         azimuth node replace 0001-003
         azimuth node replace 0001-003 --host 10.0.0.7
     """
-    from azimuth.cluster.control.operations.replace_node import (
+    from azimuth.cluster.operations.replace_node import (
         old_node,
         plan_replacement,
         replace_node,

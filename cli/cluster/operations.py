@@ -15,10 +15,10 @@ from azimuth.cli.cluster.nodes import az
 from azimuth.cli.options import complete, complete_shard, dir_option, json_option, zone_argument
 from azimuth.cli.output import print_json, progress
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.control.operations.failover import FailedOver, fail_over
-from azimuth.cluster.control.operations.placement import hosts_by_zone
-from azimuth.cluster.control.regions import effective_topology
+from azimuth.cluster.errors import counted
+from azimuth.cluster.operations.failover import FailedOver, fail_over
+from azimuth.cluster.operations.placement import hosts_by_zone
+from azimuth.cluster.operations.settings import effective_topology
 
 FOLLOW_INTERVAL_S = 0.5
 SETTLED = timedelta(seconds=1)
@@ -96,7 +96,7 @@ def drain(zone: str, directory: Path, as_json: bool) -> None:
     Example:
         azimuth az drain az-a       and after the maintenance: azimuth az undrain az-a
     """
-    from azimuth.cluster.control.operations import drain as zones
+    from azimuth.cluster.operations import drain as zones
 
     with progress(f"draining {zone}") as on_progress:
         done = zones.drain(Launcher(directory), zone, on_progress)
@@ -128,7 +128,7 @@ def undrain(zone: str, directory: Path, as_json: bool) -> None:
     Example:
         azimuth az undrain az-a
     """
-    from azimuth.cluster.control.operations import drain as zones
+    from azimuth.cluster.operations import drain as zones
 
     with progress(f"starting {zone}") as on_progress:
         done = zones.undrain(Launcher(directory), zone, on_progress)
@@ -259,12 +259,7 @@ def replica_command(name: str, by: Literal[1, -1], text: str) -> None:
         directory: Path,
         as_json: bool,
     ) -> None:
-        from azimuth.cluster.control.operations.replicas import (
-            Supervised,
-            change_each,
-            plan_change,
-            undo_each,
-        )
+        from azimuth.cluster.operations.replicas import Supervised, change_each, plan_change, undo_each
 
         if (shard is None) != every:
             raise click.UsageError("name a shard, or give --all")

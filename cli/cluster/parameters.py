@@ -9,13 +9,15 @@ from rich.table import Table
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import make_console, progress
 from azimuth.cli.settings import show_change, show_settings
-from azimuth.cluster.control.cluster_status import primaries_by_shard
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.settings import parameters_in, read_settings, set_parameters
+from azimuth.cluster.control.settings import parameters_in, set_parameters
+from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.node.setting_names import AUTO
+from azimuth.cluster.operations.cluster_status import primaries_by_shard
+from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.settings.schema import PARAMETER
-from azimuth.cluster.runtime.valkey.binary import parse_info
-from azimuth.cluster.runtime.valkey.parameters import AUTO, PARAMETERS, checked, without_effect
+from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, checked, without_effect
 
 
 @click.group("parameters")

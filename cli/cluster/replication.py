@@ -14,7 +14,6 @@ from azimuth.cli.options import GivenFile, GivenPath, dir_option, json_option
 from azimuth.cli.output import make_console, print_json, progress
 from azimuth.cli.password_file import read_first_password
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.migration import start as starting
 from azimuth.cluster.control.migration.progress import CatchUpWaiter, read_report, wait_until_caught_up
 from azimuth.cluster.control.migration.promote import Promotion, promote, promote_by_force
@@ -27,7 +26,7 @@ from azimuth.cluster.control.migration.report import (
 )
 from azimuth.cluster.control.migration.target import open_target
 from azimuth.cluster.control.migration.url import parse_url
-from azimuth.cluster.errors import ConfigError, clipped
+from azimuth.cluster.errors import ConfigError, clipped, counted
 from azimuth.cluster.runtime.migration.config import SourceConfig
 from azimuth.cluster.runtime.security.pem import read_pem_text
 

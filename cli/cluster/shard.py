@@ -12,10 +12,10 @@ from azimuth.cli.options import complete_shard, dir_option, json_option
 from azimuth.cli.output import print_json, progress
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.accept_loss import accept_loss
-from azimuth.cluster.control.operations.move_slots import known_owners
-from azimuth.cluster.control.operations.placement import hosts_by_zone
-from azimuth.cluster.control.operations.shards import add_shard, plan_shard, remove_shard
+from azimuth.cluster.operations.accept_loss import accept_loss
+from azimuth.cluster.operations.move_slots import known_owners
+from azimuth.cluster.operations.placement import hosts_by_zone
+from azimuth.cluster.operations.shards import add_shard, plan_shard, remove_shard
 from azimuth.cluster.types import NodeId
 
 

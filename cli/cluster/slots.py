@@ -11,17 +11,19 @@ from rich.table import Table
 
 from azimuth.cli.options import complete_shard, dir_option, json_option
 from azimuth.cli.output import make_console, print_json, progress
+from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.failover import check_shard
-from azimuth.cluster.control.operations.move_slots import (
+from azimuth.cluster.operations.failover import check_shard
+from azimuth.cluster.operations.move_slots import (
     Planned,
     Report,
     move_slots,
     plan_rebalance,
     read_owners,
+    rebalance_slots,
 )
-from azimuth.cluster.control.progress import Part
-from azimuth.cluster.control.settings import recorded_rebalance
+from azimuth.cluster.operations.progress import Part
+from azimuth.cluster.operations.slot_ranges import subtract_ranges
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.types import ShardId, Slot
@@ -110,12 +112,7 @@ def move(
         azimuth slots move 0-99 --to 0002
         azimuth slots move 42 1000-1999 --to 0003
     """
-    wanted = [
-        Slot(slot)
-        for text in slots
-        for first, last in [parse_slot_range(text)]
-        for slot in range(first, last + 1)
-    ]
+    wanted = [parse_slot_range(text) for text in slots]
     launcher = Launcher(directory)
     if dry_run:
         with launcher.admin() as client:
@@ -133,9 +130,12 @@ def move(
         click.echo(f"shard {shard} owns them already")
 
 
-def print_planned_move(owners: ShardMap, wanted: Sequence[Slot], shard: ShardId, *, as_json: bool) -> None:
+def print_planned_move(
+    owners: ShardMap, wanted: Sequence[SlotRange], shard: ShardId, *, as_json: bool
+) -> None:
     """Print how many of the `wanted` slots would move to `shard` from each shard, for --dry-run."""
-    sources = Counter(owner for slot in sorted(set(wanted)) if (owner := owners.owner(slot)) != shard)
+    missing = subtract_ranges(wanted, owners.slots_of(shard))
+    sources = Counter(owners.owner(Slot(slot)) for first, last in missing for slot in range(first, last + 1))
     if as_json:
         print_json(
             {"done": False, "moved": sources.total(), "to": shard, "from": dict(sorted(sources.items()))}
@@ -170,14 +170,14 @@ def rebalance(without: tuple[str, ...], dry_run: bool, pause_ms: int, directory:
         azimuth slots rebalance --without 0003
     """
     launcher = Launcher(directory)
-    with launcher.admin() as client:
-        planned = plan_rebalance(read_owners(launcher, client), [ShardId(shard) for shard in without])
-        if not dry_run:
-            with recorded_rebalance(launcher, without):
-                for each in planned:
-                    wanted = [Slot(slot) for first, last in each.slots for slot in range(first, last + 1)]
-                    with reported(f"shard {each.source} to {each.to}") as report:
-                        move_slots(launcher, client, wanted, each.to, pause_ms, report)
+    emptied = [ShardId(shard) for shard in without]
+    if dry_run:
+        with launcher.admin() as client:
+            planned = plan_rebalance(read_owners(launcher, client), emptied)
+    else:
+        planned = rebalance_slots(
+            launcher, emptied, pause_ms, lambda move, *_: reported(f"shard {move.source} to {move.to}")
+        )
     if as_json:
         print_json({"done": not dry_run, "moves": [plain(each) for each in planned]})
         return

@@ -9,8 +9,9 @@ import click
 from azimuth.cli.options import complete, dir_option
 from azimuth.cli.output import print_json
 from azimuth.cluster.control.audit import RECORDS_NAME
-from azimuth.cluster.control.local.cluster_directory import SENT_NAME, unit_name
+from azimuth.cluster.control.local.cluster_directory import SENT_NAME
 from azimuth.cluster.control.local.launcher import Launcher, tail
+from azimuth.cluster.operations.platform import unit_name
 
 if TYPE_CHECKING:
     from azimuth.cluster.control.monitoring.log_forwarding import Forwarder

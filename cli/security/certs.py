@@ -12,9 +12,9 @@ from azimuth.cli.options import GivenPath, dir_option, json_option
 from azimuth.cli.output import make_console, print_json
 from azimuth.cluster.control.certificates import ensure_certificates, expiries
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.operations.plan_hosts import pack
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import NodeId
 

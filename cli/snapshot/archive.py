@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from azimuth.cli.output import print_json
-from azimuth.cluster.control.archive.complete import ArchiveIncomplete, complete_archive
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.stopped_settings import read_stored
-from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, shown
+from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_archive
+from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.settings.schema import with_values
 from azimuth.cluster.runtime.system.directory import expanded
 from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX

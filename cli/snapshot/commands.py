@@ -36,11 +36,11 @@ from azimuth.cli.snapshot.stores import (
 )
 from azimuth.cli.snapshot.verify import verify
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, check_name
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.needed_modules import needed_by
+from azimuth.cluster.errors import counted
 from azimuth.cluster.shard.modules import describe as describe_modules
 
 

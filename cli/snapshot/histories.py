@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from azimuth.cli.snapshot.stores import bar, size_text
-from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import AzimuthError, ConfigError, counted
 
 if TYPE_CHECKING:
     from azimuth.cluster.control.archive.ends import HistoryEnd

@@ -28,8 +28,9 @@ from azimuth.cli.snapshot.master_key import (
 from azimuth.cli.snapshot.stores import bar, size_text, store_with, vars_of, warn_if_incomplete
 from azimuth.cli.snapshot.to_time import check_source, prepare, time_options
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import DEFAULT_SHARDS, UpOptions, counted
+from azimuth.cluster.control.local.up import DEFAULT_SHARDS, UpOptions
 from azimuth.cluster.control.settings import effective_config
+from azimuth.cluster.errors import counted
 from azimuth.cluster.runtime.system.directory import expanded
 
 if TYPE_CHECKING:

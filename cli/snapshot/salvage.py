@@ -12,7 +12,7 @@ from azimuth.cli.options import dir_option, json_option, module_option
 from azimuth.cli.output import print_json
 from azimuth.cli.snapshot.stores import bar, open_store, size_text, store_option, warn_if_incomplete
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.errors import counted
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import Slot
 

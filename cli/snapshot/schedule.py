@@ -10,9 +10,9 @@ from azimuth.cli.output import progress
 from azimuth.cli.settings import show_change, show_settings
 from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.control.settings import read_settings, set_schedule
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.control.settings import set_schedule
+from azimuth.cluster.errors import ConfigError, counted
+from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
 from azimuth.cluster.runtime.settings.schema import SNAPSHOT, with_values
 

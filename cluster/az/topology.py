@@ -17,11 +17,12 @@ Not modelled: hosts as failure domains, weights, and more than one preferred nod
 """
 
 import hashlib
+import ipaddress
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.az.regions import NO_REGIONS, Regions, check_regions, plan_zones, region_risks
 from azimuth.cluster.errors import ConfigError
@@ -37,6 +38,10 @@ NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 SHARD_ID_PATTERN: Final = re.compile(r"[0-9]{4}")
 NODE_ID_PATTERN: Final = re.compile(r"[0-9]{4}-[0-9]{3}")
 HOST_PATTERN: Final = re.compile(r"[A-Za-z0-9:._-]{1,253}")
+# A node's optional keys for NAT, port mapping and tunnels, with their types.
+ADDRESS_KEYS: Final[Mapping[str, type[Any]]] = {
+    "announce_host": str, "announce_port": int, "bind_host": str, "bind_port": int, "bind_peer_port": int,
+}  # fmt: skip
 
 
 class SlotRange(NamedTuple):
@@ -392,3 +397,14 @@ def redis_node_id(cluster_id: str, node_id: NodeId) -> str:
 def redis_shard_id(cluster_id: str, shard_id: ShardId) -> str:
     """Return the shard's 40-digit hex id for CLUSTER MYSHARDID."""
     return hashlib.sha1(f"{cluster_id}/shard/{shard_id}".encode(), usedforsecurity=False).hexdigest()
+
+
+def is_same_host(one: NodeSpec, other: NodeSpec) -> bool:
+    return one.host == other.host or (_is_loopback(one.host) and _is_loopback(other.host))
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -4,14 +4,10 @@ timeouts.
 The timeouts suit an unloaded machine and are scaled up on a slow one (slowness.py). The client is synchronous
 because commands and the demo have no event loop.
 
-A node may be dead, paused or starting. Calls to several nodes omit such a node from their result, and calls
-to a single node raise `Unreachable`.
-
 gRPC runs in a dedicated thread. Ctrl-C and SIGTERM raise in the main thread, and an exception inside gRPC
 leaves a channel that can never be closed (seen with 1.85: `Channel.close` blocks forever).
 """
 
-import json
 import os
 import threading
 import time
@@ -21,7 +17,6 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
-from types import TracebackType
 from typing import Any
 
 # By default, gRPC's C core logs to the user's terminal.
@@ -32,17 +27,13 @@ import grpc
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.audit import metadata
 from azimuth.cluster.control.lookup_time import lookup_time_s
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.control.slowness import SystemClock, slowness
+from azimuth.cluster.operations.admin import Admin, Unreachable
 from azimuth.cluster.runtime.delayed_start import delay_reason
 from azimuth.cluster.runtime.logs.audit import RECIPIENT
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.security.tls import Identity
-from azimuth.cluster.shard.routing.gossip import MembersRecord
-from azimuth.cluster.shard.routing.member_change import Change
-from azimuth.cluster.shard.routing.members import members_of
-from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.types import NodeId
 
 CLOSE_TIMEOUT_S = 2.0
 WATCH_S = 1.0
@@ -60,10 +51,6 @@ _CHANNEL_OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
 )
 _make_stub: Any = admin_pb2_grpc.AdminStub  # generated code, not annotated
-
-
-class Unreachable(AzimuthError):
-    """The node did not answer in time."""
 
 
 class _CallThread:
@@ -94,7 +81,7 @@ class _CallThread:
                 answer.set_exception(error)
 
 
-class AdminClient:
+class AdminClient(Admin):
     """Connections to the Admin services of a set of nodes, opened on first use. Not thread-safe."""
 
     def __init__(
@@ -107,30 +94,14 @@ class AdminClient:
         """Create a client for `nodes`. In a cluster with TLS, `identity` is the caller's certificate. All
         timeouts are extended for nodes that are up to `round_trip_ms` away. With `cluster_id`, a node
         refuses the requests that are meant for another node or cluster."""
-        self._cluster_id = cluster_id
+        super().__init__(nodes, cluster_id, SystemClock())
         self._network_s = CALL_ROUND_TRIPS * round_trip_ms / 1000
         self._identity = identity
-        self._addresses = {node.id: f"{node.host}:{node.peer_port}" for node in nodes}
         self._channels: dict[tuple[NodeId, str], grpc.Channel] = {}  # by node and address
         self._stubs: dict[tuple[NodeId, str], Any] = {}
         self._thread: _CallThread | None = None
         # Why each node failed the last call to several nodes, if it waits for an outside service to start.
         self.start_delays: dict[NodeId, str] = {}
-        # The replies to `layouts` from nodes that were not the expected ones, by `host:peer_port`.
-        self.foreign_replies: dict[str, admin_pb2.LayoutReply] = {}
-
-    def learn(self, nodes: Iterable[NodeSpec]) -> None:
-        """Add the addresses of `nodes` to this client, so that it can call nodes that joined the cluster
-        later."""
-        self._addresses |= {node.id: f"{node.host}:{node.peer_port}" for node in nodes}
-
-    def __enter__(self) -> "AdminClient":
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
 
     def close(self) -> None:
         """Close all channels, waiting at most CLOSE_TIMEOUT_S for a call in progress. Idempotent."""
@@ -146,20 +117,9 @@ class AdminClient:
         self._channels.clear()
         self._stubs.clear()
 
-    def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]:
-        """Return the status of each of `nodes` that answers."""
-        replies = self._ask_all(nodes, lambda stub: stub.Status, admin_pb2.StatusRequest(), timeout_s)
-        return {node: NodeStatus.from_reply(reply) for node, reply in replies.items()}
-
-    def engine_reports(
-        self, nodes: Sequence[NodeId], timeout_s: float = 2.0
-    ) -> dict[NodeId, admin_pb2.EngineInfoReply]:
-        """Return the engine's INFO and the host's statistics for each of `nodes` that answers."""
-        return self._ask_all(nodes, lambda stub: stub.EngineInfo, admin_pb2.EngineInfoRequest(), timeout_s)
-
     def events(self, nodes: Sequence[NodeId], timeout_s: float = 5.0) -> dict[NodeId, bytes]:
         """Return the event log, as JSON lines, of each of `nodes` that answers."""
-        answers = self._ask_all(nodes, lambda stub: stub.Events, admin_pb2.EventsRequest(), timeout_s)
+        answers = self._call_all(nodes, "Events", admin_pb2.EventsRequest(), timeout_s)
         return {node: reply.lines for node, reply in answers.items()}
 
     def logs(
@@ -168,7 +128,7 @@ class AdminClient:
         """Fetch new lines of the log named `log` from several nodes. `after` maps each node to the position
         up to which its log was already read. Unreachable nodes are left out of the result."""
         requests = {node: admin_pb2.LogsRequest(log=log, after=position) for node, position in after.items()}
-        return self._ask_each(requests, lambda stub: stub.Logs, timeout_s)
+        return self.call_each(requests, "Logs", timeout_s)
 
     def keys(
         self, nodes: Sequence[NodeId], provider: str = "", timeout_s: float = 60.0
@@ -179,127 +139,24 @@ class AdminClient:
         data keys with the master key from that provider.
         """
         request = admin_pb2.KeysRequest(provider=provider)
-        return self._ask_all(nodes, lambda stub: stub.Keys, request, timeout_s)
-
-    def archive(self, nodes: Sequence[NodeId], *, pause_writes: bool) -> dict[NodeId, admin_pb2.ArchiveReply]:
-        """Make `nodes` archive their logs without delay, and return the state of those that answer."""
-        request = admin_pb2.ArchiveRequest(pause_writes=pause_writes)
-        return self._ask_all(nodes, lambda stub: stub.Archive, request, 1.0)
+        return self._call_all(nodes, "Keys", request, timeout_s)
 
     def digests(
         self, nodes: Sequence[NodeId], timeout_s: float = 30.0
     ) -> dict[NodeId, admin_pb2.DigestReply]:
         """Return the data digest of each of `nodes` that answers and has an engine."""
-        return self._ask_all(nodes, lambda stub: stub.Digest, admin_pb2.DigestRequest(), timeout_s)
+        return self._call_all(nodes, "Digest", admin_pb2.DigestRequest(), timeout_s)
 
     def scripts_and_indexes(self, node: NodeId, timeout_s: float = 30.0) -> admin_pb2.ScriptsAndIndexesReply:
         """Return the cached scripts and the index definitions of the primary `node`. Raises Unreachable."""
         request = admin_pb2.ScriptsAndIndexesRequest()
-        reply: admin_pb2.ScriptsAndIndexesReply = self._ask(
-            node, lambda stub: stub.ScriptsAndIndexes, request, timeout_s
-        )
+        reply: admin_pb2.ScriptsAndIndexesReply = self.call(node, "ScriptsAndIndexes", request, timeout_s)
         return reply
 
     def isolate(self, node: NodeId, azs: Sequence[str], timeout_s: float = 2.0) -> None:
         """Cut the links between `node` and the nodes in `azs`, and heal its other links. Raises
         Unreachable."""
-        self._ask(node, lambda stub: stub.Isolate, admin_pb2.IsolateRequest(azs=sorted(azs)), timeout_s)
-
-    def transfer(
-        self, node: NodeId, to: NodeId | None = None, timeout_s: float = 5.0
-    ) -> admin_pb2.TransferReply:
-        """Ask the leader `node` to transfer leadership to `to`, by default the most caught-up node. Raises
-        Unreachable."""
-        reply: admin_pb2.TransferReply = self._ask(
-            node, lambda stub: stub.Transfer, admin_pb2.TransferRequest(to_node=to or ""), timeout_s
-        )
-        return reply
-
-    def access(
-        self, node: NodeId, action: str = "", fields: dict[str, Any] | None = None, timeout_s: float = 15.0
-    ) -> admin_pb2.AccessReply:
-        """Return the users and ACLs that `node` knows. If `action` is given, such as "user create", the node
-        first applies that change with the arguments `fields`. Raises Unreachable."""
-        request = admin_pb2.AccessRequest(action=action, fields=json.dumps(fields or {}).encode())
-        reply: admin_pb2.AccessReply = self._ask(node, lambda stub: stub.Access, request, timeout_s)
-        return reply
-
-    def settings(
-        self, nodes: Sequence[NodeId], timeout_s: float = 1.0
-    ) -> dict[NodeId, admin_pb2.SettingsReply]:
-        """Return the cluster-wide settings of each of `nodes` that answers. Nodes of version 0.2.0 do not."""
-        return self._ask_all(nodes, lambda stub: stub.Settings, admin_pb2.SettingsRequest(), timeout_s)
-
-    def change_settings(
-        self, node: NodeId, changes: Mapping[str, tuple[int, str | None]], timeout_s: float = 6.0
-    ) -> admin_pb2.SettingsReply:
-        """Ask the first shard's leader `node` to commit `changes`: for each setting, the version that the
-        caller has read and the new value. Raises Unreachable."""
-        request = admin_pb2.SettingsRequest(changes=json.dumps(changes).encode())
-        reply: admin_pb2.SettingsReply = self._ask(node, lambda stub: stub.Settings, request, timeout_s)
-        return reply
-
-    def change_members(
-        self, node: NodeId, change: Change, *, can_serve: bool, timeout_s: float = 5.0
-    ) -> admin_pb2.ChangeMembersReply:
-        """Ask the leader `node` to start or continue a Raft membership change.
-
-        The caller must repeat the request until the change has committed. Pass `can_serve=True` once the new
-        nodes have caught up and may become voters. Raises Unreachable if `node` does not answer.
-        """
-        request = admin_pb2.ChangeMembersRequest(
-            comes=members_of(change.comes).encode() if change.comes else b"",
-            goes=change.goes,
-            can_serve=can_serve,
-            expected_voters=sorted(change.expected_voters),
-            allow_unsafe_placement=change.allow_unsafe_placement,
-        )
-        reply: admin_pb2.ChangeMembersReply = self._ask(
-            node, lambda stub: stub.ChangeMembers, request, timeout_s
-        )
-        return reply
-
-    def change_shards(
-        self, node: NodeId, request: admin_pb2.ChangeShardsRequest, timeout_s: float = 5.0
-    ) -> admin_pb2.ChangeShardsReply | None:
-        """Ask the primary `node` to commit a step of adding or removing a shard. Returns None if it does not
-        answer."""
-        return self._ask_all([node], lambda stub: stub.ChangeShards, request, timeout_s).get(node)
-
-    def introduce(self, node: NodeId, record: MembersRecord, timeout_s: float = 5.0) -> None:
-        """Notify `node` that a shard was added or removed. The caller must have committed that with
-        `change_shards`. Raises Unreachable."""
-        request = admin_pb2.IntroduceRequest(
-            shard=record.shard, version=record.version, members=record.data, is_committed=True
-        )
-        self._ask(node, lambda stub: stub.Introduce, request, timeout_s)
-
-    def layouts(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.LayoutReply]:
-        """Return the changes of shards and members that each of `nodes` knows of. Leaves out the nodes that
-        do not answer, those whose address another node has, and those of version 0.2.0 or older."""
-        replies = self._ask_all(nodes, lambda stub: stub.Layout, admin_pb2.LayoutRequest(), timeout_s)
-        for node, reply in list(replies.items()):
-            if self._cluster_id and (reply.cluster_id, reply.node or node) != (self._cluster_id, node):
-                self.foreign_replies[self._addresses[node]] = replies.pop(node)
-        return replies
-
-    def accept_loss(self, node: NodeId, incarnation: int, timeout_s: float = 5.0) -> bool:
-        """Allow `node`, whose shard has lost all its disks, to bootstrap that shard again without data.
-        Returns False if the node has restarted since it reported `incarnation`. Raises Unreachable."""
-        request = admin_pb2.AcceptLossRequest(incarnation=incarnation)
-        return not self._ask(node, lambda stub: stub.AcceptLoss, request, timeout_s).has_restarted
-
-    def move_slots(
-        self, node: NodeId, slots: Sequence[str], to: ShardId, hold_ms: int = 0, timeout_s: float = 5.0
-    ) -> admin_pb2.MoveSlotsReply:
-        """Ask the primary `node` to start moving `slots` to shard `to`. Raises Unreachable."""
-        request = admin_pb2.MoveSlotsRequest(slots=slots, to_shard=to, hold_ms=hold_ms)
-        reply: admin_pb2.MoveSlotsReply = self._ask(node, lambda stub: stub.MoveSlots, request, timeout_s)
-        return reply
-
-    def slots(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.SlotsReply]:
-        """Return the slot ownership and the state of slot moves from each of `nodes` that answers."""
-        return self._ask_all(nodes, lambda stub: stub.Slots, admin_pb2.SlotsRequest(), timeout_s)
+        self.call(node, "Isolate", admin_pb2.IsolateRequest(azs=sorted(azs)), timeout_s)
 
     def load(self, node: NodeId, step: Mapping[str, Any], timeout_s: float = 15.0) -> bool:
         """Send one request of a bulk load, which uploads a data file to the primary `node`.
@@ -307,7 +164,7 @@ class AdminClient:
         `step` holds the fields of the `LoadRequest` message. Returns whether the node answered and accepted
         the request.
         """
-        answers = self._ask_all([node], lambda stub: stub.Load, admin_pb2.LoadRequest(**step), timeout_s)
+        answers = self._call_all([node], "Load", admin_pb2.LoadRequest(**step), timeout_s)
         return node in answers and answers[node].accepted
 
     def replication(
@@ -315,9 +172,9 @@ class AdminClient:
     ) -> admin_pb2.ReplicationReply:
         """Ask the primary `node` to start, promote or cancel a live migration. Raises Unreachable, at once if
         the node is down."""
-        replies = self._ask_all([node], lambda stub: stub.Replication, request, timeout_s)
+        replies = self._call_all([node], "Replication", request, timeout_s)
         if node not in replies:
-            raise Unreachable(f"node {node} does not answer on {self._addresses[node]}")
+            raise Unreachable(f"node {node} does not answer on {self.addresses[node]}")
         reply: admin_pb2.ReplicationReply = replies[node]
         return reply
 
@@ -325,7 +182,7 @@ class AdminClient:
         self, nodes: Sequence[NodeId], request: admin_pb2.SourceRequest, timeout_s: float = 25.0
     ) -> dict[NodeId, admin_pb2.SourceReply]:
         """Return the state of a migration's source, as read by each of `nodes` that answers."""
-        return self._ask_all(nodes, lambda stub: stub.Source, request, timeout_s)
+        return self._call_all(nodes, "Source", request, timeout_s)
 
     def snapshot(
         self, node: NodeId, on_reply: Callable[[admin_pb2.SnapshotReply], None], silent_s: float = 60.0
@@ -337,7 +194,7 @@ class AdminClient:
         nothing for `silent_s` seconds.
         """
         request = admin_pb2.SnapshotRequest()
-        self._stream(node, lambda stub: stub.Snapshot, request, on_reply, silent_s, "makes no snapshot")
+        self._stream(node, "Snapshot", request, on_reply, silent_s, "makes no snapshot")
 
     def check(
         self, node: NodeId, on_reply: Callable[[admin_pb2.CheckReply], None], silent_s: float = 30.0
@@ -348,26 +205,26 @@ class AdminClient:
         is down, refuses, or sends nothing for `silent_s` seconds.
         """
         request = admin_pb2.CheckRequest()
-        self._stream(node, lambda stub: stub.Check, request, on_reply, silent_s, "did not finish the check")
+        self._stream(node, "Check", request, on_reply, silent_s, "did not finish the check")
 
     def _stream(
         self,
         node: NodeId,
-        method: Callable[[Any], Any],
+        method: str,
         request: object,
         on_reply: Callable[[Any], None],
         silent_s: float,
         failure: str,
     ) -> None:
-        """Make a streaming gRPC call to `node`, and pass each reply to `on_reply`. `method` selects the RPC
-        from the node's stub. Raises Unreachable, with `failure` in the message, if the call fails or no reply
+        """Make a streaming gRPC call to `node`, and pass each reply to `on_reply`. `method` is the name of
+        the RPC. Raises Unreachable, with `failure` in the message, if the call fails or no reply
         comes for `silent_s` seconds."""
         calls: list[Any] = []
         last_reply_at = time.monotonic()
 
         def receive() -> None:
             nonlocal last_reply_at
-            calls.append(method(self._stub(node))(request, metadata=self._metadata(node)))
+            calls.append(getattr(self._stub(node), method)(request, metadata=self._metadata(node)))
             try:
                 for reply in calls[0]:
                     last_reply_at = time.monotonic()
@@ -404,18 +261,18 @@ class AdminClient:
                     raise
 
     def _metadata(self, node: NodeId) -> tuple[tuple[str, str | bytes], ...]:
-        recipient = [(RECIPIENT, f"{self._cluster_id}/{node}".encode())] if self._cluster_id else []
+        recipient = [(RECIPIENT, f"{self.cluster_id}/{node}".encode())] if self.cluster_id else []
         return *metadata(), *recipient
 
     def _stub(self, node: NodeId) -> Any:
-        target = node, self._addresses[node]
+        target = node, self.addresses[node]
         if target not in self._stubs:
             self._channels[target] = self._channel(node)
             self._stubs[target] = _make_stub(self._channels[target])
         return self._stubs[target]
 
     def _channel(self, node: NodeId) -> grpc.Channel:
-        address, identity = self._addresses[node], self._identity
+        address, identity = self.addresses[node], self._identity
         if identity is None:
             return grpc.insecure_channel(address, options=_CHANNEL_OPTIONS)
         options = [*_CHANNEL_OPTIONS, *identity.wanting(node)]
@@ -429,10 +286,10 @@ class AdminClient:
     def _limit_s(self, nodes: Iterable[NodeId], timeout_s: float) -> float:
         """Return the deadline for calls to `nodes`: `timeout_s`, extended for a slow machine, a long distance
         and slow name lookups."""
-        hosts = (self._addresses[node].rpartition(":")[0] for node in nodes)
+        hosts = (self.addresses[node].rpartition(":")[0] for node in nodes)
         return timeout_s * slowness() + self._network_s + lookup_time_s(hosts)
 
-    def _ask(self, node: NodeId, method: Callable[[Any], Any], request: object, timeout_s: float) -> Any:
+    def call(self, node: NodeId, method: str, request: object, timeout_s: float) -> Any:
         try:
             limit_s = self._limit_s([node], timeout_s)
             options: dict[str, Any] = {
@@ -440,29 +297,24 @@ class AdminClient:
                 "wait_for_ready": True,
                 "metadata": self._metadata(node),
             }
-            return self._call(lambda: method(self._stub(node))(request, **options))
+            return self._call(lambda: getattr(self._stub(node), method)(request, **options))
         except grpc.RpcError as error:
             raise Unreachable(
-                f"node {node} does not answer on {self._addresses[node]} ({_why(error)})"
+                f"node {node} does not answer on {self.addresses[node]} ({_why(error)})"
             ) from None
 
-    def _ask_all(
-        self, nodes: Sequence[NodeId], method: Callable[[Any], Any], request: object, timeout_s: float
-    ) -> dict[NodeId, Any]:
-        return self._ask_each(dict.fromkeys(nodes, request), method, timeout_s)
-
-    def _ask_each(
-        self, requests: Mapping[NodeId, object], method: Callable[[Any], Any], timeout_s: float
+    def call_each(
+        self, requests: Mapping[NodeId, object], method: str, timeout_s: float
     ) -> dict[NodeId, Any]:
         limit_s = self._limit_s(requests, timeout_s)
         answers: dict[NodeId, Any] = self._call(lambda: self._gather(requests, method, limit_s))
         return answers
 
-    def _gather(
-        self, requests: Mapping[NodeId, object], method: Callable[[Any], Any], timeout_s: float
-    ) -> dict[NodeId, Any]:
+    def _gather(self, requests: Mapping[NodeId, object], method: str, timeout_s: float) -> dict[NodeId, Any]:
         calls = {
-            node: method(self._stub(node)).future(request, timeout=timeout_s, metadata=self._metadata(node))
+            node: getattr(self._stub(node), method).future(
+                request, timeout=timeout_s, metadata=self._metadata(node)
+            )
             for node, request in requests.items()
         }
         answers: dict[NodeId, Any] = {}

@@ -1,17 +1,10 @@
-"""Read and change the preferred region: a cluster-wide setting, which may differ from cluster.toml."""
+"""Change the preferred region: a cluster-wide setting, which may differ from cluster.toml."""
 
-from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.settings import Settings, change_settings, effective_config
+from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.setting_names import PREFERRED_REGION
-
-
-def effective_topology(launcher: Launcher) -> Topology:
-    """Return the cluster's topology with the preferred region that is in effect. Asks the nodes only if the
-    cluster has regions."""
-    topology = launcher.topology
-    return effective_config(launcher).topology if topology.regions else topology
+from azimuth.cluster.operations.settings import Settings
 
 
 def prefer_region(launcher: Launcher, name: str) -> Settings:

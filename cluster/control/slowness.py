@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import cache
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.waiting import CommandClock
 from azimuth.cluster.runtime.config import ClusterConfig
 
 VARIABLE = "AZIMUTH_SLOWNESS"
@@ -20,6 +21,22 @@ MOST = 100.0
 STARTS = 3
 QUIET_START_S = 0.02  # start-up time of a bare interpreter on an idle machine
 MEASURED_MOST = 20.0
+
+
+class SystemClock(CommandClock):
+    """The real time, and the slowness of this machine."""
+
+    def monotonic(self) -> float:
+        return time.monotonic()
+
+    def unix_ms(self) -> int:
+        return time.time_ns() // 1_000_000
+
+    def sleep(self, seconds: float, /) -> None:
+        time.sleep(seconds)
+
+    def slowness(self) -> float:
+        return slowness()
 
 
 def slowness() -> float:

@@ -31,12 +31,6 @@ import redis
 
 from azimuth.cluster.az.topology import check_placement
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import (
-    commit_offsets,
-    describe_states,
-    has_reached_offset,
-    primaries_by_shard,
-)
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.up import (
@@ -48,7 +42,6 @@ from azimuth.cluster.control.local.up import (
 from azimuth.cluster.control.proof_keys import VERIFIABLE_S
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.restore.shard_link import Login
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.clients.client_processes import ClientProcesses
 from azimuth.cluster.live.clients.demo_check import Final, Kind, Outcome, Verdict, check, longest_gaps_ms
@@ -56,7 +49,14 @@ from azimuth.cluster.live.clients.demo_worker import read_history
 from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.clients.redis_py import connect
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.cluster_status import (
+    commit_offsets,
+    describe_states,
+    has_reached_offset,
+    primaries_by_shard,
+)
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.security.pem import read_pem_text
 from azimuth.cluster.runtime.security.tls import AUTHORITY
@@ -317,7 +317,7 @@ class Demo:
         Clients keep writing, so a node only has to reach the first commit offset that its primary reports
         during this wait.
         """
-        waiter = Waiter(CATCH_UP_TIMEOUT_S * slowness(), error=DemoFailed)
+        waiter = Waiter(CATCH_UP_TIMEOUT_S * slowness(), error=DemoFailed, clock=time)
         goals: dict[ShardId, int] = {}
         self._set_phase("waiting until the zone has caught up")
         while True:
@@ -456,7 +456,7 @@ def wait_equal_offsets(
 
     Returns the replies by node. Raises DemoFailed on timeout.
     """
-    waiter = Waiter(DIGEST_TIMEOUT_S * slowness(), error=DemoFailed)
+    waiter = Waiter(DIGEST_TIMEOUT_S * slowness(), error=DemoFailed, clock=time)
     while True:
         found = admin.digests(nodes)
         if len(found) == len(nodes) and len({reply.offset for reply in found.values()}) == 1:
@@ -487,7 +487,7 @@ def read_back(
     """
     todo = sorted(places)
     final: dict[tuple[Kind, str], Any] = {}
-    waiter = Waiter(READ_TIMEOUT_S * slowness(), error=DemoFailed)
+    waiter = Waiter(READ_TIMEOUT_S * slowness(), error=DemoFailed, clock=time)
     while len(final) < len(todo):
         try:
             client = connect(addresses, **client_options)

@@ -34,9 +34,9 @@ from typing import Any, Final, Protocol
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
+from azimuth.cluster.operations.waiting import Waiter
 
 USERS: Final = 8
 PAUSE_S: Final = 0.02  # a user's pause between two requests
@@ -214,7 +214,7 @@ def _simulate_user(user: int, users: Users, pause_s: float, stats: UserStats, ov
     while not over.wait(pause_s):
         turn += 1
         began = time.monotonic()
-        for _ in Waiter(REQUEST_TIMEOUT_S * slowness(), poll_s=PAUSE_S).polls():
+        for _ in Waiter(REQUEST_TIMEOUT_S * slowness(), poll_s=PAUSE_S, clock=time).polls():
             if _served(users, user, turn, stats):
                 break
         else:

@@ -8,6 +8,7 @@ Faults other than kills are in fault_cluster.py.
 """
 
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -21,18 +22,17 @@ from redis.retry import Retry
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.local.launcher import LaunchError
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.status import collect, has_caught_up
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions
-from azimuth.cluster.control.operations.failover import fail_over
-from azimuth.cluster.control.operations.replace_node import replace_node
 from azimuth.cluster.control.slowness import given, measured, slowness, with_scaled_timeouts
-from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.live.clients.redis_py import SOCKET_TIMEOUT_S, connect
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.load_balancer import LoadBalancer
+from azimuth.cluster.operations.failover import fail_over
+from azimuth.cluster.operations.replace_node import replace_node
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
@@ -357,4 +357,4 @@ def knows_all_slots(host: str, port: int) -> bool:
 def wait_until(true: Callable[[], bool], what: str, timeout_s: float = HEAL_TIMEOUT_S) -> None:
     """Poll the function `true` until it returns True. Raises LaunchError on timeout; `what` describes the
     condition in the error message."""
-    Waiter(timeout_s * slowness(), error=LaunchError).until(true, f"the condition that {what}")
+    Waiter(timeout_s * slowness(), error=LaunchError, clock=time).until(true, f"the condition that {what}")

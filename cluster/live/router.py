@@ -4,15 +4,16 @@ import json
 import re
 import shlex
 import sys
+import time
 from collections.abc import Sequence
 from typing import Any, Final
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.app.program import APP_DIRECTORY, MARKER, Program
 from azimuth.cluster.live.harness.crashes import logged_bugs
+from azimuth.cluster.operations.waiting import Waiter
 
 START_TIMEOUT_S: Final = 30.0
 THIS_RELEASE: Final = (sys.executable, "-P", "-m", "azimuth")
@@ -50,7 +51,7 @@ class TemporaryRouter:
         self.address: tuple[str, int] = self.listening["host"], self.listening["port"]
 
     def _wait_until_listening(self) -> dict[str, Any]:
-        for _ in Waiter(START_TIMEOUT_S * slowness(), poll_s=0.02).polls():
+        for _ in Waiter(START_TIMEOUT_S * slowness(), poll_s=0.02, clock=time).polls():
             if found := _LISTENING.search(self.program.output):
                 fields: dict[str, Any] = json.loads(found[0])
                 return fields

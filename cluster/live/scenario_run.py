@@ -30,16 +30,9 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.cluster_status import (
-    commit_offsets,
-    has_reached_offset,
-    primaries_by_shard,
-    primary_of,
-)
-from azimuth.cluster.control.local.launcher import LaunchError
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.errors import LaunchError
 from azimuth.cluster.live.clients.oplog import answered_by, now_us, read_log
 from azimuth.cluster.live.clients.workers import FINAL_TIMEOUT_S, Workers
 from azimuth.cluster.live.faults.lost_disk import corrupt_log, erase_data
@@ -47,8 +40,15 @@ from azimuth.cluster.live.harness.cluster import LINK_ACTIONS, FaultTools, LiveC
 from azimuth.cluster.live.harness.result import Record
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.timers import ConcurrentTimers, Timers
+from azimuth.cluster.operations.cluster_status import (
+    commit_offsets,
+    has_reached_offset,
+    primaries_by_shard,
+    primary_of,
+)
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import Durability
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.kernel.environment import BUG
 from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState
@@ -528,7 +528,7 @@ class LiveRun:
             if done.until_us is None and done.lasts:
                 done.until_us = began
         serves_us: int | None = None
-        for _ in Waiter(SERVE_TIMEOUT_S * slowness(), poll_s=POLL_S).polls():
+        for _ in Waiter(SERVE_TIMEOUT_S * slowness(), poll_s=POLL_S, clock=time).polls():
             self._supervise(cluster, Timers())
             if serves_us is None and scene.serving():
                 serves_us = now_us()
@@ -543,7 +543,7 @@ class LiveRun:
     def _compare_digests(self, cluster: LiveCluster, record: Record) -> None:
         for shard in cluster.topology.shards:
             nodes = [node.id for node in shard.nodes if not node.journal_only]
-            for _ in Waiter(DIGEST_TIMEOUT_S * slowness(), poll_s=POLL_S).polls():
+            for _ in Waiter(DIGEST_TIMEOUT_S * slowness(), poll_s=POLL_S, clock=time).polls():
                 found = cluster.admin.digests(nodes)
                 if len(found) == len(nodes) and len({reply.offset for reply in found.values()}) == 1:
                     break

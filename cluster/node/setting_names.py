@@ -11,3 +11,6 @@ FEATURES_PREFIX: Final = "features."  # see member_features.py; operators do not
 PARAMETER_PREFIX: Final = "parameters."  # of the settings that are engine parameters
 PREFERRED_REGION: Final = "preferred_region"  # "" means that no region is preferred
 UNFINISHED_PREFIX: Final = "unfinished."  # see control/unfinished.py
+
+
+AUTO: Final = "auto"  # for `maxmemory`: computed by each node (runtime/memory/node.py)

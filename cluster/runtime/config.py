@@ -19,7 +19,7 @@ from typing import Annotated, Any, Final, Literal, get_args
 import tomli_w
 
 from azimuth.cluster.az.regions import read_regions
-from azimuth.cluster.az.topology import PORT_MAX, NodeSpec, ShardSpec, Topology, check_placement
+from azimuth.cluster.az.topology import ADDRESS_KEYS, PORT_MAX, NodeSpec, ShardSpec, Topology, check_placement
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.forwarder.caches.option import LostTracking
 from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
@@ -69,10 +69,6 @@ SEGMENT_BYTES_MAX: Final = 64 << 20
 SIZE_FRACTION_MAX: Final = 10.0
 _MASTER_NAME: Final = re.compile(r"[A-Za-z0-9._:-]{0,128}")
 _TIME_OF_DAY: Final = re.compile(r"([01][0-9]|2[0-3]):[0-5][0-9]")
-# A node's optional keys for NAT, port mapping and tunnels, with their types.
-ADDRESS_KEYS: Final[Mapping[str, type[Any]]] = {
-    "announce_host": str, "announce_port": int, "bind_host": str, "bind_port": int, "bind_peer_port": int,
-}  # fmt: skip
 _HEADER: Final = "# An Azimuth cluster. Every node reads this file; keep it the same everywhere.\n\n"
 
 

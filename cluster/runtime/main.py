@@ -15,14 +15,10 @@ from typing import Any, Final
 import grpc
 import uvloop
 
+from azimuth.cluster.az.topology import ADDRESS_KEYS
 from azimuth.cluster.errors import AzimuthError, ServiceError, WalCorrupt
 from azimuth.cluster.runtime.admin import AdminService, register_admin
-from azimuth.cluster.runtime.config import (
-    ADDRESS_KEYS,
-    ClusterConfig,
-    check_runnable,
-    load,
-)
+from azimuth.cluster.runtime.config import ClusterConfig, check_runnable, load
 from azimuth.cluster.runtime.logs.background_writer import flush_writers
 from azimuth.cluster.runtime.net.listener import bind
 from azimuth.cluster.runtime.node_process import NodeProcess

@@ -4,8 +4,8 @@ HTTP port on which a node answers it."""
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.net.http_port import HttpPort, Response
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 
 

@@ -12,9 +12,10 @@ from pathlib import Path
 
 from azimuth.cluster.control.audit import RECORDS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.users import change_access, read_access
-from azimuth.cluster.control.settings import Settings, change_settings
+from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.operations.settings import Settings
+from azimuth.cluster.operations.users import change_access, read_access
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.security.iam import IamKey
 from azimuth.cluster.runtime.settings.schema import IAM_KEY, values_of_keys

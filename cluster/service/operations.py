@@ -6,27 +6,34 @@ Docstrings name a job's arguments, the keys of `Task.arguments`.
 
 import shutil
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
+from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.control import settings
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import using_real_cluster
 from azimuth.cluster.control.local.up import UpOptions, down, up
-from azimuth.cluster.control.operations.drain import drain, undrain
-from azimuth.cluster.control.operations.failover import fail_over
-from azimuth.cluster.control.operations.move_slots import move_slots, plan_rebalance, read_owners
-from azimuth.cluster.control.operations.replicas import change_replicas
-from azimuth.cluster.control.operations.shards import add_shard, is_half_added, remove_shard
 from azimuth.cluster.control.operations.upgrade import upgrade
-from azimuth.cluster.control.settings import recorded_rebalance
-from azimuth.cluster.control.shard_steps import shards_being_removed
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
 from azimuth.cluster.control.snapshots.create import create_set
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.drain import drain, undrain
+from azimuth.cluster.operations.failover import fail_over
+from azimuth.cluster.operations.move_slots import (
+    Planned,
+    Report,
+    move_slots,
+    rebalance_slots,
+)
+from azimuth.cluster.operations.replicas import change_replicas
+from azimuth.cluster.operations.settings import Settings
+from azimuth.cluster.operations.shard_steps import shards_being_removed
+from azimuth.cluster.operations.shards import add_shard, is_half_added, remove_shard
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.parameters import NO_DEFRAG, checked
 from azimuth.cluster.runtime.valkey.trial import can_defragment
@@ -198,18 +205,10 @@ def shards(task: Task) -> None:
 
 
 def rebalance(launcher: Launcher, without: list[ShardId], task: Task) -> None:
-    with launcher.admin() as admin:
-        planned = plan_rebalance(read_owners(launcher, admin), without)
-        total, before = sum(each.count for each in planned), 0
-        with recorded_rebalance(launcher, without):
-            for each in planned:
-                wanted = [Slot(slot) for first, last in each.slots for slot in range(first, last + 1)]
+    def reporting(move: Planned, before: int, total: int) -> AbstractContextManager[Report]:
+        return nullcontext(lambda done, _: task.report("moving slots", before + done, total))
 
-                def report(done: int, _: int, before: int = before) -> None:
-                    task.report("moving slots", before + done, total)
-
-                move_slots(launcher, admin, wanted, each.to, HOLD_MS, report)
-                before += each.count
+    rebalance_slots(launcher, without, HOLD_MS, reporting)
 
 
 def balance(task: Task) -> None:
@@ -221,7 +220,7 @@ def move(task: Task) -> None:
     """Move a range of slots to another shard. The task arguments `first` and `last` give the range, and `to`
     names the shard."""
     launcher = task.launcher()
-    wanted = [Slot(slot) for slot in range(task.arguments["first"], task.arguments["last"] + 1)]
+    wanted = [SlotRange(Slot(task.arguments["first"]), Slot(task.arguments["last"]))]
     with launcher.admin() as admin:
         move_slots(
             launcher,
@@ -283,7 +282,7 @@ def set_parameters(task: Task) -> None:
     _report_pending(task, changed)
 
 
-def _report_pending(task: Task, changed: settings.Settings) -> None:
+def _report_pending(task: Task, changed: Settings) -> None:
     if changed.pending:
         task.on_progress(f"stored; not applied yet by {', '.join(changed.pending)}")
 

@@ -12,8 +12,8 @@ from azimuth.cluster.control.local.cluster_directory import STATE_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import collect
 from azimuth.cluster.control.monitoring.events import Event, read_history
-from azimuth.cluster.control.operations.users import read_access
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.users import read_access
 from azimuth.cluster.shard.acl import ALL_USERS, OPEN_ACCESS
 
 OVERVIEW_S: Final = 1.0

@@ -4,7 +4,7 @@ import pytest
 
 from azimuth.cli.views import STATUS_COLUMNS, status_table
 from azimuth.cluster.control.local.status import describe_shard
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from tests.support.topologies import make_topology
 

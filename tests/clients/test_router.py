@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.operations.move_slots import move_slots
-from azimuth.cluster.control.operations.users import change_access
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.operations.move_slots import move_slots
+from azimuth.cluster.operations.users import change_access
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.clients import matrix
 from tests.e2e.plain_clients import plain_client
@@ -60,7 +60,7 @@ def wait_until_rejoined(cluster: RunningCluster) -> None:
         goal = goals.setdefault(shard["id"], max(node["commit_offset"] for node in nodes))
         return all(node["applied_offset"] >= goal for node in nodes)
 
-    polls = Waiter(DEADLINE_S, poll_s=0.2).polls()  # each poll asks all nodes
+    polls = Waiter(DEADLINE_S, poll_s=0.2, clock=time).polls()  # each poll asks all nodes
     assert any(all(map(has_rejoined, cluster.overview()["shards"])) for _ in polls), cluster.overview()
 
 

@@ -28,9 +28,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.move_slots import move_slots
-from azimuth.cluster.control.operations.users import change_access
 from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.operations.move_slots import move_slots
+from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 from tests.cli.in_process import azimuth

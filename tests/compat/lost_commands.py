@@ -23,12 +23,12 @@ from typing import Final, Literal, NamedTuple
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.local.up import UpOptions
-from azimuth.cluster.control.operations.users import change_access
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.live.faults.links import ProxyLinks
 from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.runtime.system.process_setup import raise_descriptors

@@ -15,10 +15,10 @@ from unittest import mock
 
 from azimuth.cluster import native
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.users import change_access
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.shard.acl import ALL_USERS, OPEN_ACCESS
 from azimuth.cluster.types import NodeId
 from tests.compat.conversations import (

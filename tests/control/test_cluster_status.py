@@ -2,14 +2,14 @@
 
 from itertools import permutations
 
-from azimuth.cluster.control.cluster_status import (
+from azimuth.cluster.operations.cluster_status import (
     describe_states,
     extend_while_loading,
     has_reached_offset,
     primaries_by_shard,
     primary_of,
 )
-from azimuth.cluster.control.waiting import Deadline
+from azimuth.cluster.operations.waiting import Deadline
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 

@@ -1,6 +1,6 @@
 """The progress of one step is converted to the progress of the whole operation."""
 
-from azimuth.cluster.control.progress import Part, within
+from azimuth.cluster.operations.progress import Part, within
 
 
 def test_step_reports_overall_progress() -> None:

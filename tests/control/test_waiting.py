@@ -2,8 +2,8 @@
 
 import pytest
 
-from azimuth.cluster.control.waiting import NO_TIMEOUT, Deadline, Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.operations.waiting import NO_TIMEOUT, Deadline, Waiter
 from tests.support.sleep_clock import SleepClock
 
 

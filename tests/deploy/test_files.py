@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
-from azimuth.cluster.control.operations import placement
+from azimuth.cluster.operations import placement
 from tests.deploy.kubernetes.tools import needs, program
 from tests.deploy.tools import DEPLOY, TOOLS, check
 

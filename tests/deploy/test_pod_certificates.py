@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.operations import placement
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts, write_out
+from azimuth.cluster.operations import placement
 from azimuth.cluster.runtime.security.tls import caller
 from azimuth.cluster.types import Az
 from tests.support.certificates import names_in

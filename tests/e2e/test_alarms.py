@@ -25,8 +25,8 @@ import pytest
 import redis
 
 from azimuth.cluster.control import certificates
-from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
+from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.types import NodeId
 from tests.e2e.sabotage import crash_engine, write_on_replica_only
 from tests.support.programs import AZIMUTH, azimuth, free_port

@@ -16,10 +16,10 @@ import pytest
 from redis.exceptions import MovedError
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.local.launcher import ASYNC_NODE_COMMAND, Launcher, LaunchError
+from azimuth.cluster.control.local.launcher import ASYNC_NODE_COMMAND, Launcher
 from azimuth.cluster.control.local.processes import family, identify, is_alive, send_signal
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, down, free_base_port, plan, up
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.live.faults.links import ProxyLinks
 from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.raft.roles import Role

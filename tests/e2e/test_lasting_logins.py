@@ -14,10 +14,10 @@ import pytest
 import redis
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.control.operations.users import change_access
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.node.tickets.keys import SETTING
+from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.runtime.security.iam import TOKEN_AGE_MAX_S
 from azimuth.cluster.shard.settings import decode_local
 from tests.e2e.plain_clients import plain_client

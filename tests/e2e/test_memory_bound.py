@@ -11,11 +11,11 @@ import psutil
 import pytest
 import redis
 
-from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.local.up import UpOptions, down
 from azimuth.cluster.front.engine.memory_meter import COMMANDS_IN_BUDGET, write_bytes_max
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.runtime.config import Limits
 from azimuth.cluster.runtime.memory.clients import ROUTER_BUDGET_BYTES_MIN, largest_router_budget
 from azimuth.cluster.runtime.memory.limits import MemoryPool

@@ -11,13 +11,15 @@ from contextlib import closing
 
 import pytest
 
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import collect
-from azimuth.cluster.control.operations import drain
 from azimuth.cluster.control.operations.upgrade import upgrade
-from azimuth.cluster.control.settings import recorded_rebalance
+from azimuth.cluster.errors import LaunchError
 from azimuth.cluster.live.clients.raw_client import Connection
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
+from azimuth.cluster.operations import drain
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.settings import recorded_rebalance
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import NodeId
 from tests.support.checked_load import CheckedLoad

@@ -7,8 +7,8 @@ from contextlib import closing
 import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.shards import GONE_VERSION
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
+from azimuth.cluster.operations.shards import GONE_VERSION
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import Members
 from azimuth.cluster.types import ShardId

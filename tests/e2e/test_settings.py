@@ -11,7 +11,8 @@ import redis
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import down
-from azimuth.cluster.control.settings import change_settings, read_settings
+from azimuth.cluster.control.settings import change_settings
+from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.config import load, save
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.settings.schema import NETWORK_ALLOW, keys_in

@@ -12,9 +12,9 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.local.up import UpOptions, up
-from azimuth.cluster.control.operations import find_primary
-from azimuth.cluster.control.operations.move_slots import read_owners
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations import find_primary
+from azimuth.cluster.operations.move_slots import read_owners
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId
 from tests.support.programs import azimuth_json

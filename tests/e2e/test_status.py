@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import redis
 
-from azimuth.cluster.control.admin_client import Unreachable
+from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME
 from tests.e2e.sabotage import crash_engine
 from tests.support.waiting import wait_until

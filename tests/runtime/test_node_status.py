@@ -1,7 +1,7 @@
 """The typed status of nodes of this and other releases."""
 
+from azimuth.cluster.operations.node_status import ServingState
 from azimuth.cluster.raft.messages import BootstrapPhase
-from azimuth.cluster.runtime.node_status import ServingState
 from azimuth.cluster.shard.replica_host import Serving
 from tests.support.statuses import node_status
 

@@ -4,7 +4,6 @@ source, and the Lua runs in a real engine with those replies."""
 import msgpack
 import pytest
 
-from azimuth.cluster.control.modules import check_can_add_shard
 from azimuth.cluster.errors import ConfigError, Err
 from azimuth.cluster.front.protocol.resp import OK, encode_array, encode_bulk
 from azimuth.cluster.front.search import valkey_search
@@ -14,6 +13,7 @@ from azimuth.cluster.front.search.index_state import command_to_check, read_stat
 from azimuth.cluster.front.search.rescan import COMMANDS_TO_RESCAN
 from azimuth.cluster.node.search.messages import ShardQuery
 from azimuth.cluster.node.search.shard_queries import ShardQueries
+from azimuth.cluster.operations.modules import check_can_add_shard
 from tests.search.engines import as_words
 from tests.support.stock_engine import stock_engine, valkey_binary
 

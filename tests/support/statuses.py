@@ -1,6 +1,6 @@
 """Node statuses for tests that start no node."""
 
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
 
 

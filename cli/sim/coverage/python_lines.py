@@ -23,6 +23,7 @@ PURE_PACKAGES: Final = (
     "forwarder",
     "node",
     "router",
+    "operations",
 )
 
 

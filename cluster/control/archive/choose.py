@@ -17,8 +17,8 @@ from azimuth.cluster.control.archive.listing import (
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.snapshots.catalog import IncompleteData, Report
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError, shown
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.shard.archive.catalog import Catalog, list_cluster_ids
 from azimuth.cluster.shard.archive.layout import ClusterInfo
 from azimuth.cluster.shard.archive.plan import NotRestorable, RestorePlan, plan_restore
@@ -94,7 +94,7 @@ def choose_plan(
                 )
             raise NotRestorable(f"the log archive of {archive.label}{gap} {archive.ranges_text()}{detail}")
         time_ms = archive.ranges[-1][1]
-    waiter = Waiter(RUNNING_LAG_MS / 1000, poll_s=POLL_S)
+    waiter = Waiter(RUNNING_LAG_MS / 1000, poll_s=POLL_S, clock=time)
     while True:
         try:
             plan = with_relisting(catalog, partial(plan_restore, time_ms=time_ms))

@@ -15,10 +15,10 @@ from azimuth.cluster.control.archive.choose import RUNNING_LAG_MS, Choice
 from azimuth.cluster.control.archive.listing import summarize, with_relisting
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.snapshots.catalog import Report
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.shard.archive.plan import plan_restore
 from azimuth.cluster.shard.archive.writer import ArchivePolicy
 
@@ -58,7 +58,7 @@ def confirm_idle_shards(
         wait_ms = RUNNING_LAG_MS if flush() else 0
     elif may_wait_long and not is_end:
         wait_ms = min(plan.idle_until_ms + RUNNING_LAG_MS - now_ms, WAIT_MS_MAX)
-    waiter = Waiter(wait_ms / 1000, poll_s=POLL_S_MIN)
+    waiter = Waiter(wait_ms / 1000, poll_s=POLL_S_MIN, clock=time)
     while plan.idle_shards and (left_s := waiter.deadline.remaining_s):
         report(f"waiting up to {left_s:.0f} s for the log of idle shard {', '.join(plan.idle_shards)}", 0, 0)
         waiter.sleep()

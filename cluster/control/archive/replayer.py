@@ -16,13 +16,13 @@ from azimuth.cluster.control.archive.feed import replay_into
 from azimuth.cluster.control.archive.keys import open_keys
 from azimuth.cluster.control.archive.scratch_data import ScratchData
 from azimuth.cluster.control.archive.times import time_text
-from azimuth.cluster.control.modules import check_has_modules
 from azimuth.cluster.control.snapshots.catalog import Report, check_digest
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.control.snapshots.verify import Verified
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.modules import check_has_modules
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_engine
 from azimuth.cluster.runtime.valkey.modules import ModuleFile, versions_of
 from azimuth.cluster.runtime.valkey.trial import identify_modules

@@ -18,13 +18,13 @@ Either may be killed at any point, and may be followed by a Job with other value
 import secrets
 import socket
 from collections.abc import Callable, Collection, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec
-from azimuth.cluster.control.cluster_status import primaries_by_shard
 from azimuth.cluster.control.kubernetes import preflight
 from azimuth.cluster.control.kubernetes.api import KubernetesApi, Resource
 from azimuth.cluster.control.kubernetes.credentials import (
@@ -36,16 +36,21 @@ from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.rollout import Rollout, pod_name
 from azimuth.cluster.control.kubernetes.state import StoredCluster
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
-from azimuth.cluster.control.local.status import ask
-from azimuth.cluster.control.modules import await_modules
-from azimuth.cluster.control.operations.move_slots import move_slots, plan_rebalance, read_owners
-from azimuth.cluster.control.operations.shards import add_shard, remove_shard
-from azimuth.cluster.control.operations.users import change_access, read_access
-from azimuth.cluster.control.settings import change_settings, recorded_rebalance
-from azimuth.cluster.control.shard_steps import UpgradeUnfinished, nodes_without_steps
+from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.cluster_status import primaries_by_shard
+from azimuth.cluster.operations.modules import await_modules
+from azimuth.cluster.operations.move_slots import (
+    Planned,
+    Report,
+    rebalance_slots,
+)
+from azimuth.cluster.operations.shard_steps import UpgradeUnfinished, nodes_without_steps
+from azimuth.cluster.operations.shards import add_shard, remove_shard
+from azimuth.cluster.operations.users import change_access, read_access
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, render
-from azimuth.cluster.types import ShardId, Slot
+from azimuth.cluster.types import ShardId
 
 ATTEMPTS_MAX: Final = 3  # of an operation that a failover can interrupt
 # An upgrade looks for these in the live resource. An uninstall looks in the chart, so it still deletes it.
@@ -319,12 +324,12 @@ class Hooks:
 
     def _rebalance(self, without: Collection[ShardId] = ()) -> None:
         """Spread the slots evenly over all shards except those in `without`."""
-        launcher, pause_ms = self._stored.launcher(), self._release.value("hooks.slotPauseMs")
-        with launcher.admin() as admin, recorded_rebalance(launcher, without):
-            for move in plan_rebalance(read_owners(launcher, admin), without):
-                self._log(f"moving {move.count:,} slots from shard {move.source} to {move.to}")
-                slots = [Slot(slot) for first, last in move.slots for slot in range(first, last + 1)]
-                move_slots(launcher, admin, slots, move.to, pause_ms, lambda done, total: None)
+
+        def log_move(move: Planned, before: int, total: int) -> AbstractContextManager[Report]:
+            self._log(f"moving {move.count:,} slots from shard {move.source} to {move.to}")
+            return nullcontext(lambda done, total: None)
+
+        rebalance_slots(self._stored.launcher(), without, self._release.value("hooks.slotPauseMs"), log_move)
 
     def _retry(self, operation: Callable[[], None]) -> None:
         """Run an idempotent `operation` once the shards have primaries, and repeat it after a failure."""

@@ -8,11 +8,11 @@ from azimuth.cluster.control.kubernetes.api import KubernetesApi
 from azimuth.cluster.control.kubernetes.release import IMMUTABLE_IN_STATEFULSET, Release
 from azimuth.cluster.control.kubernetes.state import ReleaseState, StoredCluster
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.status import ask
-from azimuth.cluster.control.modules import check_has_modules, reported_requirements
-from azimuth.cluster.control.operations.upgrade import check_no_step_back
 from azimuth.cluster.errors import ConfigError, EngineError
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.modules import check_has_modules, reported_requirements
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.upgrade import check_no_step_back
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules, versions_of

@@ -21,10 +21,11 @@ from dataclasses import dataclass
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.kubernetes.api import KubernetesApi, Resource
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError
-from azimuth.cluster.control.local.status import ask
-from azimuth.cluster.control.operations.drain import RECONNECT_S, await_clients, stands_without
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.errors import LaunchError
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.drain import RECONNECT_S, await_clients, stands_without
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.readiness import why_not_ready
 
 

@@ -1,10 +1,11 @@
 """Polling with a timeout, for Jobs whose only output is their log."""
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.operations.waiting import Waiter
 
 POLL_S: Final = 1.0
 
@@ -27,6 +28,6 @@ class JobWaiter:
                 self.log(text)
                 logged = text
 
-        waiter = Waiter(self.timeout_s, poll_s=POLL_S, on_progress=log_change)
+        waiter = Waiter(self.timeout_s, poll_s=POLL_S, on_progress=log_change, clock=time)
         while missing := pending():
             waiter.sleep_or_raise(missing)

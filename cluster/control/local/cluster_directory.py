@@ -21,24 +21,34 @@ import fcntl
 import json
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+import time
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
+from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.host_probe import SystemHostProbe
 from azimuth.cluster.control.local.processes import ProcessRef
-from azimuth.cluster.control.progress import Progress
-from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.control.slowness import SystemClock
+from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.node.data_directory.files import NEW_NAME
+from azimuth.cluster.operations.platform import Notes, Platform, Topologies, unit_name
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.logs.events import AUDIT_NAME, BYTES_MAX, read_events
 from azimuth.cluster.runtime.logs.events import NAME as EVENTS_NAME
 from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of
 from azimuth.cluster.runtime.security.tls import ADMIN, AUTHORITY, caller
-from azimuth.cluster.runtime.system.directory import GENTLY_BYTES, give_back, is_ours_alone, make_directories
+from azimuth.cluster.runtime.system.directory import (
+    GENTLY_BYTES,
+    give_back,
+    is_ours_alone,
+    make_directories,
+    save_atomically,
+)
 from azimuth.cluster.runtime.system.markers import (
     FORMED,
     FOUNDERS,
@@ -65,12 +75,8 @@ LOG_NAMES = (
 
 LOCK_TIMEOUT_S = 90.0
 
-# By directory: the outdated contents of cluster.toml, and what is used instead (`using_topology`).
-_replacements: dict[Path, tuple[ClusterConfig, ClusterConfig]] = {}
-
-
-class LaunchError(AzimuthError):
-    """A process failed to start or stop, or an operation on running nodes failed. The message is one line."""
+# By directory: the outdated topology in cluster.toml, and the one that is used instead (`using_topology`).
+_replacements: dict[Path, Topologies] = {}
 
 
 @dataclass(slots=True)
@@ -126,10 +132,6 @@ class State:
             raise LaunchError(f"{path} cannot be written: {error.strerror}{way_out}") from error
 
 
-def unit_name(node: NodeId) -> str:
-    return f"azimuth-{node}.service"
-
-
 def ensure_certificates(directory: Path, topology: Topology) -> None:
     """Issue the cluster's missing or expiring TLS certificates. The certificate module is imported only here,
     because the import is slow and most clusters have no TLS."""
@@ -138,68 +140,52 @@ def ensure_certificates(directory: Path, topology: Topology) -> None:
     certificates.ensure_certificates(directory, topology)
 
 
-class ClusterDirectory:
+class ClusterDirectory(Platform):
     """The files of one cluster on this machine: its configuration, state and node data. Methods that change
     something take the directory's file lock."""
 
+    directory: Path
     lock_timeout_s = LOCK_TIMEOUT_S
 
     def __init__(self, directory: Path) -> None:
-        self.directory = directory.absolute()
-        self._config: ClusterConfig | None = None
-        self._loaded: ClusterConfig | None = None  # the file's contents when `_config` was last read
-        self._lock_depth = 0
+        super().__init__(directory.absolute(), SystemClock(), SystemHostProbe())
+        self._saved_config: ClusterConfig | None = None
 
     @property
     def config_path(self) -> Path:
         return self.directory / CONFIG_NAME
 
     @property
-    def config(self) -> ClusterConfig:
+    def saved_config(self) -> ClusterConfig:
         """The configuration in cluster.toml. Raises ConfigError if the file is missing or invalid."""
-        if self._config is None:
+        if (config := self._saved_config) is None:
             if not self.exists():
                 raise ConfigError(f"no cluster in {self.directory}: run `azimuth up` first, or give --dir")
-            self._loaded = loaded = load(self.config_path)
-            outdated, current = _replacements.get(self.directory, (None, loaded))
-            self._config = current if loaded == outdated else loaded
-        return self._config
+            config = self._saved_config = load(self.config_path)
+        return config
 
     @property
-    def saved_config(self) -> ClusterConfig:
-        """The configuration from which nodes would start. Unlike `config`, it ignores `using_topology`."""
-        outdated, current = _replacements.get(self.directory, (self.config, None))
-        return outdated if self.config == current else self.config
+    def config(self) -> ClusterConfig:
+        """The saved configuration, with the topology that commands use."""
+        saved, topology = self.saved_config, self.topology
+        return saved if topology is saved.topology else replace(saved, topology=topology)
 
-    @contextmanager
-    def using_topology(self, topology: Topology) -> Iterator[None]:
-        """Use `topology` in place of the one in cluster.toml, which is outdated, without writing the file.
+    def load_topology(self) -> Topology:
+        return self.saved_config.topology
 
-        This applies to all objects of this process for the same directory, until the block ends or the file
-        changes. A command that saves the configuration meanwhile also saves `topology`.
-        """
-        self.update_topology(topology)
-        self._config = None
-        try:
-            yield
-        finally:
+    def reload(self) -> None:
+        self._saved_config = None
+        super().reload()
+
+    def _get_replacement(self) -> Topologies | None:
+        """Return the replacement that all objects of this process share for the directory."""
+        return _replacements.get(self.directory)
+
+    def _set_replacement(self, replacement: Topologies | None) -> None:
+        if replacement is None:
             _replacements.pop(self.directory, None)
-            self._config = None
-
-    @property
-    def uses_reported_topology(self) -> bool:
-        """Whether a `using_topology` block is active for this directory."""
-        return self.directory in _replacements
-
-    def update_topology(self, topology: Topology) -> None:
-        """Use `topology` for the rest of the active `using_topology` block."""
-        self._config = replace(self.config, topology=topology)
-        assert self._loaded is not None
-        _replacements[self.directory] = self._loaded, self._config
-
-    @property
-    def topology(self) -> Topology:
-        return self.config.topology
+        else:
+            _replacements[self.directory] = replacement
 
     def admin(self, *, allow_expired_certificate: bool = False) -> AdminClient:
         """Return an admin client for the cluster's nodes, which the caller must close.
@@ -294,24 +280,6 @@ class ClusterDirectory:
         """
         return all(path.name == NEW_NAME or path.is_dir() for path in (self.directory / "nodes").rglob("*"))
 
-    def node_ids(self) -> list[NodeId]:
-        return sorted(node.id for node in self.topology.nodes)
-
-    def nodes_of_az(self, az: str) -> list[NodeId]:
-        """Return the ids of the nodes in `az`. Raises ConfigError, listing the AZs, if `az` is unknown."""
-        if az not in self.topology.azs:
-            raise ConfigError(
-                f"no availability zone {az!r}; this cluster has {', '.join(sorted(self.topology.azs))}"
-            )
-        return sorted(node.id for node in self.topology.nodes if node.az == az)
-
-    def node(self, node_id: str) -> NodeSpec:
-        """Return the node with this id. Raises ConfigError, listing the nodes, if the id is unknown."""
-        for spec in self.topology.nodes:
-            if spec.id == node_id:
-                return spec
-        raise ConfigError(f"no node {node_id!r}; this cluster has {', '.join(self.node_ids())}")
-
     # -- supervised nodes ------------------------------------------------------------------------------------
 
     def is_supervised(self, node: NodeId) -> bool:
@@ -338,22 +306,11 @@ class ClusterDirectory:
     # -- one command at a time -------------------------------------------------------------------------------
 
     @contextmanager
-    def locked(self, on_wait: Progress | None = None) -> Iterator[None]:
-        """Hold the directory's lock, so that only one command at a time changes the cluster.
-
-        The lock is re-entrant, and the directory must exist. The configuration is reloaded, because the
-        previous holder may have changed it.
-        """
-        if self._lock_depth:
-            yield
-            return
+    def lock(self, on_wait: Progress | None) -> Iterator[None]:
         descriptor = self._take_lock(on_wait)
-        self._lock_depth += 1
-        self._config = None
         try:
             yield
         finally:
-            self._lock_depth -= 1
             os.close(descriptor)
 
     def _take_lock(self, on_wait: Progress | None) -> int:
@@ -361,7 +318,7 @@ class ClusterDirectory:
         with suppress(OSError):
             if os.statvfs(self.directory).f_flag & os.ST_RDONLY:  # as in a container: no file can be created
                 path, flags = self.directory, os.O_RDONLY
-        waiter = Waiter(self.lock_timeout_s, error=LaunchError)
+        waiter = Waiter(self.lock_timeout_s, error=LaunchError, clock=time)
         has_reported_wait = False
         while True:
             try:
@@ -395,19 +352,32 @@ class ClusterDirectory:
         assert self._lock_depth > 0
         state.write(self.directory / STATE_NAME)
 
-    def note_begun(self, command: str, found: dict[str, int]) -> None:
-        """Save the progress of `command` in state.json, so that the command can resume after an interruption.
+    def load_notes(self) -> Notes:
+        return self.state().begun
 
-        This replaces any saved progress of the same command group: "replica add 0001" replaces "replica
-        remove 0002". `found` maps each affected node or shard to the value needed to resume, such as the
-        original replica count. Pass an empty `found` to clear the progress when the command has finished.
-        """
-        with self.locked():
-            state, kind = self.state(), command.split()[0]
-            state.begun = {other: it for other, it in state.begun.items() if other.split()[0] != kind}
-            if found:
-                state.begun[command] = found
-            self._write_state(state)
+    def store_notes(self, notes: Notes) -> None:
+        self._write_state(replace(self.state(), begun=notes))
+
+    def load_founders(self, shard: ShardId) -> tuple[dict[str, int], bool]:
+        try:
+            raw = json.loads(self._marker(shard, FOUNDERS).read_bytes())
+            return dict(raw["founders"]), bool(raw["lost"])
+        except (OSError, ValueError, KeyError, TypeError):
+            return {}, False
+
+    def store_founders(self, shard: ShardId, founders: dict[str, int], *, lost: bool) -> None:
+        path = self._marker(shard, FOUNDERS)
+        with suppress(OSError):  # a read-only directory keeps no evidence
+            make_directories(path.parent)
+            save_atomically(path, json.dumps({"founders": founders, "lost": lost}).encode())
+
+    def forget_shard(self, shard: ShardId) -> None:
+        for kind in (FORMED, FOUNDERS):
+            self._marker(shard, kind).unlink(missing_ok=True)
+
+    def nodes_with_files(self) -> list[NodeId]:
+        paths = self.directory.glob("nodes/*-[0-9][0-9][0-9]")
+        return sorted(NodeId(path.name) for path in paths if path.is_dir())
 
     def delete_node(self, node: NodeId) -> None:
         """Delete a node's files, after copying its events to the cluster's event history."""
@@ -454,38 +424,19 @@ class ClusterDirectory:
             raise
         return made
 
-    def add(self, node: NodeSpec) -> None:
-        """Add a new node to cluster.toml, with the certificate that it needs to start."""
-        nodes = [*self.topology.shard(node.shard).nodes, node]
-        self._save_topology(self.topology.with_nodes(node.shard, nodes))
-
-    def add_shard(self, shard: ShardSpec) -> None:
-        """Add a new shard to cluster.toml, with the certificates that its nodes need to start."""
-        for kind in (FORMED, FOUNDERS):  # left by a removed shard with the same id
-            self._marker(shard.id, kind).unlink(missing_ok=True)
-        self._save_topology(replace(self.topology, shards=(*self.topology.shards, shard)))
-
-    def _save_topology(self, topology: Topology) -> None:
-        """Issue certificates for the nodes of `topology`, then save the topology in cluster.toml. The order
-        matters, because a command that resumes after an interruption assumes that every node in cluster.toml
-        is ready to start."""
-        if self.config.tls:
-            ensure_certificates(self.config.tls_in(self.directory), topology)
-        self.change_shards(topology.shards)
-
-    def change_nodes(self, shard: ShardId, nodes: Sequence[NodeSpec]) -> None:
-        """Set the nodes of `shard` in cluster.toml. Running nodes are not notified."""
-        self.change_shards(self.topology.with_nodes(shard, nodes).shards)
-
     def change(self, config: ClusterConfig) -> None:
         """Replace cluster.toml with `config`. The caller must hold the lock."""
         assert self._lock_depth > 0
         save(config, self.config_path)
-        self._config = config
+        self._saved_config = config
+        self._topologies = Topologies(config.topology, config.topology)
 
-    def change_shards(self, shards: Sequence[ShardSpec]) -> None:
-        """Set the cluster's shards in cluster.toml. Running nodes are not notified."""
-        self.change(replace(self.config, topology=replace(self.topology, shards=tuple(shards))))
+    def store_topology(self, topology: Topology) -> None:
+        self.change(replace(self.config, topology=topology))
+
+    def issue_certificates(self, topology: Topology) -> None:
+        if self.config.tls:
+            ensure_certificates(self.config.tls_in(self.directory), topology)
 
     def _make_node_directories(self, nodes: Iterable[NodeSpec]) -> None:
         """Create the data directories durably. Raises LaunchError."""

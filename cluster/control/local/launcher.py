@@ -15,16 +15,13 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
 import psutil
 
-from azimuth.cluster.control.admin_client import Unreachable
-from azimuth.cluster.control.cluster_status import describe_states, extend_while_loading, primaries_by_shard
-from azimuth.cluster.control.local.bootstrap import has_log_entries, why_majority_lost, why_not_formed
 from azimuth.cluster.control.local.cluster_directory import (
     CONFIG_NAME,
     LOCK_NAME,
@@ -33,9 +30,7 @@ from azimuth.cluster.control.local.cluster_directory import (
     STATE_NAME,
     ClusterDirectory,
     State,
-    unit_name,
 )
-from azimuth.cluster.control.local.cluster_directory import LaunchError as LaunchError
 from azimuth.cluster.control.local.ports import check_ports_free, once_released
 from azimuth.cluster.control.local.processes import (
     ProcessRef,
@@ -53,20 +48,23 @@ from azimuth.cluster.control.local.processes import (
     wait_gone,
     wait_held,
 )
-from azimuth.cluster.control.progress import Progress as Progress
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.control.local.stopped_settings import config_with, read_stored
+from azimuth.cluster.control.modules import configured_modules
+from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime import fork_server
 from azimuth.cluster.runtime.config import check_survives_a_zone
 from azimuth.cluster.runtime.delayed_start import describe_delay
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.security import iam_keys
+from azimuth.cluster.runtime.settings.schema import values_of
 from azimuth.cluster.runtime.system.directory import make_directories
 from azimuth.cluster.runtime.system.markers import MARKERS_NAME
 from azimuth.cluster.runtime.system.socket_directory import remove_socket_directories
-from azimuth.cluster.shard.modules import missing as missing_modules
-from azimuth.cluster.types import Az, NodeId, ShardId
+from azimuth.cluster.runtime.valkey.modules import versions_of
+from azimuth.cluster.shard.modules import Versions
+from azimuth.cluster.shard.settings import Values
+from azimuth.cluster.types import Az, NodeId
 
 ENDED_AT_ONCE = "ended at once"  # stands in for the start time of a process that exited immediately
 LAUNCHED = '{"event": "launched"'  # prefix of the first log line of each incarnation of a node
@@ -79,13 +77,6 @@ RELEASED_COMMANDS = {  # the command lines of version 0.1, whose nodes may still
 }
 TERM_TIMEOUT_S = 10.0
 SPAWN_BATCH_MAX = 100  # maximum of nodes started at once: each node's log takes a file descriptor
-ENGINE_DEATHS_MAX = 3  # this many consecutive crashes, half a second apart, are not transient
-SERVE_S = 60.0
-
-
-class ShardLost(LaunchError):
-    """An error raised when a shard has lost a majority or all of its disks. The shard's nodes keep running,
-    and wait for the operator."""
 
 
 class Launcher(ClusterDirectory):
@@ -107,59 +98,25 @@ class Launcher(ClusterDirectory):
         self.node_command = tuple(node_command)
         self._argv_of = argv_of
 
+    # -- settings and modules -------------------------------------------------------------------------------
+
+    def stored_settings(self) -> Values:
+        return values_of(self.config) if self.config.durability == "async" else read_stored(self)
+
+    def disabled_backups(self, settings: Values | None) -> list[str]:
+        snapshots = config_with(self.config, settings).snapshots
+        days = {"log archive": snapshots.archive_days, "daily snapshot": snapshots.retention_days}
+        return [backup for backup, kept_days in days.items() if not kept_days]
+
+    def installed_modules(self) -> Versions:
+        return versions_of(configured_modules(self))
+
     # -- processes -----------------------------------------------------------------------------------------
 
     def running(self) -> dict[NodeId, ProcessRef]:
         """Return the process of each node that is alive, including paused nodes."""
         reap_children()
         return {node: ref for node, ref in sorted(self.state().nodes.items()) if is_alive(ref)}
-
-    def supervised(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
-        """Return those of `nodes` (default all) that a supervisor such as systemd runs, on any machine.
-
-        `azimuth` commands must not start or stop these nodes. A node counts as supervised if the cluster's
-        files say so. It also counts if it answers requests although no `Launcher` started it.
-        """
-        running = self.running()
-        others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
-        recorded = {node for node in others if self.is_supervised(node)}
-        return sorted(recorded.union(self.answering_elsewhere(set(others) - recorded)))
-
-    def answering_elsewhere(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
-        """Return those of `nodes` (default all) that are running but were not started by a `Launcher`.
-
-        For example, systemd may have started them. They are detected by a status request.
-        """
-        running, ours = self.running(), self.topology.cluster_id
-        others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
-        if not others:
-            return []
-        with self.admin(allow_expired_certificate=True) as admin:
-            answers = admin.statuses(others)
-        answering = {node for node, it in answers.items() if (it.cluster_id, it.node) == (ours, node)}
-        if unmarked := {node for node in answering if not self.is_supervised(node)}:
-            # A killed command may have started one of them without recording it.
-            answering -= unmarked.intersection(node for node, _ in self._find_processes())
-        return sorted(answering)
-
-    def check_unsupervised(self, nodes: Iterable[NodeId] | None = None) -> None:
-        """Raise ConfigError if a supervisor runs one of `nodes` (default all)."""
-        self._refuse(self.supervised(nodes))
-
-    def startable(self) -> list[NodeId]:
-        """Return the nodes that the launcher may start, which are those that no supervisor such as systemd
-        runs. Raises ConfigError if there are none."""
-        ours = [node for node in self.node_ids() if not self.is_supervised(node)]
-        self._refuse([] if ours else self.node_ids())
-        return ours
-
-    def _refuse(self, supervised: Sequence[NodeId]) -> None:
-        if supervised:
-            first = self.node(supervised[0])
-            raise ConfigError(
-                f"a supervisor runs {', '.join(supervised)}: start and stop nodes there, for example with "
-                f"`systemctl start {unit_name(first.id)}` or `azimuth node run` on {first.host}"
-            )
 
     # -- starting ------------------------------------------------------------------------------------------
 
@@ -175,11 +132,7 @@ class Launcher(ClusterDirectory):
             check_survives_a_zone(self.config, self.config_path)
             state = self.state()
             self._adopt(state)
-            known = self.node_ids()  # one of `nodes` may have been replaced while we waited
-            missing = [
-                n for n in nodes if n in known and (n not in state.nodes or not is_alive(state.nodes[n]))
-            ]
-            self._refuse([node for node in missing if self.is_supervised(node)])
+            missing = self.nodes_to_start(nodes, [node for node, it in state.nodes.items() if is_alive(it)])
             once_released(lambda: self._check_ports(missing), on_progress)
             started: list[NodeId] = []
             try:
@@ -263,6 +216,9 @@ class Launcher(ClusterDirectory):
                 with suppress(LaunchError):  # the next command finds the process again
                     self._write_state(state)
 
+    def unrecorded_nodes(self) -> list[NodeId]:
+        return [node for node, _ in self._find_processes()]
+
     def _find_processes(self) -> Iterator[tuple[NodeId, ProcessRef]]:
         """Yield the processes that have the command line with which a `Launcher` starts a node."""
         wanted = {tuple(self._argv(node)): node for node in self.node_ids()}
@@ -280,91 +236,7 @@ class Launcher(ClusterDirectory):
             if node is not None and (ref := identify(process.pid)) is not None:
                 yield node, ref
 
-    # -- waiting -------------------------------------------------------------------------------------------
-
-    def wait_serving(
-        self,
-        nodes: Sequence[NodeId] | None = None,
-        timeout_s: float = SERVE_S,
-        on_progress: Progress | None = None,
-        *,
-        spare_the_rest: bool = False,
-    ) -> dict[NodeId, str]:
-        """Wait until `nodes` answer and every shard with a running majority has a serving primary.
-
-        `nodes` defaults to all nodes that no supervisor runs. Raises LaunchError if the timeout expires, one
-        of `nodes` exits, or a shard's engines keep crashing. The timeout restarts while engines load data.
-
-        With `spare_the_rest`, an exited node is not an error as long as every shard keeps a majority. Returns
-        a dict that maps each such node to its last line of output.
-        """
-        wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
-        waiter = Waiter(timeout_s * slowness())
-        lost_before: set[ShardId] = set()
-        with self.admin() as admin:
-            for _ in waiter.polls():
-                ended = self._ended(wanted)
-                electable = self.electable_shards()
-                if ended and not (spare_the_rest and len(electable) == len(self.topology.shards)):
-                    raise LaunchError(next(f"node {node} ended: {words}" for node, words in ended.items()))
-                answers = admin.statuses(self.node_ids())
-                silent = [node for node in wanted if node not in answers and node not in ended]
-                primaries = primaries_by_shard(answers.values())
-                waiting = [shard for shard in electable if shard not in primaries]
-                if not silent and not waiting:
-                    return ended
-                self._check_engines([answer for answer in answers.values() if answer.shard in waiting])
-                problems = [why_not_formed(self.topology.shard(shard), answers) for shard in waiting]
-                if losses := [
-                    problem.text for problem in problems if problem is not None and problem.is_loss
-                ]:
-                    raise ShardLost(losses[0])
-                extend_while_loading(waiter.deadline, (it for it in answers.values() if it.shard in waiting))
-                lost_now = set()
-                for spec in map(self.topology.shard, waiting):
-                    if lost := why_majority_lost(spec, answers):
-                        # The nodes answer at different moments, so one round of answers is no proof.
-                        if waiter.deadline.has_passed or spec.id in lost_before:
-                            raise ShardLost(lost.text)
-                        if has_log_entries(spec, answers):
-                            lost_now.add(spec.id)
-                lost_before = lost_now
-                if on_progress is not None:
-                    shards = len(self.topology.shards)
-                    answering = f"{len(wanted) - len(silent) - len(ended)} of {len(wanted)} nodes answer"
-                    on_progress(f"{answering}, {shards - len(waiting)} of {shards} shards serve")
-        missing = [f"node {node}" for node in silent] or [f"a primary of shard {shard}" for shard in waiting]
-        causes = dict.fromkeys(filter(None, map(self.why_start_is_delayed, silent)))
-        members = [node.id for shard in waiting for node in self.topology.shard(shard).nodes]
-        seen = "; ".join(causes) if silent else describe_states(members, answers)
-        raise LaunchError(waiter.timeout_message(", ".join(missing), seen))
-
-    def electable_shards(self, answering: Iterable[NodeId] = ()) -> list[ShardId]:
-        """Return the shards in which a majority of voters is running and not paused. Nodes in `answering`
-        count as running, even if a supervisor started them."""
-        up = (set(self.running()) - self.paused()).union(answering)
-        shards = self.topology.shards
-        voters = {shard.id: [node.id for node in shard.nodes if not node.joining] for shard in shards}
-        return sorted(
-            shard for shard, ids in voters.items() if 2 * sum(node in up for node in ids) > len(ids)
-        )
-
-    def _ended(self, nodes: Sequence[NodeId]) -> dict[NodeId, str]:
-        """Return the last output line of each of `nodes` that is not running."""
-        running = self.running()
-        return {node: self.last_words(node) for node in nodes if node not in running}
-
-    def _check_engines(self, answers: Sequence[NodeStatus]) -> None:
-        able = {it.shard for it in answers if not missing_modules(it.needed_modules, it.installed_modules)}
-        for answer in sorted(answers, key=lambda answer: answer.node):
-            members = {node.id for node in self.topology.shard(answer.shard).nodes}
-            if answer.shard not in able and members <= {it.node for it in answers} and answer.engine_trouble:
-                raise LaunchError(f"the engine of node {answer.node} {answer.engine_trouble}")
-            if answer.engine_deaths >= ENGINE_DEATHS_MAX:
-                deaths, problem = answer.engine_deaths, answer.engine_trouble
-                raise LaunchError(
-                    f"the engine of node {answer.node} died {deaths} times at its start: {problem}"
-                )
+    # -- logs -----------------------------------------------------------------------------------------------
 
     def last_words(self, node: NodeId) -> str:
         """Return the last line that an exited node logged, preferring human-readable text to JSON."""
@@ -484,7 +356,7 @@ class Launcher(ClusterDirectory):
                 (self.directory / name).unlink(missing_ok=True)
             delete_keys(self.directory, config)  # last, because commands need them while cluster.toml exists
             (self.directory / LOCK_NAME).unlink(missing_ok=True)
-            self._config = None
+            self.reload()
             try:
                 self.directory.rmdir()
             except OSError:
@@ -507,6 +379,10 @@ class Launcher(ClusterDirectory):
             self._write_state(state)
             self.apply_isolation()  # even without a change: an earlier attempt may have missed some nodes
             return changes
+
+    def restore_isolation(self) -> None:
+        if self.state().isolated:
+            self.apply_isolation()
 
     def apply_isolation(self, timeout_s: float = 5.0) -> None:
         """Make all running nodes enforce the network partition that `azimuth az isolate` has configured.

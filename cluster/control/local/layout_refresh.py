@@ -6,20 +6,20 @@
 3. A node refuses requests that are meant for another node or cluster (admin_client.py).
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from shlex import quote
-from typing import Final
 
+from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.layout import LayoutReplies, current_key_provider, current_topology
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.unfinished import ROTATION
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.operations.topology_refresh import refresh_topology, using_real_topology
+from azimuth.cluster.operations.unfinished import ROTATION
+from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, is_command, provider_of
 from azimuth.cluster.runtime.security.tls import caller
-
-_COPY_AGAIN: Final = "copy cluster.toml from a running node's host, and run `azimuth node sync`"
 
 
 @contextmanager
@@ -37,47 +37,12 @@ def using_real_cluster(
         yield
         return
 
-    def refuse_or_warn(problem: str) -> None:
-        if not is_read_only:
-            raise ConfigError(problem)
-        warn(problem)
-
-    # An interrupted command resumes from what it has written to cluster.toml.
-    begun = launcher.state().begun
-    unfinished = {shard for words in begun if words.startswith(command) for shard in begun[words]}
-    with launcher.admin(allow_expired_certificate=True) as admin:
-        replies = _request_layouts(launcher, admin)
-        topology = current_topology(admin, launcher.topology, unfinished, replies)
-        # A removed shard whose files are still here has an unfinished removal too.
-        here = {node.shard for node in launcher.topology.nodes if launcher.node_directory(node.id).is_dir()}
-        if command.startswith("shard") and (removed := here - {shard.id for shard in topology.shards}):
-            topology = current_topology(admin, launcher.topology, unfinished | removed, replies)
-    # A directory with the nodes' data needs no answer: its cluster may just be stopped.
-    is_unverified = not replies and not (launcher.directory / "nodes").is_dir()
-    for node in topology.nodes:
-        other = admin.foreign_replies.get(f"{node.host}:{node.peer_port}")
-        if other is not None and (is_unverified or not other.node):  # before 0.7.0, nodes refuse no request
-            refuse_or_warn(
-                f"{other.node or 'a node'} of cluster {other.cluster_id} has the address that "
-                f"{launcher.config_path} gives to {node.id} of cluster {topology.cluster_id}: {_COPY_AGAIN}"
-            )
-            break
-    if topology != launcher.topology and command != "node sync":
-        warn(
-            f"{launcher.config_path} is older than the cluster, so the nodes' list of shards and members is "
-            "used; `azimuth node sync` updates the file"
-        )
-    with launcher.using_topology(topology):
+    with using_real_topology(launcher, command, warn, is_read_only=is_read_only):
         if uses_master_key and (problem := _describe_other_key(launcher)):
-            refuse_or_warn(problem)
-        try:
-            yield
-        except AzimuthError as error:
-            if is_unverified and "answer" in str(error):
-                error.add_note(f"If the nodes run at other addresses, {_COPY_AGAIN}")
-            raise
-        if not replies and command != "status":  # `status` reports unknown shards in its verdict
-            _check_no_node_was_missed(directory)
+            if not is_read_only:
+                raise ConfigError(problem)
+            warn(problem)
+        yield
         if uses_master_key and not is_read_only and (problem := _describe_other_key(Launcher(directory))):
             raise AzimuthError(
                 f"the master key changed while the command ran, so check its result or repeat it: {problem}"
@@ -85,23 +50,10 @@ def using_real_cluster(
 
 
 def refresh_layout(directory: Path) -> Launcher:
-    """Return a new `Launcher` for `directory` with the cluster's current shards and members.
-
-    It reloads cluster.toml. Inside `ClusterDirectory.using_topology`, where that file may be outdated, it
-    also asks the nodes. The last known layout stays in use if no node answers or their replies are
-    inconsistent.
-    """
+    """Return a new `Launcher` for `directory` with the cluster's current shards and members."""
     launcher = Launcher(directory)
-    if launcher.uses_reported_topology:
-        with suppress(ConfigError), launcher.admin(allow_expired_certificate=True) as admin:
-            replies = _request_layouts(launcher, admin)
-            launcher.update_topology(current_topology(admin, launcher.topology, replies=replies))
+    refresh_topology(launcher)
     return launcher
-
-
-def _request_layouts(launcher: Launcher, admin: AdminClient) -> LayoutReplies:
-    """Request the layout from all nodes but the paused ones, which would only delay the command."""
-    return admin.layouts(sorted({*launcher.node_ids()} - launcher.paused()))
 
 
 def read_key_provider(launcher: Launcher) -> str:
@@ -125,17 +77,6 @@ def _describe_other_key(launcher: Launcher) -> str:
     )
 
 
-def _check_no_node_was_missed(directory: Path) -> None:
-    """Raise AzimuthError if the cluster now reports nodes that the finished command did not know."""
-    known = Launcher(directory).node_ids()
-    if missed := sorted({*refresh_layout(directory).node_ids()} - {*known}):
-        raise AzimuthError(
-            f"the result is incomplete: it leaves out {', '.join(missed)}, because cluster.toml is "
-            "outdated and no node answered at first. Run `azimuth node sync`, then check the result or "
-            "repeat the command"
-        )
-
-
 def _has_certificate(launcher: Launcher) -> bool:
     """Return whether a command could identify itself to the nodes. `azimuth certs` runs before it can."""
     identity = caller(launcher.config, launcher.directory)
@@ -145,3 +86,21 @@ def _has_certificate(launcher: Launcher) -> bool:
     except ConfigError:
         return False
     return True
+
+
+def current_key_provider(admin: AdminClient, topology: Topology, configured: str) -> str:
+    """Return the key provider of most encrypted nodes; the others were down during a rotation.
+
+    Returns `configured` if that is only another name for their master key, or if no encrypted node answers.
+    """
+    running = sorted(admin.statuses([node.id for node in topology.nodes]))  # `keys` has a long timeout
+    replies = [reply for reply in admin.keys(running).values() if reply.provider]
+    # A node uses another key command than the stored one only if the stored one fails.
+    counts = Counter(it.opened_by if is_command(it.opened_by) else it.provider for it in replies)
+    used = max(counts, key=lambda provider: (counts[provider], provider == configured), default=configured)
+    if configured not in ("", used):
+        with suppress(KeyUnavailable):
+            master_keys = {it.master_key for it in replies if it.provider == used and it.master_key}
+            if provider_of(configured).current_master_key() in master_keys:
+                return configured
+    return used

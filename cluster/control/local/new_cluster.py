@@ -11,7 +11,7 @@ from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.system.markers import FORMED, is_marked
 from azimuth.cluster.types import NodeId
 

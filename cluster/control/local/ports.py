@@ -5,14 +5,15 @@ if the kernel had assigned the port to another process's outgoing connection, it
 """
 
 import socket
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import psutil
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.types import NodeId
 
@@ -34,7 +35,7 @@ def once_released(action: Callable[[], _T], on_progress: Callable[[str], None] |
     `action` must raise PortsLinger for such a port. The error is re-raised after RELEASED_WITHIN_S seconds,
     or at once if there is no `on_progress` callback to report the wait to.
     """
-    for _ in Waiter(RELEASED_WITHIN_S, poll_s=POLL_S).polls():
+    for _ in Waiter(RELEASED_WITHIN_S, poll_s=POLL_S, clock=time).polls():
         try:
             return action()
         except PortsLinger as error:

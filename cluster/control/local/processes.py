@@ -18,6 +18,7 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -26,7 +27,7 @@ from typing import Any
 
 import psutil
 
-from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.operations.waiting import Waiter
 
 POLL_S = 0.01
 
@@ -143,7 +144,7 @@ def signal_all(refs: Iterable[ProcessRef], number: signal.Signals) -> int:
 
 def wait_gone(refs: Sequence[ProcessRef], timeout_s: float) -> list[ProcessRef]:
     """Wait up to `timeout_s` for the processes to exit, and return those that are still alive."""
-    for _ in Waiter(timeout_s, poll_s=POLL_S).polls():
+    for _ in Waiter(timeout_s, poll_s=POLL_S, clock=time).polls():
         reap_children()
         if not (alive := [ref for ref in refs if is_alive(ref)]):
             break
@@ -153,7 +154,7 @@ def wait_gone(refs: Sequence[ProcessRef], timeout_s: float) -> list[ProcessRef]:
 def wait_held(refs: Sequence[ProcessRef], held: bool, timeout_s: float = 5.0) -> None:
     """Wait up to `timeout_s` until every live process in `refs` is suspended (if `held` is True) or running
     (if False). SIGSTOP and SIGCONT can take a while on a busy machine."""
-    for _ in Waiter(timeout_s, poll_s=POLL_S / 10).polls():
+    for _ in Waiter(timeout_s, poll_s=POLL_S / 10, clock=time).polls():
         if not any(is_alive(ref) and is_stopped(ref) != held for ref in refs):
             return
 

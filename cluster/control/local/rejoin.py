@@ -5,21 +5,10 @@ A new process does not know which links are cut, and a paused one has missed cha
 
 from collections.abc import Sequence
 
-from azimuth.cluster.control.local.launcher import Launcher, Progress
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.operations.platform import await_serving
+from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.types import NodeId
-
-
-def await_serving(
-    launcher: Launcher, nodes: Sequence[NodeId] | None = None, on_progress: Progress | None = None
-) -> None:
-    """Wait until the newly started `nodes` (default all) serve.
-
-    Also reapplies any partition set up by `azimuth az isolate`, because a new process does not know about it.
-    Raises LaunchError if a node exits, engines crash repeatedly, or the wait times out.
-    """
-    launcher.wait_serving(nodes, on_progress=on_progress)
-    if launcher.state().isolated:
-        launcher.apply_isolation()
 
 
 def start(launcher: Launcher, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:

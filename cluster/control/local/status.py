@@ -45,24 +45,26 @@ from typing import Any
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, SlotRange, Topology, placement_risk
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import primary_of
-from azimuth.cluster.control.local.bootstrap import formation_problem, why_majority_lost
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import ProcessRef, is_stopped
 from azimuth.cluster.control.local.region_status import with_regions
-from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.migration.report import migration_for_status
 from azimuth.cluster.control.modules import add_module_status
-from azimuth.cluster.control.regions import effective_topology
-from azimuth.cluster.control.shard_members import ShardMembers, reported_members, unfinished_member_changes
-from azimuth.cluster.control.shard_steps import unfinished_shard_changes
-from azimuth.cluster.control.unfinished import Unfinished, unfinished_cluster_changes, unfinished_in_settings
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, counted
 from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.bootstrap import why_majority_lost
+from azimuth.cluster.operations.cluster_status import primary_of
+from azimuth.cluster.operations.find_unfinished import unfinished_operations
+from azimuth.cluster.operations.founders import formation_problem
+from azimuth.cluster.operations.node_status import SERVING_ROLES, NodeStatus, ServingState
+from azimuth.cluster.operations.settings import effective_topology
+from azimuth.cluster.operations.shard_members import ShardMembers, reported_members
+from azimuth.cluster.operations.slot_ranges import complement_ranges
 from azimuth.cluster.runtime.config import check_exposure, check_survives_a_zone
 from azimuth.cluster.runtime.delayed_start import describe_delay
-from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus, ServingState
-from azimuth.cluster.types import SLOT_COUNT, NodeId, Slot
+from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.types import NodeId
 
 OFFSET_ANSWER_S = 0.02
 STOPPED = "the cluster is stopped, and `azimuth up` starts it"
@@ -148,7 +150,7 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         "isolated": isolated,
         "half_restored": bool(launcher.half_restored),
         "plain": launcher.config.plain,
-        "unfinished": [asdict(operation) for operation in unfinished_operations(launcher, seen)],
+        "unfinished": [asdict(operation) for operation in unfinished_operations(launcher, seen.answers)],
         "shards": shards,
     }
     if migration:
@@ -184,17 +186,6 @@ def survival_risks(launcher: Launcher, shards: Sequence[ShardMembers]) -> list[s
     return risks
 
 
-def unfinished_operations(launcher: Launcher, seen: PolledStatus) -> list[Unfinished]:
-    """Return the operations that have begun and not ended, ordered by shard."""
-    begun, versions = launcher.state().begun, {it.version for it in seen.answers.values()}
-    found = unfinished_cluster_changes(begun, versions, launcher.config.encryption)
-    if answer := min(seen.answers.values(), key=lambda it: (not it.confirmed, it.node), default=None):
-        found += unfinished_in_settings(answer.unfinished, [shard.id for shard in seen.topology.shards])
-    found += unfinished_member_changes(seen.members, launcher.saved_config.topology, begun)
-    found += unfinished_shard_changes(seen.topology, seen.answers.values())
-    return sorted(found, key=lambda operation: operation.shard or "")
-
-
 def _was_stopped(launcher: Launcher, shards: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether no node runs because a command has stopped them all. A supervisor's nodes may have
     stopped for any reason."""
@@ -215,14 +206,7 @@ def with_incomplete_data(verdict: str, reason: str, incomplete: str | None) -> t
 
 def unowned_slots(shards: Sequence[Mapping[str, Any]]) -> list[SlotRange]:
     """Return the slot ranges that none of `shards` owns. Each shard is as in `azimuth status --json`."""
-    bounds = [text.split("-") for shard in shards for text in shard["slots"]]
-    owned = sorted((int(each[0]), int(each[-1])) for each in bounds)
-    missing, following = [], 0
-    for first, last in [*owned, (SLOT_COUNT, SLOT_COUNT)]:
-        if first > following:
-            missing.append(SlotRange(Slot(following), Slot(first - 1)))
-        following = max(following, last + 1)
-    return missing
+    return complement_ranges(parse_slot_range(text) for shard in shards for text in shard["slots"])
 
 
 def shared_host_warnings(topology: Topology) -> list[str]:
@@ -311,14 +295,6 @@ def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) 
         for shard in shards
         for node in shard["nodes"]
     )
-
-
-def ask(topology: Topology, admin: AdminClient, nodes: Sequence[NodeId]) -> dict[NodeId, NodeStatus]:
-    """Return the status of each of `nodes` that answers with the right cluster id and node id. The ids are
-    checked because another cluster may be using the ports of a dead node."""
-    found = admin.statuses(nodes)
-    ours = topology.cluster_id
-    return {node: it for node, it in found.items() if it.cluster_id == ours and it.node == node}
 
 
 def describe_shard(

@@ -6,34 +6,35 @@ before its first start, and for nodes of release 0.2.0.
 
 import os
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.cluster_directory import ClusterDirectory
+from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
+from azimuth.cluster.node.setting_names import AUTO
+from azimuth.cluster.operations.settings import Edit
+from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.security.node_keys import open_keys, read_wrapped
 from azimuth.cluster.runtime.settings import schema
+from azimuth.cluster.runtime.settings.schema import with_values
 from azimuth.cluster.runtime.storage.data_directory import has_log
 from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
-from azimuth.cluster.runtime.valkey.parameters import AUTO
 from azimuth.cluster.shard.settings import Changes, LocalSettings, SettingsRecord, Values, decode_local
 from azimuth.cluster.shard.snapshot.store import SETTINGS_NAME, save_settings
 from azimuth.cluster.wal.encrypted_files import MARK, EncryptedDirectory, EncryptedFile
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import File
 
-Edit = Callable[[Values], Changes]
 
-
-def read_stored(launcher: Launcher) -> Values:
+def read_stored(launcher: ClusterDirectory) -> Values:
     """Return the settings with which the cluster's nodes on this machine would start now."""
     copies = [_read_copy(launcher, data, _file_keys(launcher, data)) for data in _data_directories(launcher)]
     return _merged(copies or [_after_startup(launcher, LocalSettings())]).values
 
 
-def change_stored(launcher: Launcher, edit: Edit) -> Values:
+def change_stored(launcher: ClusterDirectory, edit: Edit) -> Values:
     """Change the settings of a stopped cluster, and return all settings. The caller must hold the lock.
 
     `edit(values)` returns the changes. The nodes append them to their logs at the next start.
@@ -59,7 +60,7 @@ def change_stored(launcher: Launcher, edit: Edit) -> Values:
         return record.values
 
 
-def write_files(launcher: Launcher, changes: Changes) -> None:
+def write_files(launcher: ClusterDirectory, changes: Changes) -> None:
     """Write `changes` to cluster.toml and iam-keys.json. The caller must hold the lock."""
     # "auto" is the default, and nodes of release 0.2.0 would refuse a file that has it.
     automatic = (schema.PARAMETER + "maxmemory", AUTO)
@@ -72,17 +73,17 @@ def write_files(launcher: Launcher, changes: Changes) -> None:
         keys.update(schema.keys_in({name: value for name, value in values.items() if value is not None}))
 
 
-def _data_directories(launcher: Launcher) -> list[Path]:
+def _data_directories(launcher: ClusterDirectory) -> list[Path]:
     return [data for data in map(launcher.node_directory, launcher.node_ids()) if has_log(data)]
 
 
-def _file_keys(launcher: Launcher, data: Path) -> FileKeys | None:
+def _file_keys(launcher: ClusterDirectory, data: Path) -> FileKeys | None:
     """Return the keys of a node's files, or None if the node has not encrypted them."""
     keys = None if read_wrapped(data) is None else open_keys(data, launcher.config.encryption, needed=True)
     return None if keys is None else keys.files
 
 
-def _read_copy(launcher: Launcher, data: Path, keys: FileKeys | None) -> LocalSettings:
+def _read_copy(launcher: ClusterDirectory, data: Path, keys: FileKeys | None) -> LocalSettings:
     """Return the settings with which the node in `data` would start. Takes no lock, so that a starting node
     is not disturbed."""
     try:
@@ -96,7 +97,7 @@ def _read_copy(launcher: Launcher, data: Path, keys: FileKeys | None) -> LocalSe
     return _after_startup(launcher, copy)
 
 
-def _after_startup(launcher: Launcher, copy: LocalSettings) -> LocalSettings:
+def _after_startup(launcher: ClusterDirectory, copy: LocalSettings) -> LocalSettings:
     """Return `copy` with the edits that a starting node would find in cluster.toml and iam-keys.json."""
     now_ms = time.time_ns() // 1_000_000
     copy = copy.after_reading(schema.values_of(launcher.config), schema.is_in_config, now_ms, at_startup=True)
@@ -111,3 +112,11 @@ def _merged(copies: list[LocalSettings]) -> SettingsRecord:
     for copy in copies:
         record = record.merged(copy.record)
     return record
+
+
+def config_with(config: ClusterConfig, settings: Values | None) -> ClusterConfig:
+    """Return `config` with the cluster-wide `settings`, or unchanged if they are unknown or invalid."""
+    with suppress(AzimuthError, OSError):
+        if settings is not None:
+            return with_values(config, settings)
+    return config

@@ -15,15 +15,17 @@ from typing import Any
 from azimuth.cluster.az.regions import Region, Regions, default_replicas
 from azimuth.cluster.az.topology import Topology, plan_topology
 from azimuth.cluster.control.key_uses import record_cluster
-from azimuth.cluster.control.local.launcher import SERVE_S, Launcher, LaunchError, Progress, ShardLost
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.new_cluster import removed_on_error
 from azimuth.cluster.control.local.port_range import EPHEMERAL_PORT_LEAST, client_port_range
 from azimuth.cluster.control.local.ports import check_ports_free, once_released, port_is_free
 from azimuth.cluster.control.local.processes import uninterrupted
-from azimuth.cluster.control.modules import await_modules, lacking_modules
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.slowness import given, with_scaled_timeouts
-from azimuth.cluster.errors import ConfigError, EngineError
+from azimuth.cluster.errors import ConfigError, EngineError, LaunchError, counted
+from azimuth.cluster.operations.modules import await_modules, lacking_modules
+from azimuth.cluster.operations.platform import SERVE_S, ShardLost
+from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import (
     KEYS,
@@ -230,10 +232,6 @@ def _start_all(
     if spare_the_rest:
         failed |= lacking_modules(launcher, started)
     return [node for node in started if node not in failed], failed
-
-
-def counted(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def plan(options: UpOptions) -> ClusterConfig:

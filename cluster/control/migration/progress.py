@@ -1,5 +1,6 @@
 """Reads the progress of a migration from the nodes, and waits until it has caught up."""
 
+import time
 from typing import Final
 
 from azimuth.cluster.control.migration.report import (
@@ -14,10 +15,10 @@ from azimuth.cluster.control.migration.report import (
     total,
 )
 from azimuth.cluster.control.migration.target import POLL_S, Target
-from azimuth.cluster.control.progress import Part, Progress
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.progress import Part, Progress
+from azimuth.cluster.operations.waiting import Waiter
 
 COPY_POLL_S: Final = 0.5  # a copy takes long, and each poll costs the busy primaries time
 COPIES_MAX: Final = 5  # of one source shard, while one command waits
@@ -38,7 +39,7 @@ class CatchUpWaiter:
     """A waiter whose timeout restarts whenever the migration gets closer to its source than it has been."""
 
     def __init__(self, timeout_s: float, on_progress: Progress) -> None:
-        self._waiter = Waiter(timeout_s * slowness())
+        self._waiter = Waiter(timeout_s * slowness(), clock=time)
         self._on_progress = on_progress
         self._least_lag: int | None = None
         self._copied_bytes = 0

@@ -16,7 +16,6 @@ from typing import Final
 
 from azimuth.cluster.control.migration.progress import CatchUpWaiter, wait_until_caught_up
 from azimuth.cluster.control.migration.report import (
-    ACTIVE,
     Goals,
     Primaries,
     Report,
@@ -31,10 +30,10 @@ from azimuth.cluster.control.migration.report import (
     summary,
 )
 from azimuth.cluster.control.migration.target import POLL_S, Target
-from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.operations.node_status import ACTIVE, NodeStatus
+from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.migration.server_info import ServerInfo
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import ShardId
 

@@ -24,15 +24,14 @@ from statistics import fmean
 from typing import Any, Final
 
 from azimuth.cluster.node.migration.completeness import why_ended_incomplete, why_incomplete
+from azimuth.cluster.operations.node_status import ACTIVE, NodeStatus
 from azimuth.cluster.runtime.migration.config import parse_address
 from azimuth.cluster.runtime.migration.server_info import ServerInfo
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import ShardId
 
 Report = dict[str, Any]
 Primaries = Mapping[ShardId, NodeStatus | None]  # None: the shard has no primary
-ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses writes
 ENDED: Final = ("promoted", "cancelled")
 Goals = Mapping[str, ServerInfo]  # the state of each source shard's primary, by its slots
 ESTIMATE_FROM: Final = 0.01  # the copied fraction from which the rest is estimated

@@ -8,15 +8,15 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from azimuth.cluster.control.migration import preflight
-from azimuth.cluster.control.migration.report import ACTIVE, Report, describe, incomplete_reason, summary
+from azimuth.cluster.control.migration.report import Report, describe, incomplete_reason, summary
 from azimuth.cluster.control.migration.target import POLL_S, Target
-from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.operations.node_status import ACTIVE, NodeStatus
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.migration.config import SourceConfig, parse_address
 from azimuth.cluster.runtime.migration.server_info import ServerInfo
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -158,7 +158,7 @@ def start(target: Target, plan: Plan, on_progress: Progress) -> Report:
 def _wait_for_links(target: Target, on_progress: Progress) -> Report:
     """Wait until no link is still connecting. Raises ConfigError if the source refuses one."""
     advice = "the migration has started and the nodes keep trying; `azimuth replication cancel` gives up"
-    waiter = Waiter(LINK_S * slowness(), poll_s=POLL_S, advice=advice, on_progress=on_progress)
+    waiter = Waiter(LINK_S * slowness(), poll_s=POLL_S, advice=advice, on_progress=on_progress, clock=time)
     while True:
         primaries = target.primaries()
         report = describe(primaries)

@@ -1,18 +1,19 @@
 """The cluster that follows the source, as the commands see it: its primaries, and the requests to them."""
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.cluster_status import primaries_by_shard
+from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.status import ask
-from azimuth.cluster.control.migration.report import ACTIVE, Primaries
+from azimuth.cluster.control.migration.report import Primaries
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.admin import Unreachable, ask
+from azimuth.cluster.operations.cluster_status import primaries_by_shard
+from azimuth.cluster.operations.node_status import ACTIVE, NodeStatus
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -41,7 +42,9 @@ class Target:
     def wait_for_primaries(self) -> dict[ShardId, NodeStatus]:
         """Return the status of each shard's primary, after an election if necessary. Raises AzimuthError if
         a shard stays without one."""
-        waiter = Waiter(ELECTION_S * slowness(), poll_s=POLL_S, advice="`azimuth status` says why")
+        waiter = Waiter(
+            ELECTION_S * slowness(), poll_s=POLL_S, advice="`azimuth status` says why", clock=time
+        )
         while True:
             primaries = self.primaries()
             missing = [shard for shard, status in primaries.items() if status is None]
@@ -54,7 +57,7 @@ class Target:
 
         Raises ConfigError if the shard refuses, and AzimuthError if the outcome is unknown.
         """
-        waiter = Waiter(ELECTION_S * slowness(), poll_s=POLL_S, advice="run the command again")
+        waiter = Waiter(ELECTION_S * slowness(), poll_s=POLL_S, advice="run the command again", clock=time)
         failure = "it has no primary"
         while True:
             if (primary := self.primaries()[shard]) is not None:

@@ -23,13 +23,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import primaries_by_shard
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.engine.info import parse_info
+from azimuth.cluster.errors import AzimuthError, LaunchError
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.cluster_status import primaries_by_shard
+from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.system.text_files import read_text
-from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.strict_toml import Table, read_toml
 
 PRICES: Final = Path(__file__).with_name("prices.toml")

@@ -15,13 +15,13 @@ Rules for the whole cluster:
 commit.
 """
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal, NamedTuple
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
-from azimuth.cluster.runtime.node_status import ServingState
+from azimuth.cluster.engine.info import fields_of, in_databases
+from azimuth.cluster.operations.node_status import ServingState
 from azimuth.cluster.runtime.valkey.parameters import PARAMETERS
 from azimuth.cluster.types import NodeId
 
@@ -234,17 +234,6 @@ class _Part(NamedTuple):
             return self.value
         factor = 100 if metric.unit == "Percent" else 1
         return self.value / self.per * factor if self.per else None
-
-
-def fields_of(text: str) -> dict[str, str]:
-    """Parse an INFO value such as `calls=1,usec=2` into a dict."""
-    return dict(pair.split("=", 1) for pair in text.split(",") if "=" in pair)
-
-
-def in_databases(info: Mapping[str, str], name: str) -> float:
-    """Return the sum of the field `name` (`keys` or `expires`) over all databases in `info`."""
-    found = (fields_of(text) for field, text in info.items() if re.fullmatch(r"db\d+", field))
-    return sum(float(each[name]) for each in found)
 
 
 def calls_in(info: Mapping[str, str], categories: Mapping[str, str]) -> tuple[Calls, ...]:

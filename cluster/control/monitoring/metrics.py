@@ -17,11 +17,11 @@ from prometheus_client.registry import Collector
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.monitoring.counters import Counters
-from azimuth.cluster.control.monitoring.memorydb_metrics import fields_of, in_databases, measure
+from azimuth.cluster.control.monitoring.memorydb_metrics import measure
 from azimuth.cluster.control.monitoring.poller import Answers, ClusterPoller, ClusterSample, committed_in
+from azimuth.cluster.engine.info import fields_of, in_databases, parse_info
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.node_status import NodeStatus
-from azimuth.cluster.runtime.valkey.binary import parse_info
+from azimuth.cluster.operations.node_status import NodeStatus
 
 LABELS = ("node", "shard", "az")
 DAY_S = 86_400

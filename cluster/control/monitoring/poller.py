@@ -15,13 +15,14 @@ from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import primary_of
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
-from azimuth.cluster.control.local.status import OFFSET_ANSWER_S, ask
+from azimuth.cluster.control.local.status import OFFSET_ANSWER_S
 from azimuth.cluster.control.monitoring.memorydb_metrics import NodeSample, baselines, calls_in
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.engine.info import parse_info
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.cluster_status import primary_of
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.types import NodeId, ShardId
 
 MARKS_KEPT: Final = 500

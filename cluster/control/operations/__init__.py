@@ -1,1 +1,4 @@
-"""Changes to a running cluster: failover, members, shards, slots, upgrades, users and keys."""
+"""Operations that need real machines: keys, hosts, binaries and the consistency check.
+
+The others are in cluster/operations/.
+"""

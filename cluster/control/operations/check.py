@@ -6,18 +6,18 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.cluster_status import primary_of
+from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
-from azimuth.cluster.control.local.status import ask
-from azimuth.cluster.control.progress import Part, Progress, within
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError, shown
+from azimuth.cluster.operations.admin import Unreachable, ask
+from azimuth.cluster.operations.cluster_status import primary_of
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.progress import Part, Progress, within
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.consistency.checker import from_message
 from azimuth.cluster.runtime.consistency.compare import Mismatch
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -110,7 +110,7 @@ def _check_shard(
 
 def _wait_for_primary(launcher: Launcher, admin: AdminClient, shard: ShardSpec) -> NodeStatus | None:
     """Return the status of the shard's primary. Return None if none appears within a few seconds."""
-    for _ in Waiter(PRIMARY_WAIT_S * slowness(), poll_s=POLL_S).polls():
+    for _ in Waiter(PRIMARY_WAIT_S * slowness(), poll_s=POLL_S, clock=time).polls():
         answers = ask(launcher.topology, admin, [node.id for node in shard.nodes])
         primary = primary_of(answers.values(), confirmed=True)
         if primary is not None or not answers:

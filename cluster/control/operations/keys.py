@@ -15,11 +15,9 @@ from azimuth import __version__
 from azimuth.cluster.control.archive.keys import check_needs_no_key, read_key, rewrap_key, unwrap_archive_key
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.key_uses import record_cluster
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
 from azimuth.cluster.control.operations.plan_hosts import pack_all
-from azimuth.cluster.control.operations.upgrade import Upgraded, restart_each
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, list_sets, load_set
 from azimuth.cluster.control.snapshots.data_files import WrappedKey
@@ -33,8 +31,11 @@ from azimuth.cluster.control.snapshots.rewrap import (
     unwrap_set_key,
 )
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
-from azimuth.cluster.control.unfinished import ROTATION
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.unfinished import ROTATION
+from azimuth.cluster.operations.upgrade import Upgraded, restart_each
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provider_of, why_outdated

@@ -25,6 +25,7 @@ import hashlib
 import os
 import shutil
 import tempfile
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -33,9 +34,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from azimuth.cluster.az.topology import ShardSpec
-from azimuth.cluster.control.admin_client import Unreachable
-from azimuth.cluster.control.cluster_status import describe_states, primary_of
-from azimuth.cluster.control.migration.report import ACTIVE, incomplete_reason
+from azimuth.cluster.control.migration.report import incomplete_reason
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import (
     Listing,
@@ -57,11 +56,13 @@ from azimuth.cluster.control.snapshots.data_files import DataFile, make_key, wri
 from azimuth.cluster.control.snapshots.rewrap import check_key, rewrap_set
 from azimuth.cluster.control.snapshots.store import SnapshotRepository, open_new
 from azimuth.cluster.control.snapshots.without_proof_keys import without_proof_keys
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
+from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.cluster_status import describe_states, primary_of
+from azimuth.cluster.operations.node_status import ACTIVE, NodeStatus
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, load
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
@@ -236,7 +237,7 @@ def _ask_primary(shard: ShardSpec, admin: AsksNodes) -> tuple[dict[NodeId, NodeS
     """Return the statuses of the shard's nodes and that of its primary, waiting for an election if
     necessary. Raises Unreachable if there is no confirmed primary."""
     members, advice = [node.id for node in shard.nodes], "what is committed is not known"
-    waiter = Waiter(ELECTED_S * slowness(), poll_s=0.2, error=Unreachable, advice=advice)
+    waiter = Waiter(ELECTED_S * slowness(), poll_s=0.2, error=Unreachable, advice=advice, clock=time)
     while True:
         answers = admin.statuses(members, STATUS_TIMEOUT_S)
         if (primary := primary_of(answers.values(), confirmed=True)) is not None:

@@ -10,8 +10,9 @@ from typing import Final
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions
-from azimuth.cluster.control.modules import check_has_modules, configured_modules, reported_requirements
+from azimuth.cluster.control.modules import configured_modules
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.modules import check_has_modules, reported_requirements
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.modules import InstalledModule, find_modules, locate_modules, versions_of
 from azimuth.cluster.runtime.valkey.trial import identify_modules

@@ -9,6 +9,7 @@ import re
 import subprocess
 import tempfile
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -25,11 +26,11 @@ from azimuth.cluster.control.snapshots.catalog import Report, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.restore.shard_link import ask_raw, for_each, has_errors
 from azimuth.cluster.control.snapshots.store import write_all
-from azimuth.cluster.control.waiting import NO_TIMEOUT, Waiter
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.lua_files import load_lua
+from azimuth.cluster.operations.waiting import NO_TIMEOUT, Waiter
 from azimuth.cluster.runtime.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.modules import ModuleFile, module_options
@@ -304,7 +305,7 @@ def loaded(
 def _stream_to_engine(rdb: DataFile, pipe: Path, process: "subprocess.Popen[bytes]") -> None:
     """Decrypt `rdb` and stream it to a starting engine through a named pipe. This avoids writing an
     unencrypted copy to disk. If the stream ends early, the engine reports the error."""
-    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S)
+    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S, clock=time)
     while process.poll() is None:
         try:
             descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -322,7 +323,7 @@ def _stream_to_engine(rdb: DataFile, pipe: Path, process: "subprocess.Popen[byte
 def _wait_loaded(
     process: "subprocess.Popen[bytes]", scratch: Scratch, log: Path, label: str, report: Report
 ) -> None:
-    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S)
+    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S, clock=time)
     while True:
         try:
             scratch.client.ping()

@@ -7,6 +7,7 @@ the only proxy, and it leads to the router. The proxies also drop the bytes of a
 """
 
 import ssl
+import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -17,11 +18,8 @@ from typing import Any, Final
 import redis
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.control.local.launcher import LaunchError, Progress
-from azimuth.cluster.control.operations.failover import fail_over
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.errors import AzimuthError, LaunchError
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.live.app.commands import CommandKind, classify
 from azimuth.cluster.live.app.program import APP_DIRECTORY, MARKER, Program, ProgramExit
@@ -39,6 +37,9 @@ from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.live.harness.result import STEP_MS, Record
 from azimuth.cluster.live.load_balancer import Address, LoadBalancer, Tls
 from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.operations.failover import fail_over
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.sim.kernel.environment import BUG
 from azimuth.cluster.sim.result.verdict import Check, Verdict
@@ -130,7 +131,7 @@ class UserApplication:
         Path(self._variables[MARKER]).parent.mkdir(exist_ok=True)
         self._program = program = self._launch(self._command)
         on_phase("waiting for the program's first command")
-        for _ in Waiter(self._timeout_s, poll_s=POLL_S).polls():
+        for _ in Waiter(self._timeout_s, poll_s=POLL_S, clock=time).polls():
             if not program.is_running:
                 break
             if self._meter.count("answered"):
@@ -142,7 +143,7 @@ class UserApplication:
 
     def _run_of(self, end: ProgramExit) -> ProgramRun:
         """Return a program that has ended, with its traffic."""
-        for _ in Waiter(CLOSE_TIMEOUT_S, poll_s=POLL_S).polls():
+        for _ in Waiter(CLOSE_TIMEOUT_S, poll_s=POLL_S, clock=time).polls():
             if not self._meter.open_connections:
                 break
         return ProgramRun(end, self._meter.take())

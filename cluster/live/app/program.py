@@ -28,8 +28,8 @@ from azimuth.cluster.control.local.processes import (
     uninterrupted,
     wait_gone,
 )
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.waiting import Waiter
 
 MARKER: Final = "AZIMUTH_DONE_FILE"  # a path in the run's temporary directory, so no other process has it
 APP_DIRECTORY: Final = "app"  # in the temporary directory; it holds that file
@@ -168,7 +168,9 @@ class Program:
     def kill(self) -> None:
         """Kill all processes of the program. Idempotent."""
         with uninterrupted():
-            for _ in Waiter(KILL_TIMEOUT_S, poll_s=0.01).polls():  # a process may fork after it was listed
+            for _ in Waiter(
+                KILL_TIMEOUT_S, poll_s=0.01, clock=time
+            ).polls():  # a process may fork after it was listed
                 if not signal_all(self._processes(), signal.SIGKILL):
                     break
             self._waiter.join(KILL_TIMEOUT_S)

@@ -4,7 +4,7 @@ followers of a plain cluster, routers, the connection handling of client librari
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
-from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.errors import counted
 from azimuth.cluster.live.bench.azimuth import PausedCluster, our_cluster
 from azimuth.cluster.live.bench.baselines import durable_valkey, syncing_valkey
 from azimuth.cluster.live.bench.load import Load

@@ -8,12 +8,6 @@ from typing import TypeVar
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import (
-    commit_offsets,
-    has_reached_offset,
-    primaries_by_shard,
-    primary_of,
-)
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions, UpResult
 from azimuth.cluster.live.bench.errors import BenchError
@@ -21,6 +15,12 @@ from azimuth.cluster.live.bench.load import Figures, Load
 from azimuth.cluster.live.bench.targets import Side, wait_until
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.operations.cluster_status import (
+    commit_offsets,
+    has_reached_offset,
+    primaries_by_shard,
+    primary_of,
+)
 
 NAME = "Azimuth"
 PYTHON = "Azimuth, plain Python"  # the native path is not built, or is disabled

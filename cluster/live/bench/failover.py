@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from statistics import median
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.results import Result
@@ -21,6 +20,7 @@ from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.live.bench.targets import wait_until
 from azimuth.cluster.live.bench.workloads import encode
 from azimuth.cluster.live.harness.result import percentile
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.types import NodeId
 
 TRY_PAUSE_S = 0.002
@@ -50,7 +50,7 @@ class GapProbe:
 
     def wait_acked_after(self, moment_ns: int, timeout_s: float = 30.0) -> None:
         """Wait until a write is acknowledged after the given monotonic time. Raises BenchError on timeout."""
-        waiter = Waiter(timeout_s, poll_s=0.005, error=BenchError)
+        waiter = Waiter(timeout_s, poll_s=0.005, error=BenchError, clock=time)
         waiter.until(lambda: self.acked_ns and self.acked_ns[-1] > moment_ns, "an acknowledged write")
 
     def longest_gap_ms(self, since_ns: int) -> float:

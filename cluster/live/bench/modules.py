@@ -14,8 +14,7 @@ from typing import Any, Final
 import hiredis
 import redis
 
-from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, counted
 from azimuth.cluster.live.bench.azimuth import PausedCluster, our_cluster
 from azimuth.cluster.live.bench.baselines import client, durable_valkey, plain_valkey
 from azimuth.cluster.live.bench.errors import BenchError

@@ -18,17 +18,18 @@ from statistics import median
 import hiredis
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.cluster_status import describe_states
+from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.load import Figures, Load
 from azimuth.cluster.live.bench.results import Result, compared
 from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.live.bench.workloads import encode, key_name
+from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.cluster_status import describe_states
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot, decode
@@ -57,7 +58,7 @@ def write(ours: OurCluster, count: int, seed: int) -> None:
     Unacknowledged writes are resent after a failover. Raises BenchError if no write is acknowledged for
     WRITE_TIMEOUT_S.
     """
-    written, waiter = 0, Waiter(WRITE_TIMEOUT_S, poll_s=POLL_S, error=BenchError)
+    written, waiter = 0, Waiter(WRITE_TIMEOUT_S, poll_s=POLL_S, error=BenchError, clock=time)
     while written < count:
         try:
             acked, failure = _write_from(ours.primary(), written, count, seed)
@@ -156,7 +157,7 @@ def restart_s(ours: OurCluster, node: NodeId) -> float:
 def wait_serving_ms(ours: OurCluster, node: NodeId) -> int:
     """Wait until the node serves, and return how long after its start it began to. Raises BenchError on
     timeout."""
-    waiter = Waiter(BACK_TIMEOUT_S, poll_s=POLL_S, error=BenchError)
+    waiter = Waiter(BACK_TIMEOUT_S, poll_s=POLL_S, error=BenchError, clock=time)
     while node not in (answers := ours.admin.statuses([node])) or not answers[node].serving_after_ms:
         waiter.sleep_or_raise(f"node {node} to serve", describe_states([node], answers))
     return answers[node].serving_after_ms
@@ -166,7 +167,7 @@ def caught_up_s(ours: OurCluster, node: NodeId, offset: Offset) -> float:
     """Wait until the node's engine has applied everything up to `offset`, and return the seconds that this
     took."""
     begin = time.monotonic()
-    waiter = Waiter(BACK_TIMEOUT_S, poll_s=POLL_S, error=BenchError)
+    waiter = Waiter(BACK_TIMEOUT_S, poll_s=POLL_S, error=BenchError, clock=time)
     while True:
         answers = ours.admin.statuses([node])
         if node in answers and answers[node].is_replica and answers[node].applied_offset >= offset:

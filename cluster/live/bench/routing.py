@@ -10,8 +10,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
-from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.control.operations.users import change_access
+from azimuth.cluster.errors import counted
 from azimuth.cluster.live.bench.azimuth import OurCluster, PausedCluster, our_cluster
 from azimuth.cluster.live.bench.baselines import has_twemproxy, twemproxy
 from azimuth.cluster.live.bench.load import Load
@@ -21,6 +20,7 @@ from azimuth.cluster.live.bench.targets import Contender
 from azimuth.cluster.live.bench.throughput import ops_per_s
 from azimuth.cluster.live.bench.workloads import MGET_KEYS, WORKLOADS
 from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.runtime.valkey.binary import find_engine
 
 DIRECT = "Azimuth without a router"

@@ -1,15 +1,16 @@
 """The systems under test, Azimuth or a peer, as the load generator and the result tables see them."""
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.bench.connections import fill
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.generator import run_generator
 from azimuth.cluster.live.bench.jobs import LIBRARIES, run_jobs
 from azimuth.cluster.live.bench.load import Figures, Load
+from azimuth.cluster.operations.waiting import Waiter
 
 WAIT_TIMEOUT_S = 60.0
 
@@ -55,4 +56,4 @@ class Side:
 
 def wait_until(true: Callable[[], bool], waiting_for: str) -> None:
     """Poll the function `true` until it returns True. Raises BenchError after a minute."""
-    Waiter(WAIT_TIMEOUT_S, poll_s=0.02, error=BenchError).until(true, waiting_for)
+    Waiter(WAIT_TIMEOUT_S, poll_s=0.02, error=BenchError, clock=time).until(true, waiting_for)

@@ -13,8 +13,8 @@ from typing import Any
 
 from azimuth.cluster.control.local.launcher import tail
 from azimuth.cluster.control.local.processes import end_children
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.waiting import Waiter
 
 STOP_TIMEOUT_S = 30.0
 
@@ -71,7 +71,7 @@ class ClientProcesses:
         return sum(map(Counter, self._reports), Counter[str]())
 
     def wait_first_acks(self, timeout_s: float) -> None:
-        waiter = Waiter(timeout_s, error=WorkerFailed)
+        waiter = Waiter(timeout_s, error=WorkerFailed, clock=time)
         while True:
             self.totals()
             if all(report.get("acked", 0) > 0 for report in self._reports):

@@ -28,6 +28,7 @@ import random
 import shutil
 import struct
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -37,8 +38,8 @@ from typing import Any
 
 import msgpack
 
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.waiting import Waiter
 
 SIDE_NAME = "shim.unsynced"
 SECTOR_BYTES = 512
@@ -352,7 +353,7 @@ def _take(descriptor: int, data: Path, wait_s: float) -> None:
     `descriptor` is the open file, and `data` is the node's data directory. A running node holds this lock.
     Raises ConfigError if the lock does not become free within `wait_s`.
     """
-    for _ in Waiter(wait_s, poll_s=POLL_S).polls():
+    for _ in Waiter(wait_s, poll_s=POLL_S, clock=time).polls():
         with suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return

@@ -30,20 +30,12 @@ from pathlib import Path
 
 from azimuth.cluster.az.regions import NO_REGIONS
 from azimuth.cluster.az.topology import NodeSpec, Topology, links_between_regions, plan_topology
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.local.launcher import (
-    NODE_COMMAND,
-    SPAWN_BATCH_MAX,
-    Launcher,
-    LaunchError,
-    Progress,
-)
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local.launcher import NODE_COMMAND, SPAWN_BATCH_MAX, Launcher
 from azimuth.cluster.control.local.processes import ProcessRef, identify, is_alive, kill_families, send_signal
 from azimuth.cluster.control.local.up import HOST, free_base_port, without_journals
-from azimuth.cluster.control.modules import await_modules
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.live.faults.engine_clock import compile_library
 from azimuth.cluster.live.faults.links import Links, ProxyLinks
 from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, remove_leftovers
@@ -58,6 +50,11 @@ from azimuth.cluster.live.harness.maintenance import Draining, Scaling, Upgradin
 from azimuth.cluster.live.harness.resharding import Emptying
 from azimuth.cluster.live.harness.setup import configured, create_users, with_announced_ports
 from azimuth.cluster.live.harness.timeouts import Timeouts, timeouts_for
+from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.modules import await_modules
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import (
     RETURN_AFTER_S,
     SEGMENT_BYTES_MIN,
@@ -66,7 +63,6 @@ from azimuth.cluster.runtime.config import (
     bus_port,
     load,
 )
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.sim.scenario.effects import REPAIRS, Applied
 from azimuth.cluster.sim.scenario.schema import ACTIONS, Action, Scenario, Step
@@ -539,7 +535,7 @@ class LiveCluster:
     def transfer(self, primary: NodeId) -> bool:
         """Ask `primary` for a planned failover, and return whether it accepted within ANSWER_S."""
         # It refuses while another failover is in progress, or no replica has caught up yet.
-        for _ in Waiter(ANSWER_S * slowness(), poll_s=RETRY_S).polls():
+        for _ in Waiter(ANSWER_S * slowness(), poll_s=RETRY_S, clock=time).polls():
             try:
                 with self._admin_lock:
                     self.admin.learn(self.topology.nodes)

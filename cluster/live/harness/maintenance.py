@@ -13,11 +13,11 @@ from functools import partial
 from typing import Final, Literal
 
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations import drain
-from azimuth.cluster.control.operations.replicas import change_replicas, undo_each
 from azimuth.cluster.control.operations.upgrade import upgrade
-from azimuth.cluster.control.progress import Part
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.operations import drain
+from azimuth.cluster.operations.progress import Part
+from azimuth.cluster.operations.replicas import change_replicas, undo_each
 from azimuth.cluster.sim.scenario.effects import Progress
 from azimuth.cluster.types import ShardId
 

@@ -6,14 +6,19 @@ fault interrupts is retried, as an operator would do.
 
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.move_slots import Planned, move_slots, plan_rebalance, read_owners
 from azimuth.cluster.live.harness.maintenance import retry
+from azimuth.cluster.operations.move_slots import (
+    Planned,
+    move_slots,
+    read_owners,
+    rebalance_slots,
+)
 from azimuth.cluster.sim.scenario.effects import Progress
-from azimuth.cluster.types import ShardId, Slot
+from azimuth.cluster.types import ShardId
 
 
 class _Stopped(Exception):
@@ -47,18 +52,17 @@ class Emptying:
         self._thread = _start_thread(move_back)
 
     def _move_away(self) -> None:
-        away: list[Planned] = []
-
         def plan() -> None:
             with self._launcher.admin() as client:
                 owners = read_owners(self._launcher, client)
-            away.extend(plan_rebalance(owners, [self._shard]))
             self._back = [Planned(tuple(owners.slots_of(self._shard)), self._shard, self._shard)]
+
+        def empty() -> None:
+            rebalance_slots(self._launcher, [self._shard], 0, lambda *_: nullcontext(self._on_progress))
 
         with suppress(_Stopped):
             retry(self._launcher, plan, until=self._stopped)
-            for each in away:
-                retry(self._launcher, partial(self._move, each, self._on_progress), until=self._stopped)
+            retry(self._launcher, empty, until=self._stopped)
         self._is_finished = True
 
     def _on_progress(self, done: int, total: int) -> None:
@@ -67,9 +71,8 @@ class Emptying:
             raise _Stopped
 
     def _move(self, planned: Planned, on_progress: Callable[[int, int], None]) -> None:
-        slots = [Slot(slot) for first, last in planned.slots for slot in range(first, last + 1)]
         with self._launcher.admin() as client:
-            move_slots(self._launcher, client, slots, planned.to, 0, on_progress)
+            move_slots(self._launcher, client, planned.slots, planned.to, 0, on_progress)
 
 
 def _ignore_progress(done: int, total: int) -> None:

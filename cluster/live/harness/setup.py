@@ -6,7 +6,7 @@ from pathlib import Path
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.users import change_access
+from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig
 from azimuth.cluster.sim.workloads.base import Setup
 from azimuth.cluster.sim.workloads.users import ACCESS

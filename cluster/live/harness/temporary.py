@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from azimuth.cluster.control.local.launcher import Launcher, Progress
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.up import (
     DEFAULT_AZS,
@@ -27,6 +27,7 @@ from azimuth.cluster.control.local.up import (
 )
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.harness.reaper import Reaper, clear
+from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.config import ClusterConfig
 
 PREFIX: Final = "azlive-"  # short, because the engines' Unix socket paths are under it

@@ -24,7 +24,9 @@ from typing import Final, Protocol
 
 import hiredis
 
+from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.front.commands.config import MAXMEMORY, NO_EVICTION, POLICY
+from azimuth.cluster.node.setting_names import AUTO
 from azimuth.cluster.runtime.memory.fragmentation import FragmentationLimit
 from azimuth.cluster.runtime.memory.limits import DataLimit, process_memory, rlimit_room_bytes
 from azimuth.cluster.runtime.memory.node import (
@@ -34,8 +36,7 @@ from azimuth.cluster.runtime.memory.node import (
     MemoryBudget,
     NodeMemory,
 )
-from azimuth.cluster.runtime.valkey.binary import parse_info
-from azimuth.cluster.runtime.valkey.parameters import AUTO, size_in_bytes
+from azimuth.cluster.runtime.valkey.parameters import size_in_bytes
 from azimuth.cluster.types import Log
 
 BUFFER_BYTES: Final = MB  # above existing data, so that new connections alone evict nothing

@@ -10,12 +10,11 @@ for a full copy.
 """
 
 import asyncio
-import ipaddress
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.az.topology import NodeSpec, Topology, is_same_host
 from azimuth.cluster.node.shard_memory import ShardMemory
 from azimuth.cluster.runtime.memory.limits import UNLIMITED_BYTES, MemoryPool, memory_pools
 from azimuth.cluster.types import NodeId, ShardId
@@ -97,17 +96,6 @@ def share_bytes(node: NodeSpec, nodes: Iterable[NodeSpec], pools: Iterable[Memor
     """Return the memory of `node` and its engine if the nodes in each pool divide that pool equally."""
     on_host = [node, *(other for other in nodes if other.id != node.id and is_same_host(node, other))]
     return int(min(_usable_bytes(pool) / len(_nodes_in_pool(node, on_host, pool)) for pool in pools))
-
-
-def is_same_host(one: NodeSpec, other: NodeSpec) -> bool:
-    return one.host == other.host or (_is_loopback(one.host) and _is_loopback(other.host))
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 class NodeMemory:

@@ -124,12 +124,6 @@ def version_in_info(info: dict[str, str]) -> str:
     return checked_version("Redis", info.get("redis_version", "0.0"))
 
 
-def parse_info(reply: object) -> dict[str, str]:
-    assert isinstance(reply, bytes), f"INFO answered {reply!r}"
-    lines = (line.partition(":") for line in reply.decode(errors="replace").splitlines())
-    return {name: value for name, colon, value in lines if colon}
-
-
 def command_line(
     binary: Path,
     directory: Path,

@@ -24,6 +24,7 @@ from typing import Final
 import hiredis
 
 from azimuth.cluster.engine.forks import ENDED_BY_COMMAND
+from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.search.valkey_search import is_version_of_valkey_search
 from azimuth.cluster.runtime.memory.limits import (
@@ -34,7 +35,6 @@ from azimuth.cluster.runtime.memory.limits import (
 )
 from azimuth.cluster.runtime.memory.pressure import Pressure, PressureMonitor
 from azimuth.cluster.runtime.valkey import rdb_version
-from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.runtime.valkey.connections import command
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.fork_children import find_fork_children, kill_fork_children

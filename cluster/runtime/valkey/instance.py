@@ -25,6 +25,7 @@ from typing import Any
 
 import hiredis
 
+from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.engine.protocol import EngineEvents, Lane
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.commands.config import (
@@ -37,20 +38,15 @@ from azimuth.cluster.front.commands.config import (
 from azimuth.cluster.front.commands.info import with_fields
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.front.search.rescan import COMMANDS_TO_RESCAN
+from azimuth.cluster.node.setting_names import AUTO
 from azimuth.cluster.runtime.memory.engine import EngineMemory, decay_command
 from azimuth.cluster.runtime.valkey import rdb_version
-from azimuth.cluster.runtime.valkey.binary import (
-    EMPTY_RDB,
-    check_rdb_version,
-    command_line,
-    parse_info,
-    version_in_info,
-)
+from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_rdb_version, command_line, version_in_info
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.module_loading import sync_modules
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
-from azimuth.cluster.runtime.valkey.parameters import AUTO, PARAMETERS
+from azimuth.cluster.runtime.valkey.parameters import PARAMETERS
 from azimuth.cluster.runtime.valkey.pipe_load import load_through_pipe
 from azimuth.cluster.runtime.valkey.process import DUMP_NAME, EngineProcess
 from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snapshot, take_dump

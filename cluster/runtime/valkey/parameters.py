@@ -15,12 +15,12 @@ from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.front.commands.config import canonical_name, engine_value, parse_number
+from azimuth.cluster.node.setting_names import AUTO
 
 _POLICIES: Final = tuple(
     f"{keys}-{which}" for keys in ("allkeys", "volatile") for which in ("lru", "lfu", "random")
 )
 _YES_NO: Final = ("yes", "no")
-AUTO: Final = "auto"  # for `maxmemory`: computed by each node (runtime/memory/node.py)
 _INT_MAX: Final = 2**31 - 1
 _HZ_MAX: Final = 500
 _OUTPUT_LIMITS: Final = "the node has fixed limits for clients that do not read their replies"

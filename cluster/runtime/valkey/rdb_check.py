@@ -32,13 +32,14 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.engine.forks import CheckIncomplete
+from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.rdb.encoding import RdbError
 from azimuth.cluster.rdb.parser import Aux, Library, Parser, Records
 from azimuth.cluster.rdb.trial_file import Keys
 from azimuth.cluster.runtime.memory.limits import DataLimit, memory_pools, prefer_for_oom_kill, process_memory
 from azimuth.cluster.runtime.valkey import rdb_filter, trial
-from azimuth.cluster.runtime.valkey.binary import parse_info, used_s
+from azimuth.cluster.runtime.valkey.binary import used_s
 from azimuth.cluster.runtime.valkey.connections import command
 from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.types import Offset

@@ -6,11 +6,12 @@ from typing import Any, Final
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.control.monitoring.cost import bills, measure, read_prices
-from azimuth.cluster.control.operations.users import change_access, read_access
-from azimuth.cluster.control.settings import Settings, read_settings, set_parameters
+from azimuth.cluster.control.settings import set_parameters
 from azimuth.cluster.control.snapshots.catalog import delete_set, list_sets
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.settings import Settings, read_settings
+from azimuth.cluster.operations.users import change_access, read_access
 from azimuth.cluster.runtime.settings.schema import PARAMETER
 from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, without_effect
 from azimuth.cluster.service.service import Service

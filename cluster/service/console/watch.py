@@ -30,14 +30,15 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import PolledStatus, describe, poll_status
 from azimuth.cluster.control.monitoring.events import Event, merge_events, parsed, read_history
+from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.node_status import SERVING_ROLES, ServingState
 from azimuth.cluster.runtime.logs.events import HISTORY_NAMES, read_events
-from azimuth.cluster.runtime.node_status import SERVING_ROLES, ServingState
-from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.service.console.database import authority_of, connection_line
 from azimuth.cluster.service.console.proof import PAUSE_MS
 from azimuth.cluster.service.console.proof_control import ProofControl

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cli.security import users as command
-from azimuth.cluster.control.operations.users import Changed
+from azimuth.cluster.operations.users import Changed
 from azimuth.cluster.shard.acl import OPEN_ACCESS, Access, change
 from tests.support.stock_engine import stock_engine, valkey_binary
 

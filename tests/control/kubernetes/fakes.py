@@ -16,7 +16,7 @@ from azimuth.cluster.control.kubernetes import hooks, preflight
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.state import STATE_KEY
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.shard import acl
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import Ownership

@@ -22,7 +22,7 @@ from click.testing import CliRunner
 from azimuth.cli.commands import cli
 from azimuth.cluster.control import certificates
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError, tail
+from azimuth.cluster.control.local.launcher import Launcher, tail
 from azimuth.cluster.control.local.port_range import ports_apart
 from azimuth.cluster.control.local.ports import once_released, port_is_free
 from azimuth.cluster.control.local.processes import family, is_alive
@@ -35,11 +35,11 @@ from azimuth.cluster.control.local.up import (
     plan,
     up,
 )
-from azimuth.cluster.control.operations.shards import _check_databases, add_shard, remove_shard
-from azimuth.cluster.control.operations.users import read_access
 from azimuth.cluster.control.snapshots.restore.run import new_cluster
-from azimuth.cluster.errors import ConfigError, EngineError
+from azimuth.cluster.errors import ConfigError, EngineError, LaunchError
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
+from azimuth.cluster.operations.shards import _check_databases, add_shard, remove_shard
+from azimuth.cluster.operations.users import read_access
 from azimuth.cluster.runtime.config import ClusterConfig, bus_port
 from azimuth.cluster.runtime.system.socket_directory import make_socket_directory
 from azimuth.cluster.shard.routing.members import newcomer_like

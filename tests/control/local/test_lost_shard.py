@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from azimuth.cluster.control.local.bootstrap import check_all_lost, why_not_formed
-from azimuth.cluster.control.operations import accept_loss
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations import accept_loss
+from azimuth.cluster.operations.bootstrap import check_all_lost, why_not_formed
 from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.shard.routing.members import members_of
 from tests.support.statuses import node_status

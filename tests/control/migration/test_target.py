@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.migration import target as target_module
 from azimuth.cluster.control.migration.target import ELECTION_S, Target
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
 from tests.support.statuses import node_status
 

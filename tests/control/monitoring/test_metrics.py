@@ -20,8 +20,8 @@ from azimuth.cluster.control.monitoring import poller
 from azimuth.cluster.control.monitoring.memorydb_metrics import METRICS, NodeSample, calls_in, measure
 from azimuth.cluster.control.monitoring.metrics import ENGINE, HOST, NODE, families
 from azimuth.cluster.control.monitoring.poller import ClusterPoller, ClusterSample
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.config import save
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId
 from tests.az.sample_topology import plan

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.control.operations import move_slots, shards
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations import move_slots, shards
 from azimuth.cluster.shard.routing.members import members_of
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology

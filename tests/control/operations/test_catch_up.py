@@ -5,8 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from azimuth.cluster.control.local.cluster_directory import LaunchError, State
-from azimuth.cluster.control.operations import drain
+from azimuth.cluster.control.local.cluster_directory import State
+from azimuth.cluster.errors import LaunchError
+from azimuth.cluster.operations import drain
 
 
 @pytest.mark.parametrize(

@@ -12,13 +12,13 @@ from unittest.mock import AsyncMock
 import pytest
 
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.local import host_probe
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import PolledStatus, describe
-from azimuth.cluster.control.operations import placement
-from azimuth.cluster.control.operations.replace_node import replace_node, undo_replacement
-from azimuth.cluster.control.operations.replicas import change_each, plan_change, undo_each
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.replace_node import replace_node, undo_replacement
+from azimuth.cluster.operations.replicas import change_each, plan_change, undo_each
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.raft.messages import RecoveryRequest
 from azimuth.cluster.runtime.admin import AdminService
 from azimuth.cluster.runtime.config import ClusterConfig
@@ -48,6 +48,7 @@ class WorldAdmin(AdminClient):
     """An admin client for the nodes of a world. With `is_old`, it drops the fields that 0.6.0 lacks."""
 
     def __init__(self, world, is_old):
+        super().__init__(())
         self.world, self.is_old = world, is_old
         self.before_request = lambda: None
         self.reservation = None
@@ -84,12 +85,12 @@ class WorldAdmin(AdminClient):
             **({} if self.is_old else {"members": members.encode(), "members_committed": is_committed(raft)}),
         )
 
-    def _ask(self, name, method, request, timeout_s):
+    def call(self, name, method, request, timeout_s):
         self.before_request()
         if self.is_old:
             request.ClearField("expected_voters")
         service = SimpleNamespace(_admit=AsyncMock(), _process=self.world.members[name])
-        return asyncio.run(method(AdminService)(service, request, None))
+        return asyncio.run(getattr(AdminService, method)(service, request, None))
 
 
 class Operator(Launcher):
@@ -169,7 +170,7 @@ def cluster(tmp_path, monkeypatch):
             world.run(20_000)
 
         monkeypatch.setattr(Waiter, "sleep", sleep)
-        monkeypatch.setattr(placement, "port_is_free", lambda host, port: True)
+        monkeypatch.setattr(host_probe, "port_is_free", lambda host, port: True)
         return world, Operator(tmp_path / "a", world, is_old), Operator(tmp_path / "b", world, is_old)
 
     return make

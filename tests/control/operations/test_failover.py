@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.control.local.launcher import LaunchError
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
-from azimuth.cluster.control.operations.failover import fail_over
+from azimuth.cluster.errors import LaunchError
+from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.runtime.pb import admin_pb2
 from tests.support.statuses import node_status
 

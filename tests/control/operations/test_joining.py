@@ -1,6 +1,6 @@
 """When `node replace` and `replica add` let a joining node become a voter."""
 
-from azimuth.cluster.control.operations.change_members import can_become_voter
+from azimuth.cluster.operations.change_members import can_become_voter
 from tests.support.statuses import node_status
 
 

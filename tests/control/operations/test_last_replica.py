@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.az.replicas import plan_replicas
-from azimuth.cluster.control.operations import replicas
-from azimuth.cluster.control.operations.replicas import halves_maxmemory, plan_change
+from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations import replicas
+from azimuth.cluster.operations.replicas import halves_maxmemory, plan_change
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.memory.node import memory_budget
-from azimuth.cluster.runtime.valkey.binary import parse_info
 from tests.support.programs import azimuth
 from tests.support.running_cluster import Cluster
 from tests.support.topologies import make_topology

@@ -6,17 +6,11 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.az.regions import Region, Regions
-from azimuth.cluster.control.operations import placement
-from azimuth.cluster.control.operations.change_members import newcomer
-from azimuth.cluster.control.operations.placement import (
-    Host,
-    check_new_nodes,
-    choose_host,
-    hosts_by_zone,
-    parse_host,
-)
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations import placement
+from azimuth.cluster.operations.change_members import newcomer
+from azimuth.cluster.operations.placement import Host, check_new_nodes, choose_host, hosts_by_zone, parse_host
 from azimuth.cluster.runtime.config import check_exposure
 from azimuth.cluster.runtime.main import with_addresses
 

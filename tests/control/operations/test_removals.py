@@ -7,10 +7,9 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from azimuth.cluster.control import waiting
-from azimuth.cluster.control.operations import shards
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.shard_changes import ShardStep, take_step
+from azimuth.cluster.operations import shards, waiting
 from azimuth.cluster.shard.slot_moves import manager, source
 from azimuth.cluster.types import SLOT_COUNT
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, stop, with_shards

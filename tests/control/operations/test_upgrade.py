@@ -2,10 +2,10 @@
 
 import pytest
 
-from azimuth.cluster.control.operations.upgrade import Upgraded, check_no_step_back, is_old
-from azimuth.cluster.control.unfinished import ROTATION, UPGRADE, unfinished_cluster_changes
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.unfinished import ROTATION, UPGRADE, unfinished_cluster_changes
+from azimuth.cluster.operations.upgrade import Upgraded, check_no_step_back, is_old
 from tests.support.statuses import node_status
 
 

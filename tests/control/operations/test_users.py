@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.control.operations import users
+from azimuth.cluster.operations import users
 from azimuth.cluster.shard.acl import Access
 from tests.support.statuses import node_status
 

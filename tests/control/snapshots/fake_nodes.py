@@ -12,8 +12,8 @@ import google_crc32c
 from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots.create import OnReply
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings, save
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.types import Az, NodeId

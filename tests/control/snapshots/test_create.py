@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots import create
 from azimuth.cluster.control.snapshots.catalog import (
@@ -24,6 +23,7 @@ from azimuth.cluster.control.snapshots.create import create_automatic, create_se
 from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
+from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, SnapshotSettings, save
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.front.commands import config
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.memory.node import MB, MemoryBudget, NodeMemory
 from azimuth.cluster.runtime.valkey import process
-from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.runtime.valkey.parameters import complete, for_engine
 from tests.support.engine_driver import (
     Client,

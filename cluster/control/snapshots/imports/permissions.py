@@ -12,7 +12,6 @@ from typing import Final
 import redis
 
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.users import read_access
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.restore.batches import Batch, Reading
 from azimuth.cluster.control.snapshots.restore.indexes import IndexCommand
@@ -34,6 +33,7 @@ from azimuth.cluster.front.engine.acl_rules import rules_for_engine, selectors_t
 from azimuth.cluster.front.engine.users import DEFAULT, engine_name
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.search.permissions import KeyAccess
+from azimuth.cluster.operations.users import read_access
 from azimuth.cluster.shard.acl import ALL_PERMISSIONS, User
 
 _DENIAL_IN_SCRIPT: Final = re.compile(

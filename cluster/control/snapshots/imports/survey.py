@@ -6,12 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.imports.engine import TargetEngine, read_events
 from azimuth.cluster.control.snapshots.imports.inputs import InputFile
 from azimuth.cluster.engine.protocol import DATABASES
-from azimuth.cluster.errors import ConfigError, SnapshotInvalid
+from azimuth.cluster.errors import ConfigError, SnapshotInvalid, counted
 from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.rdb.buffer import RUN_BYTES
 from azimuth.cluster.rdb.encoding import quoted

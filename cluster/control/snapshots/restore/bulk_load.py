@@ -17,6 +17,7 @@ used only for large data sets.
 import os
 import shutil
 import tempfile
+import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import zip_longest
@@ -24,10 +25,8 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import extend_while_loading, primaries_by_shard, primary_of
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
-from azimuth.cluster.control.operations.move_slots import known_owners
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import Report, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
@@ -42,9 +41,11 @@ from azimuth.cluster.control.snapshots.restore.new_cluster import (
     can_seed,
     checked_pieces,
 )
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.cluster_status import extend_while_loading, primaries_by_shard, primary_of
+from azimuth.cluster.operations.move_slots import known_owners
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
 from azimuth.cluster.shard.snapshot.bulk_load import load_timeout_us
@@ -193,7 +194,9 @@ class Loading:
         """
         nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
         advice = "see `azimuth status`"
-        waiter = Waiter(2 * load_timeout_us(size) / 1e6 * slowness(), poll_s=POLL_S, advice=advice)
+        waiter = Waiter(
+            2 * load_timeout_us(size) / 1e6 * slowness(), poll_s=POLL_S, advice=advice, clock=time
+        )
         while self._awaited:
             answers = list(admin.statuses(nodes, STATUS_TIMEOUT_S).values())
             self.taken |= {

@@ -11,9 +11,9 @@ from collections.abc import Collection
 from typing import Final
 
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.memory.limits import memory_pools
-from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.types import ShardId
 
 IN_FLIGHT_BYTES: Final = 8 << 20  # per node: writes sent before the last check, and the engine's files

@@ -17,8 +17,6 @@ from typing import Any, Final
 import redis
 
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.control.operations.move_slots import known_owners
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.restore import undo
@@ -39,9 +37,10 @@ from azimuth.cluster.control.snapshots.restore.shard_link import (
     Words,
 )
 from azimuth.cluster.control.snapshots.scratch_engine import BATCH_KEYS, Scratch
-from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import AzimuthError, ConfigError, counted
 from azimuth.cluster.lua_files import load_lua
+from azimuth.cluster.operations.move_slots import known_owners
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.valkey.modules import locate_modules
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import key_slot
@@ -203,7 +202,7 @@ class Target:
         """Wait until every shard has the same function libraries as the first shard. Raises RestoreFailed
         after a timeout."""
         first, *others = self._links
-        waiter = Waiter(LIBRARIES_SPREAD_S * slowness(), poll_s=PAUSE_S, error=RestoreFailed)
+        waiter = Waiter(LIBRARIES_SPREAD_S * slowness(), poll_s=PAUSE_S, error=RestoreFailed, clock=time)
         for shard in others:
             while self._functions(shard) != self._functions(first):
                 waiter.sleep_or_raise(f"shard {shard} to receive the function libraries")

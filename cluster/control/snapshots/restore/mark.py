@@ -22,7 +22,7 @@ from azimuth.cluster.control.migration.report import MARK_REMOVAL, incomplete_re
 from azimuth.cluster.control.migration.target import open_target
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE, restored_record
-from azimuth.cluster.runtime.node_status import parse_release
+from azimuth.cluster.operations.node_status import parse_release
 from azimuth.cluster.runtime.pb import admin_pb2
 
 FIRST_RELEASE: Final = (0, 4)  # the first that can set and remove the mark

@@ -29,13 +29,11 @@ from typing import Final
 
 import redis
 
-from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.new_cluster import freeze_and_find_writes, removed_on_error
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.up import Seed, UpOptions, up
-from azimuth.cluster.control.migration.report import ACTIVE
 from azimuth.cluster.control.snapshots.catalog import (
     Report,
     check_complete,
@@ -71,6 +69,8 @@ from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
+from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.node_status import ACTIVE
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import ShardId
 from azimuth.cluster.wal.encryption import FileKeys

@@ -18,7 +18,6 @@ from pathlib import Path
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import primaries_by_shard
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots import catalog
 from azimuth.cluster.control.snapshots.catalog import Piece, Report, SnapshotSet
@@ -36,7 +35,8 @@ from azimuth.cluster.control.snapshots.salvage.shard_file import Replayer, with_
 from azimuth.cluster.control.snapshots.salvage.slots import SlotPlan, plan_slots
 from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.cluster_status import primaries_by_shard
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.runtime.valkey.trial import identify_modules

@@ -11,7 +11,7 @@ import google_crc32c
 
 from azimuth.cluster.control.archive.feed import replay_into
 from azimuth.cluster.control.archive.scratch_data import ScratchData
-from azimuth.cluster.control.modules import check_has_modules, files_of
+from azimuth.cluster.control.modules import files_of
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.data_files import DataFile, writer
 from azimuth.cluster.control.snapshots.needed_modules import NAME_THE_FILES
@@ -20,6 +20,7 @@ from azimuth.cluster.control.snapshots.salvage.node_directory import Copy
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.control.snapshots.store import open_new
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.operations.modules import check_has_modules
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_engine
 from azimuth.cluster.runtime.valkey.modules import InstalledModule, versions_of
 from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HEAD, NEW_HEADS, with_other_head

@@ -8,7 +8,7 @@ import pytest
 
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import bulk_load
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
 
 FILE_BYTES = 1000

@@ -5,8 +5,9 @@ import shutil
 
 import pytest
 
-from azimuth.cluster.control.local.launcher import Launcher, ShardLost
-from azimuth.cluster.control.operations.move_slots import move_slots
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.operations.move_slots import move_slots
+from azimuth.cluster.operations.platform import ShardLost
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import RunningCluster

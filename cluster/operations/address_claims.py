@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
-from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.layout import current_topology, nodes_with_shared_address
+from azimuth.cluster.operations.admin import Admin
+from azimuth.cluster.operations.layout import current_topology, nodes_with_shared_address
 from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.shard.routing.slot_ownership import decode_record
 from azimuth.cluster.types import ShardId
 
 
-def read_other_nodes(admin: AdminClient, topology: Topology, shard: ShardId) -> list[NodeSpec]:
+def read_other_nodes(admin: Admin, topology: Topology, shard: ShardId) -> list[NodeSpec]:
     """Return the voting, joining and reserved nodes of all shards except `shard`."""
     nodes = list[NodeSpec]()
     # The reservation is read first, because it ends only after the layout has the new shard.
@@ -32,9 +32,7 @@ def read_other_nodes(admin: AdminClient, topology: Topology, shard: ShardId) -> 
     return list({(it.id, it.host, it.port): it for it in (*nodes, *known) if it.shard != shard}.values())
 
 
-def nodes_to_withdraw(
-    admin: AdminClient, new: Sequence[NodeSpec], others: Sequence[NodeSpec]
-) -> list[NodeSpec]:
+def nodes_to_withdraw(admin: Admin, new: Sequence[NodeSpec], others: Sequence[NodeSpec]) -> list[NodeSpec]:
     """Return the `new` nodes that share an address with one of the `others`, and do not run there yet."""
     shared = nodes_with_shared_address([*new, *others])
     conflicting = [node for node in new if node.id in shared]

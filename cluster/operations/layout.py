@@ -1,4 +1,4 @@
-"""The shards, members, addresses and key provider of a cluster as its running nodes know them.
+"""The shards, members and addresses of a cluster as its running nodes know them.
 
 Each host and each operator has a copy of cluster.toml, and a copy may be older than the cluster. The nodes
 store every change (cluster/runtime/storage/layout_file.py), so a command can ask them instead of trusting
@@ -11,15 +11,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.progress import Progress
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.az.topology import ADDRESS_KEYS, NodeSpec, ShardSpec, Topology
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.config import ADDRESS_KEYS
+from azimuth.cluster.operations.admin import Admin, Unreachable
+from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, is_command, provider_of
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import FIRST_VERSION, decode_nodes, number_of
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -31,7 +27,7 @@ STORE_S: Final = 20.0
 LayoutReplies = Mapping[NodeId, admin_pb2.LayoutReply]
 
 
-def read_records(admin: AdminClient, topology: Topology) -> dict[ShardId, MembersRecord]:
+def read_records(admin: Admin, topology: Topology) -> dict[ShardId, MembersRecord]:
     """Return the newest member list that any node of `topology` knows, for each shard that was added, removed
     or changed. A removed shard's list has no nodes."""
     return _newest_records(admin.layouts([node.id for node in topology.nodes]), topology)
@@ -48,7 +44,7 @@ def _newest_records(replies: LayoutReplies, topology: Topology) -> dict[ShardId,
 
 
 def current_topology(
-    admin: AdminClient, configured: Topology, keep: Collection[str] = (), replies: LayoutReplies | None = None
+    admin: Admin, configured: Topology, keep: Collection[str] = (), replies: LayoutReplies | None = None
 ) -> Topology:
     """Return the topology `configured`, updated with the changes that the running nodes report.
 
@@ -118,7 +114,7 @@ def _updated_shard(shard: ShardSpec, record: MembersRecord) -> ShardSpec:
 
 
 def _find_other_nodes(
-    admin: AdminClient, configured: Topology, replies: LayoutReplies
+    admin: Admin, configured: Topology, replies: LayoutReplies
 ) -> tuple[LayoutReplies, dict[NodeId, NodeSpec]]:
     """Request the layout at the addresses that `replies` name and `configured` lacks, until none is left.
 
@@ -163,25 +159,7 @@ def _with_found_addresses(
     return tuple(updated)
 
 
-def current_key_provider(admin: AdminClient, topology: Topology, configured: str) -> str:
-    """Return the key provider of most encrypted nodes; the others were down during a rotation.
-
-    Returns `configured` if that is only another name for their master key, or if no encrypted node answers.
-    """
-    running = sorted(admin.statuses([node.id for node in topology.nodes]))  # `keys` has a long timeout
-    replies = [reply for reply in admin.keys(running).values() if reply.provider]
-    # A node uses another key command than the stored one only if the stored one fails.
-    counts = Counter(it.opened_by if is_command(it.opened_by) else it.provider for it in replies)
-    used = max(counts, key=lambda provider: (counts[provider], provider == configured), default=configured)
-    if configured not in ("", used):
-        with suppress(KeyUnavailable):
-            master_keys = {it.master_key for it in replies if it.provider == used and it.master_key}
-            if provider_of(configured).current_master_key() in master_keys:
-                return configured
-    return used
-
-
-def _read_owners(admin: AdminClient, configured: Topology, nodes: Iterable[NodeSpec]) -> ShardMap:
+def _read_owners(admin: Admin, configured: Topology, nodes: Iterable[NodeSpec]) -> ShardMap:
     owners = ShardMap(configured)
     for answer in admin.slots([node.id for node in nodes]).values():
         owners.learn_slots(decode_ownership(answer.ownership))
@@ -201,7 +179,7 @@ def _without(shards: Sequence[ShardSpec], removed: Collection[ShardId], owners: 
     return [replace(shard, slots=tuple(owners.slots_of(shard.id))) for shard in left]
 
 
-def check_upgraded(admin: AdminClient, topology: Topology, why: str) -> None:
+def check_upgraded(admin: Admin, topology: Topology, why: str) -> None:
     """Raise ConfigError if a running node is of version 0.2.0 or older. `why` says what such a node cannot
     do."""
     running = sorted(admin.statuses([node.id for node in topology.nodes]))
@@ -210,7 +188,7 @@ def check_upgraded(admin: AdminClient, topology: Topology, why: str) -> None:
 
 
 def introduce(
-    admin: AdminClient, shards: Sequence[ShardSpec], record: MembersRecord, on_progress: Progress
+    admin: Admin, shards: Sequence[ShardSpec], record: MembersRecord, on_progress: Progress
 ) -> list[NodeId]:
     """Notify the nodes of `shards` that a shard was added or removed, and wait until they have stored that.
 
@@ -219,7 +197,7 @@ def introduce(
     """
     nodes = [node.id for shard in shards for node in shard.nodes]
     advice = "look for layout_not_written in the node's log, then run the command again"
-    waiter = Waiter(STORE_S * slowness(), advice=advice)
+    waiter = admin.clock.waiter(STORE_S, advice=advice)
     informed = set[NodeId]()
     waiting = sorted(admin.statuses(nodes))
     while waiting:
@@ -235,7 +213,7 @@ def introduce(
     return [node for node in nodes if node not in informed]
 
 
-def _notify(admin: AdminClient, nodes: Iterable[NodeId], record: MembersRecord) -> set[NodeId]:
+def _notify(admin: Admin, nodes: Iterable[NodeId], record: MembersRecord) -> set[NodeId]:
     """Send `record` to `nodes`, and return those that have it on disk. A node of version 0.2.0 counts if it
     has accepted the record."""
     accepted = set[NodeId]()

@@ -9,26 +9,25 @@ An undrain starts the nodes, waits for them to catch up, and moves primaries one
 balanced.
 """
 
-import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from azimuth.cluster.az.balance import better_place
-from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import describe_states, primaries_by_shard
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.local.processes import is_alive
-from azimuth.cluster.control.local.rejoin import await_serving
-from azimuth.cluster.control.local.status import ask, collect, has_caught_up
-from azimuth.cluster.control.operations.failover import FailedOver, check_has_successor, fail_over
-from azimuth.cluster.control.progress import Part, within
-from azimuth.cluster.control.regions import effective_topology
-from azimuth.cluster.control.settings import record_unfinished
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.unfinished import DRAIN
-from azimuth.cluster.control.waiting import Deadline, Waiter
-from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus
+from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.operations.admin import Admin, ask
+from azimuth.cluster.operations.cluster_status import (
+    commit_offsets,
+    describe_states,
+    has_reached_offset,
+    primaries_by_shard,
+)
+from azimuth.cluster.operations.failover import FailedOver, check_has_successor, fail_over
+from azimuth.cluster.operations.node_status import NodeStatus, ServingState
+from azimuth.cluster.operations.platform import Platform, await_serving
+from azimuth.cluster.operations.progress import Part, Progress, within
+from azimuth.cluster.operations.settings import effective_topology, record_unfinished
+from azimuth.cluster.operations.unfinished import DRAIN
+from azimuth.cluster.operations.waiting import Deadline, Waiter
 from azimuth.cluster.types import NodeId, ShardId
 
 STAND_S = 60.0  # timeout for the other nodes to apply what was committed
@@ -49,52 +48,52 @@ class Change:
     left: list[NodeId] = field(default_factory=list)  # not stopped, because a supervisor runs them
 
 
-def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
+def drain(platform: Platform, az: str, on_progress: Progress) -> Change:
     """Move all primaries out of the zone `az` and stop its nodes, except those that a supervisor runs. Raises
     ConfigError or LaunchError."""
-    zone, change = launcher.nodes_of_az(az), Change()
-    _check_has_log(launcher)
-    with launcher.locked(on_progress), launcher.admin() as admin:
-        change.left = launcher.supervised(zone)
-        for shard in launcher.topology.shards:
-            stands_without(launcher, admin, shard.id, zone, on_progress)
-        record_unfinished(launcher, DRAIN + az, "")
-        leave(launcher, admin, zone, change.moved, on_progress)
-        for number, shard in enumerate(launcher.topology.shards):
+    zone, change = platform.nodes_of_az(az), Change()
+    _check_has_log(platform)
+    with platform.locked(on_progress), platform.admin() as admin:
+        change.left = platform.supervised(zone)
+        for shard in platform.topology.shards:
+            stands_without(platform, admin, shard.id, zone, on_progress)
+        record_unfinished(platform, DRAIN + az, "")
+        leave(platform, admin, zone, change.moved, on_progress)
+        for number, shard in enumerate(platform.topology.shards):
             here = [node.id for node in shard.nodes if node.id in zone]
-            step_progress = within(on_progress, f"shard {shard.id}", number, len(launcher.topology.shards))
-            stands_without(launcher, admin, shard.id, here, step_progress)
+            step_progress = within(on_progress, f"shard {shard.id}", number, len(platform.topology.shards))
+            stands_without(platform, admin, shard.id, here, step_progress)
             leave(
-                launcher, admin, here, change.moved, step_progress
+                platform, admin, here, change.moved, step_progress
             )  # rarely needed: a node has become primary again
             step_progress(f"stopping {', '.join(here)}")
-            change.nodes += launcher.stop(here)
+            change.nodes += platform.stop(here)
             # A command in another directory may have stopped a second zone meanwhile.
-            stands_without(launcher, admin, shard.id, here, step_progress)
-        record_unfinished(launcher, DRAIN + az, None)
+            stands_without(platform, admin, shard.id, here, step_progress)
+        record_unfinished(platform, DRAIN + az, None)
     return change
 
 
 def leave(
-    launcher: Launcher,
-    admin: AdminClient,
+    platform: Platform,
+    admin: Admin,
     nodes: Sequence[NodeId],
     moved: list[FailedOver],
     on_progress: Progress,
 ) -> None:
     """Fail over every shard whose primary is one of `nodes`, and append the results to `moved`."""
     for shard in sorted(primaries_by_shard(admin.statuses(nodes).values())):
-        moved.append(fail_over(launcher, admin, shard, on_progress, avoid=nodes))
+        moved.append(fail_over(platform, admin, shard, on_progress, avoid=nodes))
 
 
-def _check_has_log(launcher: Launcher) -> None:
-    if launcher.config.durability == "async":
+def _check_has_log(platform: Platform) -> None:
+    if platform.config.durability == "async":
         raise ConfigError("an asynchronous cluster cannot do without a zone safely; use `azimuth az kill`")
 
 
 def stands_without(
-    launcher: Launcher,
-    admin: AdminClient,
+    platform: Platform,
+    admin: Admin,
     shard_id: ShardId,
     gone: Collection[NodeId],
     on_progress: Progress,
@@ -105,15 +104,15 @@ def stands_without(
     engine, so that it can become primary; for the others it is enough to have the log. Raises LaunchError if
     that is impossible or takes too long.
     """
-    check_has_successor(launcher, shard_id, gone)
-    voters = [node for node in launcher.topology.shard(shard_id).nodes if not node.joining]
+    check_has_successor(platform, shard_id, gone)
+    voters = [node for node in platform.topology.shard(shard_id).nodes if not node.joining]
     others = [node for node in voters if node.id not in gone]
     committed = 0
-    waiter = Waiter(
-        STAND_S * slowness(), error=LaunchError, advice="start it, or wait", on_progress=on_progress
+    waiter = platform.clock.waiter(
+        STAND_S, error=LaunchError, advice="start it, or wait", on_progress=on_progress
     )
     while True:
-        answers = ask(launcher.topology, admin, [node.id for node in voters])
+        answers = ask(platform.topology, admin, [node.id for node in voters])
         committed = committed or max((answer.commit_offset for answer in answers.values()), default=0)
         # A node that is recovering its log cannot vote.
         voting = [node for node in others if node.id in answers and not answers[node.id].recovering]
@@ -147,25 +146,25 @@ def _only_stores(answer: NodeStatus, committed: int) -> bool:
     return bool(answer.engine_trouble) and answer.commit_offset >= committed
 
 
-def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: float = RECONNECT_S) -> Change:
+def undrain(platform: Platform, az: str, on_progress: Progress, reconnect_s: float = RECONNECT_S) -> Change:
     """Start the nodes of `az`, wait until they have caught up, and rebalance the primaries. Raises
     ConfigError or LaunchError."""
-    zone, change = launcher.nodes_of_az(az), Change()
-    _check_has_log(launcher)
-    with launcher.locked(on_progress):
-        away = set(launcher.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
-        change.nodes = launcher.start([node for node in zone if node not in away])
-        await_serving(launcher, on_progress=within(on_progress, "starting", 0, 3))
-        record_unfinished(launcher, DRAIN + az, None)
-        with launcher.admin() as admin:
-            await_caught_up(launcher, admin, zone, within(on_progress, "catching up", 1, 3))
+    zone, change = platform.nodes_of_az(az), Change()
+    _check_has_log(platform)
+    with platform.locked(on_progress):
+        away = set(platform.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
+        change.nodes = platform.start([node for node in zone if node not in away])
+        await_serving(platform, on_progress=within(on_progress, "starting", 0, 3))
+        record_unfinished(platform, DRAIN + az, None)
+        with platform.admin() as admin:
+            await_caught_up(platform, admin, zone, within(on_progress, "catching up", 1, 3))
             await_clients(admin, dict.fromkeys(zone, reconnect_s), on_progress)
-            if launcher.config.primaries_return_after_s:  # otherwise rebalancing is disabled
-                change.moved = spread_primaries(launcher, admin, within(on_progress, "balancing", 2, 3))
+            if platform.config.primaries_return_after_s:  # otherwise rebalancing is disabled
+                change.moved = spread_primaries(platform, admin, within(on_progress, "balancing", 2, 3))
     return change
 
 
-def await_clients(admin: AdminClient, away_s: Mapping[NodeId, float], on_progress: Progress) -> None:
+def await_clients(admin: Admin, away_s: Mapping[NodeId, float], on_progress: Progress) -> None:
     """Sleep until clients have had time to reconnect to restarted nodes.
 
     `away_s` maps each restarted node to its downtime in seconds. Clients back off for longer after a longer
@@ -176,35 +175,42 @@ def await_clients(admin: AdminClient, away_s: Mapping[NodeId, float], on_progres
     left_s = max((min(away_s[node], RECONNECT_S) - it.uptime_ms / 1000 for node, it in answers), default=0)
     if left_s > 0:
         on_progress("waiting for clients to connect again")
-        time.sleep(left_s)
+        admin.clock.sleep(left_s)
 
 
 def await_caught_up(
-    launcher: Launcher, admin: AdminClient, nodes: Collection[NodeId], on_progress: Progress
+    platform: Platform, admin: Admin, nodes: Collection[NodeId], on_progress: Progress
 ) -> None:
     """Wait until `nodes` have applied everything that was committed at the time of the call.
 
     Other nodes may be down. Raises LaunchError if one of `nodes` exits or progress stops.
     """
-    targets: dict[str, int] = {}
+    topology, targets = platform.topology, dict[ShardId, int]()
+    awaited = [node for node in topology.nodes if node.id in nodes]
+    shards = {node.shard for node in awaited}
+    members = [node.id for node in topology.nodes if node.shard in shards]
+    started_here = {*platform.running()}.intersection(nodes)
     applied, lag_most = -1, 0
-    silence = Deadline(SILENT_S * slowness())
+    silence = Deadline(SILENT_S * platform.clock.slowness(), clock=platform.clock)
     advice = "`azimuth status` says what is wrong"
-    waiter = Waiter(CATCH_UP_S, error=LaunchError, advice=advice, on_progress=on_progress)
+    waiter = Waiter(
+        CATCH_UP_S, error=LaunchError, advice=advice, on_progress=on_progress, clock=platform.clock
+    )
     while True:
-        shards = [
-            {**shard, "nodes": [node for node in shard["nodes"] if node["id"] in {shard["primary"], *nodes}]}
-            for shard in collect(launcher, admin)["shards"]
-            if any(node["id"] in nodes for node in shard["nodes"])
+        running, paused = platform.running(), platform.paused()
+        answers = ask(topology, admin, [node for node in members if node not in paused])
+        committed = commit_offsets(answers.values())
+        targets = committed | targets
+        late = [
+            node.id
+            for node in awaited
+            if node.shard not in committed or not has_reached_offset(answers.get(node.id), targets)
         ]
-        if has_caught_up(shards, targets):
+        if not late:
             return
-        for node, process in launcher.state().nodes.items():
-            if node in nodes and not is_alive(process):
-                raise LaunchError(f"node {node} ended: {launcher.last_words(node)}")
-        asked = [node for shard in shards for node in shard["nodes"]]
-        awaited = [node for node in asked if node["id"] in nodes]
-        dead = [node["id"] for node in awaited if node["state"] == "dead"]
+        for node in sorted(started_here.difference(running)):
+            raise LaunchError(f"node {node} ended: {platform.last_words(node)}")
+        dead = [node for node in late if node not in answers and node not in running]
         if not dead:
             silence.extend()
         elif silence.has_passed:
@@ -212,33 +218,33 @@ def await_caught_up(
                 f"no answer from {', '.join(dead)}: see the log on its host, start it, and repeat the command"
             )
         # The primary's offsets do not count, because they advance whenever clients write.
-        now = sum((node["applied_offset"] or 0) + (node["commit_offset"] or 0) for node in awaited)
-        now += sum(node.get("loaded_bytes") or 0 for node in awaited)
+        own = [answer for node, answer in answers.items() if node in nodes]
+        now = sum(it.applied_offset + it.commit_offset + (it.engine_loaded_bytes or 0) for it in own)
         if now != applied:
             applied = now
             waiter.deadline.extend()
-        late = [node for node in asked if node["role"] not in SERVING_ROLES or node["lag"]]
-        lag = sum(node["lag"] or 0 for node in asked)
+        engines = [it for it in own if it.serving is not ServingState.JOURNAL]
+        lag = sum(max(0, committed.get(it.shard, 0) - it.applied_offset) for it in engines)
         lag_most = max(lag_most, lag)
-        goal = f"{', '.join(node['id'] for node in late) or 'the last writes'} to catch up"
+        goal = f"{', '.join(late)} to catch up"
         waiter.sleep_or_raise(
             goal,
-            ", ".join(f"{node['id']} is {node['role'] or node['state']}" for node in late),
+            describe_states(late, answers),
             progress=Part(f"waiting for {goal}", lag_most - lag, lag_most) if lag_most else "",
         )
 
 
-def spread_primaries(launcher: Launcher, admin: AdminClient, on_progress: Progress) -> list[FailedOver]:
+def spread_primaries(platform: Platform, admin: Admin, on_progress: Progress) -> list[FailedOver]:
     """Balance the primaries evenly over the zones by failing over shards, and return the failovers.
 
     Uses the same placement rule as the automatic rebalancing after a zone outage.
     """
     moved: list[FailedOver] = []
-    topology = effective_topology(launcher)
+    topology = effective_topology(platform)
     for shard in topology.shards:
-        answers = ask(topology, admin, launcher.node_ids())
+        answers = ask(topology, admin, platform.node_ids())
         primaries = {shard: it.node for shard, it in primaries_by_shard(answers.values()).items()}
         able = [node for node, answer in answers.items() if answer.is_replica]
         if (to := better_place(topology, shard.id, primaries, able)) is not None:
-            moved.append(fail_over(launcher, admin, shard.id, on_progress, to))
+            moved.append(fail_over(platform, admin, shard.id, on_progress, to))
     return moved

@@ -16,47 +16,42 @@ nodes are notified too, and the operator stops them afterwards.
 A shard id is never reused. A node would mistake the old shard's terms or slots for the new one's.
 """
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
-from azimuth.cluster.control.address_claims import nodes_to_withdraw, read_other_nodes
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.archive.complete import ArchiveIncomplete, complete_archive
-from azimuth.cluster.control.cluster_status import describe_states, lacks_functions, primary_of
-from azimuth.cluster.control.layout import introduce, read_records
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.local.rejoin import await_serving
-from azimuth.cluster.control.local.status import ask
-from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.control.migration.report import ACTIVE
-from azimuth.cluster.control.modules import (
-    await_modules,
-    check_can_add_shard,
-    check_none_removed,
-    configured_modules,
-    lacking_modules,
-    reported_requirements,
-)
-from azimuth.cluster.control.monitoring.memorydb_metrics import in_databases
-from azimuth.cluster.control.operations.failover import check_shard
-from azimuth.cluster.control.operations.find_primary import find_primary
-from azimuth.cluster.control.operations.move_slots import read_owners
-from azimuth.cluster.control.operations.placement import check_new_shard, choose_host, parse_host, place_node
-from azimuth.cluster.control.settings import OLD_RELEASE, read_settings
-from azimuth.cluster.control.shard_steps import check_can_commit_steps, commit_step, nodes_without_steps
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import NO_TIMEOUT, Waiter
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.engine.info import in_databases, parse_info
+from azimuth.cluster.errors import ConfigError, LaunchError, counted
 from azimuth.cluster.node.shard_changes import (
     check_has_no_slots,
     finish_or_cancel,
     has_other_nodes,
     still_being_added,
 )
-from azimuth.cluster.runtime.valkey.binary import parse_info
+from azimuth.cluster.operations.address_claims import nodes_to_withdraw, read_other_nodes
+from azimuth.cluster.operations.admin import Admin, Unreachable, ask
+from azimuth.cluster.operations.cluster_status import describe_states, lacks_functions, primary_of
+from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_archive
+from azimuth.cluster.operations.failover import check_shard
+from azimuth.cluster.operations.find_primary import find_primary
+from azimuth.cluster.operations.layout import introduce, read_records
+from azimuth.cluster.operations.modules import (
+    await_modules,
+    check_can_add_shard,
+    check_none_removed,
+    lacking_modules,
+    reported_requirements,
+)
+from azimuth.cluster.operations.move_slots import read_owners
+from azimuth.cluster.operations.node_status import ACTIVE
+from azimuth.cluster.operations.placement import check_new_shard, choose_host, parse_host, place_node
+from azimuth.cluster.operations.platform import Platform, await_serving
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.settings import OLD_RELEASE, read_settings
+from azimuth.cluster.operations.shard_steps import check_can_commit_steps, commit_step, nodes_without_steps
+from azimuth.cluster.operations.slot_ranges import ALL_SLOTS, subtract_ranges
+from azimuth.cluster.operations.waiting import NO_TIMEOUT, Waiter
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import (
     FIRST_VERSION,
@@ -64,6 +59,7 @@ from azimuth.cluster.shard.routing.members import (
     Members,
     decode_nodes,
     members_of,
+    shard_of,
 )
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
@@ -71,7 +67,7 @@ from azimuth.cluster.shard.routing.slot_ownership import (
     SlotRecord,
     decode_record,
 )
-from azimuth.cluster.types import SLOT_COUNT, Az, NodeId, ShardId
+from azimuth.cluster.types import Az, NodeId, ShardId
 
 ADD, REMOVE = "shard add", "shard remove"  # in state.json while this directory has work left for them
 NUMBER_MAX = 9999
@@ -100,7 +96,7 @@ class Removed:
 
 
 def add_shard(
-    launcher: Launcher,
+    platform: Platform,
     on_progress: Progress,
     *,
     shard_id: str | None = None,
@@ -117,149 +113,149 @@ def add_shard(
     `shard_id` makes the call idempotent: it adds that shard, or finishes adding it if cluster.toml has it.
     Raises AzimuthError.
     """
-    begin = time.monotonic()
-    _check_can_change(launcher)
-    with launcher.locked(on_progress):
-        shard, supervised = plan_shard(launcher, shard_id, hosts or {})
+    begin = platform.clock.monotonic()
+    _check_can_change(platform)
+    with platform.locked(on_progress):
+        shard, supervised = plan_shard(platform, shard_id, hosts or {})
         nodes = [node.id for node in shard.nodes]
-        if shard not in launcher.topology.shards:
-            _check_not_following(launcher)
-        with launcher.admin() as admin:
-            if not (is_known := _is_known(launcher, admin, shard.id)):
-                commit_step(admin, launcher.topology.shards[0], ShardStep.RESERVE, shard.id, _members(shard))
-                _cancel_if_address_is_taken(launcher, admin, shard, on_progress)
-        if shard not in launcher.topology.shards:
+        if shard not in platform.topology.shards:
+            _check_not_following(platform)
+        with platform.admin() as admin:
+            if not (is_known := _is_known(platform, admin, shard.id)):
+                commit_step(admin, platform.topology.shards[0], ShardStep.RESERVE, shard.id, _members(shard))
+                _cancel_if_address_is_taken(platform, admin, shard, on_progress)
+        if shard not in platform.topology.shards:
             if is_known:
                 raise ConfigError(f"shard {shard.id} has been added meanwhile: run `azimuth node sync`")
-            launcher.note_begun(ADD, {shard.id: 0})
+            platform.note_begun(ADD, {shard.id: 0})
             for node in nodes if supervised else ():
-                launcher.mark_supervised(node)
-            launcher.add_shard(shard)
-        is_planned_here = shard.id in launcher.state().begun.get(ADD, {})
+                platform.mark_supervised(node)
+            platform.add_shard(shard)
+        is_planned_here = shard.id in platform.load_notes().get(ADD, {})
         if not supervised:
-            launcher.start(nodes)
-            await_serving(launcher, nodes, on_progress)
+            platform.start(nodes)
+            await_serving(platform, nodes, on_progress)
         elif is_planned_here:
-            answering = launcher.answering_elsewhere(nodes)
+            answering = platform.answering_elsewhere(nodes)
             for spec in shard.nodes:
                 if spec.id not in answering:
                     on_added(spec)
     if supervised:  # not under the lock, because the operator may take long
-        _await_started(launcher, shard, on_progress, timeout_s)
-    with launcher.locked(on_progress), launcher.admin() as admin:
-        check_shard(launcher, shard.id)  # `shard remove` may have cancelled the addition meanwhile
-        if supervised and launcher.state().isolated:
-            launcher.apply_isolation()
-        if not _is_known(launcher, admin, shard.id):  # fails if it has lost an address meanwhile
-            commit_step(admin, launcher.topology.shards[0], ShardStep.RESERVE, shard.id, _members(shard))
-        record = read_records(admin, launcher.topology).get(shard.id)
-        _check_not_cancelled(launcher, admin, shard.id)
+        _await_started(platform, shard, on_progress, timeout_s)
+    with platform.locked(on_progress), platform.admin() as admin:
+        check_shard(platform, shard.id)  # `shard remove` may have cancelled the addition meanwhile
+        if supervised:
+            platform.restore_isolation()
+        if not _is_known(platform, admin, shard.id):  # fails if it has lost an address meanwhile
+            commit_step(admin, platform.topology.shards[0], ShardStep.RESERVE, shard.id, _members(shard))
+        record = read_records(admin, platform.topology).get(shard.id)
+        _check_not_cancelled(platform, admin, shard.id)
         record = record or MembersRecord(shard.id, FIRST_VERSION, _members(shard))
         if record.version == FIRST_VERSION and record.data != _members(shard):
             raise has_other_nodes(shard.id)
-        behind = introduce(admin, launcher.topology.shards, record, on_progress)
-        _await_users_and_settings(launcher, admin, shard, on_progress)
-        _check_modules(launcher, shard)
-        if launcher.config.modules:
-            await_modules(launcher, on_progress)
-        _await_functions(admin, launcher.topology.shards[0], shard, on_progress)
-        commit_step(admin, launcher.topology.shards[0], ShardStep.FINISH_ADDING, shard.id)
+        behind = introduce(admin, platform.topology.shards, record, on_progress)
+        _await_users_and_settings(platform, admin, shard, on_progress)
+        _check_modules(platform, shard)
+        if platform.config.modules:
+            await_modules(platform, on_progress)
+        _await_functions(admin, platform.topology.shards[0], shard, on_progress)
+        commit_step(admin, platform.topology.shards[0], ShardStep.FINISH_ADDING, shard.id)
         if is_planned_here:
-            launcher.note_begun(ADD, {})
-    return Added(shard, time.monotonic() - begin, behind)
+            platform.note_begun(ADD, {})
+    return Added(shard, platform.clock.monotonic() - begin, behind)
 
 
 def _cancel_if_address_is_taken(
-    launcher: Launcher, admin: AdminClient, shard: ShardSpec, on_progress: Progress
+    platform: Platform, admin: Admin, shard: ShardSpec, on_progress: Progress
 ) -> None:
     """Remove the reserved `shard` and raise ConfigError, if another shard has taken one of its addresses."""
-    withdrawn = nodes_to_withdraw(admin, shard.nodes, read_other_nodes(admin, launcher.topology, shard.id))
-    if withdrawn and not _is_known(launcher, admin, shard.id):
-        remove_shard(launcher, shard.id, on_progress)
+    withdrawn = nodes_to_withdraw(admin, shard.nodes, read_other_nodes(admin, platform.topology, shard.id))
+    if withdrawn and not _is_known(platform, admin, shard.id):
+        remove_shard(platform, shard.id, on_progress)
         raise ConfigError(
             f"another command has given {withdrawn[0].host}:{withdrawn[0].port} to a new node at the same "
             f"time, so the addition of shard {shard.id} was cancelled: add a shard again"
         )
 
 
-def plan_shard(launcher: Launcher, shard_id: str | None, hosts: Hosts) -> tuple[ShardSpec, bool]:
+def plan_shard(platform: Platform, shard_id: str | None, hosts: Hosts) -> tuple[ShardSpec, bool]:
     """Return the shard that `add_shard` would add or finish, and whether a supervisor runs its nodes. Changes
     nothing. Raises ConfigError."""
-    _check_can_change(launcher)
+    _check_can_change(platform)
     for az in hosts:
-        launcher.nodes_of_az(az)
-    topology, wanted = launcher.topology, None if shard_id is None else _parse_id(shard_id)
-    with launcher.admin() as admin:
-        if not (answers := ask(topology, admin, launcher.node_ids())):
-            launcher.check_unsupervised()  # says how to start the nodes
-            raise ConfigError(f"no node of the cluster in {launcher.directory} answers")
+        platform.nodes_of_az(az)
+    topology, wanted = platform.topology, None if shard_id is None else _parse_id(shard_id)
+    with platform.admin() as admin:
+        if not (answers := ask(topology, admin, platform.node_ids())):
+            platform.check_unsupervised()  # says how to start the nodes
+            raise ConfigError(f"no node of the cluster in {platform.directory} answers")
         check_can_commit_steps(answers.values())
-        _check_databases(launcher, admin)
+        _check_databases(platform, admin)
         records = read_records(admin, topology)
         listed = next((shard for shard in topology.shards if shard.id == wanted), None)
-        reserved = _reserved(launcher, admin)
-        shard = listed or _begun(launcher, admin, reserved)
+        reserved = _reserved(platform, admin)
+        shard = listed or _begun(platform, admin, reserved)
         if (record := records.get(wanted or ShardId(""))) is not None and record.version == GONE_VERSION:
             raise ConfigError(
                 f"shard {wanted} was removed, and an id is never used again: choose a higher one"
             )
         if shard is None:
             check_can_add_shard(reported_requirements(answers.values()))
-            supervised = bool(hosts or launcher.supervised())
+            supervised = bool(hosts or platform.supervised())
             if reserved is None:
-                shard = _plan(launcher, _choose_id(launcher, admin, wanted), hosts)
+                shard = _plan(platform, _choose_id(platform, admin, wanted), hosts)
             else:  # the log lacks the bind and announce addresses that `hosts` may have
-                shard = _plan(launcher, reserved.id, hosts) if hosts else reserved
+                shard = _plan(platform, reserved.id, hosts) if hosts else reserved
                 if wanted not in (None, reserved.id) or _members(shard) != _members(reserved):
                     raise still_being_added(reserved.id)
             topology = replace(topology, shards=(*topology.shards, shard))
         else:
             # A new node that answers proves nothing: an interrupted command may have started it here.
-            supervised = any(launcher.is_supervised(node.id) for node in shard.nodes) or bool(
-                launcher.supervised(node.id for node in topology.shards[0].nodes)
+            supervised = any(platform.is_supervised(node.id) for node in shard.nodes) or bool(
+                platform.supervised(node.id for node in topology.shards[0].nodes)
             )
-            _check_not_cancelled(launcher, admin, shard.id)
+            _check_not_cancelled(platform, admin, shard.id)
             _check_same_request(shard, wanted, hosts)
         if shard.id not in records and not shard.slots:
-            check_new_shard(launcher.config, topology, shard.nodes)
+            check_new_shard(platform.hosts, platform.config, topology, shard.nodes)
         if not supervised and (needed := reported_requirements(answers.values())):
-            check_none_removed(needed, configured_modules(launcher))
+            check_none_removed(needed, platform.installed_modules())
     return shard, supervised
 
 
-def is_half_added(launcher: Launcher) -> bool:
+def is_half_added(platform: Platform) -> bool:
     """Return whether an attempt to add the cluster's newest shard was interrupted. Calling `add_shard` again
     finishes that attempt."""
-    with launcher.admin() as admin:
-        return (_reserved(launcher, admin) or _begun(launcher, admin, None)) is not None
+    with platform.admin() as admin:
+        return (_reserved(platform, admin) or _begun(platform, admin, None)) is not None
 
 
 def _members(shard: ShardSpec) -> bytes:
     return members_of(node for node in shard.nodes if not node.joining).encode()
 
 
-def _first_record(launcher: Launcher, admin: AdminClient) -> SlotRecord:
+def _first_record(platform: Platform, admin: Admin) -> SlotRecord:
     """Return the newest slot record that a node of the first shard has committed."""
-    replies = admin.slots([node.id for node in launcher.topology.shards[0].nodes]).values()
+    replies = admin.slots([node.id for node in platform.topology.shards[0].nodes]).values()
     records = (decode_record(reply.record) for reply in replies if reply.record)
     return max(records, key=lambda record: record.version, default=SlotRecord())
 
 
-def _reserved(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
+def _reserved(platform: Platform, admin: Admin) -> ShardSpec | None:
     """Return the shard that is being added according to the first shard's log, or None."""
-    found = _first_record(launcher, admin).reservation
+    found = _first_record(platform, admin).reservation
     return None if found is None else ShardSpec(found.shard, (), decode_nodes(found.members).nodes)
 
 
-def _is_known(launcher: Launcher, admin: AdminClient, shard: ShardId) -> bool:
+def _is_known(platform: Platform, admin: Admin, shard: ShardId) -> bool:
     """Return whether the cluster has had `shard` from its start, or its nodes have been notified of it."""
-    is_original = shard in dict(_first_record(launcher, admin).first_owners)
-    return is_original or shard in read_records(admin, launcher.topology)
+    is_original = shard in dict(_first_record(platform, admin).first_owners)
+    return is_original or shard in read_records(admin, platform.topology)
 
 
-def _check_not_cancelled(launcher: Launcher, admin: AdminClient, shard: ShardId) -> None:
+def _check_not_cancelled(platform: Platform, admin: Admin, shard: ShardId) -> None:
     """Raise ConfigError if the removal of `shard`, which is being added, has begun in any directory."""
-    if shard in _first_record(launcher, admin).closed:
+    if shard in _first_record(platform, admin).closed:
         raise ConfigError(
             f"`azimuth shard remove {shard}` has cancelled the addition: if cluster.toml still lists the "
             "shard, run that command here too"
@@ -272,37 +268,37 @@ def _parse_id(text: str) -> ShardId:
     return ShardId(f"{int(text):04}")
 
 
-def _check_can_change(launcher: Launcher) -> None:
+def _check_can_change(platform: Platform) -> None:
     """Raise ConfigError if there is no cluster, or if its number of shards is fixed (asynchronous or plain
     mode).
 
     The caller must check this before taking the cluster's lock, which creates a file in the directory.
     """
-    if launcher.config.durability == "async":
+    if platform.config.durability == "async":
         raise ConfigError("the shards of an asynchronous cluster cannot change")
-    if launcher.config.plain:
+    if platform.config.plain:
         raise ConfigError(
             "a plain cluster has one shard (`azimuth snapshot restore` takes its data into a larger one)"
         )
 
 
-def _check_not_following(launcher: Launcher) -> None:
+def _check_not_following(platform: Platform) -> None:
     """Raise ConfigError during a live migration, in which a new shard would take no part."""
-    with launcher.admin() as admin:
-        statuses = admin.statuses(launcher.node_ids())
+    with platform.admin() as admin:
+        statuses = admin.statuses(platform.node_ids())
     if any(it.is_primary and it.replication.state in ACTIVE for it in statuses.values()):
         raise ConfigError(
             "the cluster follows another server: first run `azimuth replication promote` or `cancel`"
         )
 
 
-def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
+def _check_databases(platform: Platform, admin: Admin) -> None:
     """Raise ConfigError if any node has keys outside database 0.
 
     Such keys remain from plain mode, in which the cluster acts as a standalone Redis. Cluster clients cannot
     reach them, and a slot migration would leave them behind.
     """
-    for node, report in sorted(admin.engine_reports(launcher.node_ids()).items()):
+    for node, report in sorted(admin.engine_reports(platform.node_ids()).items()):
         others = {name: text for name, text in parse_info(report.info).items() if name != "db0"}
         if left := int(in_databases(others, "keys")):
             raise ConfigError(
@@ -311,19 +307,19 @@ def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
             )
 
 
-def _begun(launcher: Launcher, admin: AdminClient, reserved: ShardSpec | None) -> ShardSpec | None:
+def _begun(platform: Platform, admin: Admin, reserved: ShardSpec | None) -> ShardSpec | None:
     """Return the shard in cluster.toml that an interrupted `azimuth shard add` did not finish, or None.
 
     That is the `reserved` shard. A command of an earlier release has named it in state.json instead, or it is
     the newest shard, of which some node has never been notified.
     """
-    shards, noted = launcher.topology.shards, launcher.state().begun.get(ADD, {})
+    shards, noted = platform.topology.shards, platform.load_notes().get(ADD, {})
     if reserved is not None:
         return next((shard for shard in shards if shard.id == reserved.id), None)
     if (shard := next((shard for shard in shards if shard.id in noted), None)) is not None:
         return shard
     last = shards[-1]
-    others = [node for node in launcher.node_ids() if node not in [member.id for member in last.nodes]]
+    others = [node for node in platform.node_ids() if node not in [member.id for member in last.nodes]]
     known = [answer.shards_numbers_used for answer in admin.statuses(others).values()]
     return last if known and min(known) < int(last.id) else None
 
@@ -346,13 +342,13 @@ def _matches(node: NodeSpec, host_text: str) -> bool:
     return all(getattr(node, key) == name for key, name in names.items())
 
 
-def _choose_id(launcher: Launcher, admin: AdminClient, wanted: ShardId | None) -> ShardId:
+def _choose_id(platform: Platform, admin: Admin, wanted: ShardId | None) -> ShardId:
     """Return `wanted`, by default the next unused shard id. Raises ConfigError if it may have been used."""
-    topology = launcher.topology
+    topology = platform.topology
     for shard in topology.shards:
-        if find_primary(admin, launcher, shard.id) is None:
+        if find_primary(admin, platform, shard.id) is None:
             raise ConfigError(f"shard {shard.id} has no primary to say which ids were used before")
-    used = [answer.shards_numbers_used for answer in admin.statuses(launcher.node_ids()).values()]
+    used = [answer.shards_numbers_used for answer in admin.statuses(platform.node_ids()).values()]
     number = max([*used, *(int(shard.id) for shard in topology.shards)]) + 1
     if number > NUMBER_MAX:
         raise ConfigError("all shard ids have been used: restore a snapshot into a new cluster")
@@ -361,10 +357,10 @@ def _choose_id(launcher: Launcher, admin: AdminClient, wanted: ShardId | None) -
     return wanted or ShardId(f"{number:04}")
 
 
-def _plan(launcher: Launcher, shard_id: ShardId, hosts: Hosts) -> ShardSpec:
+def _plan(platform: Platform, shard_id: ShardId, hosts: Hosts) -> ShardSpec:
     """Return the spec of a new shard that has as many full nodes and journal-only nodes as the first shard.
     Each runs on a host of its zone."""
-    topology = launcher.topology
+    topology = platform.topology
     first_port = min(node.port for node in topology.nodes)
     first = [node for node in topology.shards[0].nodes if not node.joining]
     unplaced = plan_nodes(
@@ -382,12 +378,16 @@ def _plan(launcher: Launcher, shard_id: ShardId, hosts: Hosts) -> ShardSpec:
         raise ConfigError(f"shard {shard_id} gets no node in {unused[0]}: give hosts in {zones}")
     nodes = list(topology.nodes)
     for node in unplaced:
-        nodes.append(place_node(node, choose_host(node.az, hosts.get(node.az, ()), nodes), nodes, first_port))
+        nodes.append(
+            place_node(
+                platform.hosts, node, choose_host(node.az, hosts.get(node.az, ()), nodes), nodes, first_port
+            )
+        )
     return ShardSpec(shard_id, (), tuple(nodes[-len(unplaced) :]))
 
 
 def _await_started(
-    launcher: Launcher, shard: ShardSpec, on_progress: Progress, timeout_s: float | None
+    platform: Platform, shard: ShardSpec, on_progress: Progress, timeout_s: float | None
 ) -> None:
     """Wait until a supervisor has started the nodes of `shard`, and the shard has a primary.
 
@@ -401,11 +401,12 @@ def _await_started(
         error=LaunchError,
         advice=f"run the command again to continue, or cancel with `azimuth shard remove {shard.id}`",
         on_progress=on_progress,
+        clock=platform.clock,
     )
-    with launcher.admin() as admin:
-        is_known = shard.id in read_records(admin, launcher.topology)
+    with platform.admin() as admin:
+        is_known = shard.id in read_records(admin, platform.topology)
         while True:
-            answers = ask(launcher.topology, admin, nodes)
+            answers = ask(platform.topology, admin, nodes)
             silent = [
                 f"{it.id} on {it.host}" for it in shard.nodes if it.id in nodes and it.id not in answers
             ]
@@ -413,33 +414,33 @@ def _await_started(
             if primary_of(answers.values(), confirmed=True) and (is_known or not (silent or late)):
                 return
             if any(answer.engine_trouble for answer in answers.values()):
-                _check_modules(launcher, shard)
-            _check_not_cancelled(launcher, admin, shard.id)
+                _check_modules(platform, shard)
+            _check_not_cancelled(platform, admin, shard.id)
             awaited = ", ".join(silent) or f"shard {shard.id} to form"
             waiter.sleep_or_raise(awaited, describe_states(late, answers))
 
 
-def _check_modules(launcher: Launcher, shard: ShardSpec) -> None:
+def _check_modules(platform: Platform, shard: ShardSpec) -> None:
     """Raise LaunchError if a node of the new `shard` lacks one of the cluster's modules."""
-    for node, reason in lacking_modules(launcher, [node.id for node in shard.nodes]).items():
+    for node, reason in lacking_modules(platform, [node.id for node in shard.nodes]).items():
         raise LaunchError(f"node {node} does not serve: {reason}. Then run the command again")
 
 
 def _await_users_and_settings(
-    launcher: Launcher, admin: AdminClient, shard: ShardSpec, on_progress: Progress
+    platform: Platform, admin: Admin, shard: ShardSpec, on_progress: Progress
 ) -> None:
     """Wait until the running nodes of `shard` have the cluster's users and settings in effect. Otherwise a
     redirected client might not be able to log in. Raises LaunchError at the timeout."""
-    first = admin.statuses([node.id for node in launcher.topology.shards[0].nodes])
+    first = admin.statuses([node.id for node in platform.topology.shards[0].nodes])
     version = max((answer.access_version for answer in first.values()), default=0)
     advice = "check its logs, then run the command again"
-    waiter = Waiter(
-        USERS_S * slowness(), poll_s=POLL_S, error=LaunchError, advice=advice, on_progress=on_progress
+    waiter = platform.clock.waiter(
+        USERS_S, poll_s=POLL_S, error=LaunchError, advice=advice, on_progress=on_progress
     )
     while True:
         answers = admin.statuses([node.id for node in shard.nodes])
         pending = {
-            **read_settings(launcher).pending,
+            **read_settings(platform).pending,
             **{node: "lacks the owners of slots" for node, it in answers.items() if it.awaits_slots},
             **{node: "lacks users" for node, it in answers.items() if it.access_version < version},
         }
@@ -453,12 +454,12 @@ def _await_users_and_settings(
         )
 
 
-def _await_functions(admin: AdminClient, first: ShardSpec, shard: ShardSpec, on_progress: Progress) -> None:
+def _await_functions(admin: Admin, first: ShardSpec, shard: ShardSpec, on_progress: Progress) -> None:
     """Wait until `shard` has the functions and indexes of the `first` shard. Raises LaunchError at the
     timeout, with the nodes' problems, such as functions that are too large to be sent."""
     advice = finish_or_cancel(shard.id)
-    waiter = Waiter(
-        USERS_S * slowness(), poll_s=POLL_S, error=LaunchError, advice=advice, on_progress=on_progress
+    waiter = admin.clock.waiter(
+        USERS_S, poll_s=POLL_S, error=LaunchError, advice=advice, on_progress=on_progress
     )
     nodes = [node.id for node in (*first.nodes, *shard.nodes)]
     while lacks_functions(statuses := admin.statuses(nodes).values(), shard.id, first.id):
@@ -469,97 +470,93 @@ def _await_functions(admin: AdminClient, first: ShardSpec, shard: ShardSpec, on_
 # -- removing ----------------------------------------------------------------------------------------------
 
 
-def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> Removed:
+def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Removed:
     """Remove a shard, and delete its nodes unless a supervisor runs them. Raises ConfigError if the shard
     still owns slots."""
-    _check_can_change(launcher)
-    with launcher.locked(on_progress), launcher.admin() as admin:
-        record = read_records(admin, launcher.topology).get(ShardId(shard_id))
+    _check_can_change(platform)
+    with platform.locked(on_progress), platform.admin() as admin:
+        record = read_records(admin, platform.topology).get(ShardId(shard_id))
         is_removed = record is not None and record.version == GONE_VERSION
-        others = [other for other in launcher.topology.shards if other.id != shard_id]
+        others = [other for other in platform.topology.shards if other.id != shard_id]
         gone = MembersRecord(ShardId(shard_id), GONE_VERSION, Members((), 0).encode())
-        if len(others) == len(launcher.topology.shards):
-            return _remove_unlisted(launcher, admin, gone, on_progress, is_removed=is_removed)
-        shard = launcher.topology.shard(gone.shard)
-        if shard is launcher.topology.shards[0]:
+        if len(others) == len(platform.topology.shards):
+            return _remove_unlisted(platform, admin, gone, on_progress, is_removed=is_removed)
+        shard = platform.topology.shard(gone.shard)
+        if shard is platform.topology.shards[0]:
             raise ConfigError(f"shard {shard.id} keeps the cluster's users and functions: it stays")
-        supervised = launcher.supervised(node.id for node in shard.nodes)
-        if _is_old_plan(launcher, admin, shard):  # nothing is committed, so no files are deleted
-            launcher.stop([node.id for node in shard.nodes])
-            launcher.change_shards(others)
-            launcher.note_begun(ADD, {})
+        supervised = platform.supervised(node.id for node in shard.nodes)
+        if _is_old_plan(platform, admin, shard):  # nothing is committed, so no files are deleted
+            platform.stop([node.id for node in shard.nodes])
+            platform.change_shards(others)
+            platform.note_begun(ADD, {})
             return Removed(shard.nodes, supervised)
         if not is_removed:
-            _close_and_archive(launcher, admin, shard, on_progress)
-        launcher.stop([node.id for node in shard.nodes])
+            _close_and_archive(platform, admin, shard, on_progress)
+        platform.stop([node.id for node in shard.nodes])
         behind = _announce_removal(admin, others, gone, supervised, on_progress)
-        owners = _owners_without(launcher, admin, shard.id)
-        launcher.change_shards([replace(other, slots=tuple(owners.slots_of(other.id))) for other in others])
+        owners = _owners_without(platform, admin, shard.id)
+        platform.change_shards([replace(other, slots=tuple(owners.slots_of(other.id))) for other in others])
         for spec in shard.nodes:
             if spec.id not in supervised:
-                launcher.delete_node(spec.id)
-        launcher.note_begun(REMOVE, {})
+                platform.delete_node(spec.id)
+        platform.note_begun(REMOVE, {})
     return Removed(shard.nodes, supervised, behind)
 
 
-def _is_old_plan(launcher: Launcher, admin: AdminClient, shard: ShardSpec) -> bool:
+def _is_old_plan(platform: Platform, admin: Admin, shard: ShardSpec) -> bool:
     """Return whether `shard` exists only in cluster.toml, and the cluster is not upgraded yet. Its removal
     cannot wait for `azimuth upgrade`, which needs an answer from every node in that file."""
-    statuses = ask(launcher.topology, admin, launcher.node_ids()).values()
+    statuses = ask(platform.topology, admin, platform.node_ids()).values()
     return (
         bool(nodes_without_steps(statuses))
         and not shard.slots
-        and primary_of((it for it in statuses if it.shard == launcher.topology.shards[0].id), confirmed=True)
+        and primary_of((it for it in statuses if it.shard == platform.topology.shards[0].id), confirmed=True)
         is not None
         and all(0 < it.shards_numbers_used < int(shard.id) for it in statuses)
     )
 
 
 def _remove_unlisted(
-    launcher: Launcher, admin: AdminClient, gone: MembersRecord, on_progress: Progress, *, is_removed: bool
+    platform: Platform, admin: Admin, gone: MembersRecord, on_progress: Progress, *, is_removed: bool
 ) -> Removed:
     """Remove a shard that this directory does not list, because it was removed earlier or another directory
     has begun to add it. Raises ConfigError if there never was such a shard."""
-    reserved, nodes = _reserved(launcher, admin), tuple[NodeSpec, ...]()
+    reserved, nodes = _reserved(platform, admin), tuple[NodeSpec, ...]()
     if reserved is not None and reserved.id == gone.shard:
         admin.learn(nodes := reserved.nodes)
-    elif not is_removed and gone.shard not in _first_record(launcher, admin).closed:
-        check_shard(launcher, gone.shard)
+    elif not is_removed and gone.shard not in _first_record(platform, admin).closed:
+        check_shard(platform, gone.shard)
     if not is_removed:
-        _close(launcher, admin, gone.shard, on_progress)
+        _close(platform, admin, gone.shard, on_progress)
     # The shard may have left cluster.toml before its nodes in this directory were deleted.
-    found = sorted(
-        NodeId(path.name) for path in launcher.directory.glob(f"nodes/{gone.shard}-[0-9][0-9][0-9]")
-    )
-    local = [node for node in found if not launcher.is_supervised(node)]
+    found = [node for node in platform.nodes_with_files() if shard_of(node) == gone.shard]
+    local = [node for node in found if not platform.is_supervised(node)]
     supervised = [node.id for node in nodes if node.id not in local]
-    behind = _announce_removal(admin, launcher.topology.shards, gone, supervised, on_progress)
+    behind = _announce_removal(admin, platform.topology.shards, gone, supervised, on_progress)
     if local:
-        _owners_without(launcher, admin, gone.shard)  # an earlier release may have removed it with slots
-        launcher.stop(local)
+        _owners_without(platform, admin, gone.shard)  # an earlier release may have removed it with slots
+        platform.stop(local)
         for node in local:
-            launcher.delete_node(node)
-    launcher.change(launcher.config)  # the file may be older than the cluster
+            platform.delete_node(node)
+    platform.change_shards(platform.topology.shards)  # the file may be older than the cluster
     return Removed(nodes, supervised, behind)
 
 
-def _close_and_archive(
-    launcher: Launcher, admin: AdminClient, shard: ShardSpec, on_progress: Progress
-) -> None:
+def _close_and_archive(platform: Platform, admin: Admin, shard: ShardSpec, on_progress: Progress) -> None:
     """Close `shard` to slots, and archive the end of its log. Without that end, the times just before the
     shard gave its slots away could not be restored. Raises AzimuthError."""
-    statuses = ask(launcher.topology, admin, launcher.node_ids()).values()
+    statuses = ask(platform.topology, admin, platform.node_ids()).values()
     check_can_commit_steps(statuses)
     serves = any(it.shard == shard.id and it.is_primary and not it.awaits_slots for it in statuses)
-    archives = any(it.archive_enabled for it in statuses) and (serves or _is_known(launcher, admin, shard.id))
+    archives = any(it.archive_enabled for it in statuses) and (serves or _is_known(platform, admin, shard.id))
     # An interrupted attempt has stopped the nodes only after it had completed the archive.
-    was_closed = shard.id in _first_record(launcher, admin).closed
-    archives &= not (was_closed and launcher.state().begun.get(REMOVE, {}).get(shard.id))
+    was_closed = shard.id in _first_record(platform, admin).closed
+    archives &= not (was_closed and platform.load_notes().get(REMOVE, {}).get(shard.id))
     silent = ArchiveIncomplete(f"no node of shard {shard.id} answers")
     try:
         if archives and all(it.shard != shard.id for it in statuses):
             raise silent  # before the closing, which cannot be undone
-        _close(launcher, admin, shard.id, on_progress)
+        _close(platform, admin, shard.id, on_progress)
         if archives and complete_archive(admin, [shard], on_progress) is None:
             raise silent
     except ArchiveIncomplete as error:
@@ -567,35 +564,34 @@ def _close_and_archive(
             f"the log archive is incomplete ({error}): fix that and try again, or turn the archive off with "
             "`azimuth snapshot schedule --archive-days 0`"
         ) from None
-    launcher.note_begun(REMOVE, {shard.id: 1})  # earlier releases note 0, without having closed the shard
+    platform.note_begun(REMOVE, {shard.id: 1})  # earlier releases note 0, without having closed the shard
 
 
-def _close(launcher: Launcher, admin: AdminClient, gone: ShardId, on_progress: Progress) -> None:
+def _close(platform: Platform, admin: Admin, gone: ShardId, on_progress: Progress) -> None:
     """Make the shards close the shard `gone`, until every slot has been with one that has done so.
 
     `gone` is asked first, because it can still refuse a move without any other shard having changed. Raises
     ConfigError if it owns slots, or if a shard with slots has no primary.
     """
-    shards, owners = launcher.topology.shards, _owners_without(launcher, admin, gone)
+    shards, owners = platform.topology.shards, _owners_without(platform, admin, gone)
     serving = []
     for shard in sorted(shards, key=lambda it: it.id != gone):
-        if find_primary(admin, launcher, shard.id) is not None:
+        if find_primary(admin, platform, shard.id) is not None:
             serving.append(shard)
         elif owners.slots_of(shard.id) or shard is shards[0]:
             raise ConfigError(f"shard {shard.id} has no primary to say whether it gave slots to shard {gone}")
-    waiter = Waiter(CLOSE_S * slowness(), advice="see `azimuth status`", on_progress=on_progress)
-    unseen = set(range(SLOT_COUNT))
+    waiter = platform.clock.waiter(CLOSE_S, advice="see `azimuth status`", on_progress=on_progress)
+    unseen = [ALL_SLOTS]
     while True:
         for shard in serving:
-            for first, last in commit_step(admin, shard, ShardStep.CLOSE, gone):
-                unseen.difference_update(range(first, last + 1))
+            unseen = subtract_ranges(unseen, commit_step(admin, shard, ShardStep.CLOSE, gone))
         if not unseen:
             return
-        waiter.sleep_or_raise(f"the owner of slot {min(unseen)} to close shard {gone}")
+        waiter.sleep_or_raise(f"the owner of slot {unseen[0].first} to close shard {gone}")
 
 
 def _announce_removal(
-    admin: AdminClient,
+    admin: Admin,
     others: Sequence[ShardSpec],
     gone: MembersRecord,
     supervised: Sequence[NodeId],
@@ -612,8 +608,8 @@ def _announce_removal(
     return sorted([*behind, *(node.id for it in others if it.id not in running for node in it.nodes)])
 
 
-def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> ShardMap:
+def _owners_without(platform: Platform, admin: Admin, gone: ShardId) -> ShardMap:
     """Return the owners of slots as the nodes know them. Raises ConfigError if `gone` is one of them."""
-    owners = read_owners(launcher, admin)
+    owners = read_owners(platform, admin)
     check_has_no_slots(owners, gone)
     return owners

@@ -9,14 +9,13 @@ With `--host`, the operator starts the new node on that host under a supervisor,
 Supervised nodes are never stopped or deleted from here.
 """
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.replicas import Goal
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.control.local.launcher import Launcher, Progress
-from azimuth.cluster.control.operations.change_members import (
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.change_members import (
     begin_change,
     cancel_change,
     check_newcomers,
@@ -24,12 +23,10 @@ from azimuth.cluster.control.operations.change_members import (
     newcomer,
     read_members,
 )
-from azimuth.cluster.control.operations.placement import (
-    Host,
-    parse_host,
-)
-from azimuth.cluster.control.shard_members import ShardMembers
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.placement import Host, parse_host
+from azimuth.cluster.operations.platform import Platform
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.shard_members import ShardMembers
 from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.types import Az, NodeId
 
@@ -45,7 +42,7 @@ class Replaced:
 
 
 def replace_node(
-    launcher: Launcher,
+    platform: Platform,
     node_id: str,
     on_progress: Progress,
     host: str | None = None,
@@ -57,51 +54,51 @@ def replace_node(
     started on that host; the callback `on_added` receives the node's spec for that purpose. Raises
     ConfigError or LaunchError.
     """
-    begin = time.monotonic()
-    with launcher.locked(on_progress):
-        gone, members, change = _plan(launcher, node_id, host)
+    begin = platform.clock.monotonic()
+    with platform.locked(on_progress):
+        gone, members, change = _plan(platform, node_id, host)
         (comes,) = change.comes
         supervised = (
             host is not None
             or comes.host != gone.host
-            or any(map(launcher.is_supervised, (comes.id, gone.id)))
+            or any(map(platform.is_supervised, (comes.id, gone.id)))
         )
-        launcher.note_begun(COMMAND, {gone.shard: 0})
+        platform.note_begun(COMMAND, {gone.shard: 0})
         started = list[NodeId]()
         if comes.joining:
             change, started = begin_change(
-                launcher, members, change, on_progress, on_added if supervised else None
+                platform, members, change, on_progress, on_added if supervised else None
             )
             (comes,) = change.comes
-    finish_change(launcher, gone.shard, change, on_progress, started)
-    launcher.note_begun(COMMAND, {})
-    return Replaced(gone.id, replace(comes, joining=False), time.monotonic() - begin, supervised)
+    finish_change(platform, gone.shard, change, on_progress, started)
+    platform.note_begun(COMMAND, {})
+    return Replaced(gone.id, replace(comes, joining=False), platform.clock.monotonic() - begin, supervised)
 
 
-def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tuple[NodeSpec, NodeSpec]:
+def plan_replacement(platform: Platform, node_id: str, host: str | None) -> tuple[NodeSpec, NodeSpec]:
     """Return the node to remove and the node to add, without changing anything. Raises ConfigError if the
     replacement could not succeed now."""
-    gone, _, change = _plan(launcher, node_id, host)
+    gone, _, change = _plan(platform, node_id, host)
     return gone, change.comes[0]
 
 
-def _plan(launcher: Launcher, node_id: str, host: str | None) -> tuple[NodeSpec, ShardMembers, Change]:
+def _plan(platform: Platform, node_id: str, host: str | None) -> tuple[NodeSpec, ShardMembers, Change]:
     """Return the node `node_id`, the members of its shard, and the request that replaces the node."""
-    if launcher.config.durability == "async":
+    if platform.config.durability == "async":
         raise ConfigError("nodes of an asynchronous cluster cannot be replaced")
-    gone = old_node(launcher, node_id)
+    gone = old_node(platform, node_id)
     wanted = None if host is None else _host_in(gone.az, host)
-    lacks_host = wanted is None and gone in launcher.topology.nodes and bool(launcher.supervised([gone.id]))
+    lacks_host = wanted is None and gone in platform.topology.nodes and bool(platform.supervised([gone.id]))
     host_advice = f"a supervisor runs {gone.id}: give --host, the address at which you start the new node"
     try:
-        members = read_members(launcher, gone.shard)
+        members = read_members(platform, gone.shard)
     except ConfigError as error:
         raise ConfigError(f"{error}; {host_advice}" if lacks_host else str(error)) from None
     if members.was_removed(gone.id):
         return (
             gone,
             members,
-            Change([_successor(launcher, members, gone)], [gone.id], members.membership.voters),
+            Change([_successor(platform, members, gone)], [gone.id], members.membership.voters),
         )
     if gone.id not in members.membership.voters:
         raise ConfigError(f"{gone.id} is still joining its shard")
@@ -114,29 +111,31 @@ def _plan(launcher: Launcher, node_id: str, host: str | None) -> tuple[NodeSpec,
     elif lacks_host:
         raise ConfigError(host_advice)
     else:
-        comes = newcomer(members.cluster_nodes, gone, members.numbers_used, wanted or Host(gone.host))
-        check_newcomers(launcher, members, [comes], [gone])
+        comes = newcomer(
+            platform.hosts, members.cluster_nodes, gone, members.numbers_used, wanted or Host(gone.host)
+        )
+        check_newcomers(platform, members, [comes], [gone])
     return (
         gone,
         members,
-        members.request([comes], [gone], allow_unsafe=launcher.config.allow_unsafe_placement),
+        members.request([comes], [gone], allow_unsafe=platform.config.allow_unsafe_placement),
     )
 
 
-def old_node(launcher: Launcher, node_id: str) -> NodeSpec:
+def old_node(platform: Platform, node_id: str) -> NodeSpec:
     """Return the node to replace. If its replacement was interrupted after the commit, only cluster.toml
     still lists the node. Raises ConfigError if it is unknown."""
-    saved = launcher.saved_config.topology.find(NodeId(node_id))
-    has_left = node_id not in launcher.node_ids()
-    if saved is not None and has_left and any(shard.id == saved.shard for shard in launcher.topology.shards):
+    saved = platform.saved_topology.find(NodeId(node_id))
+    has_left = node_id not in platform.node_ids()
+    if saved is not None and has_left and any(shard.id == saved.shard for shard in platform.topology.shards):
         return saved
-    return launcher.node(node_id)
+    return platform.node(node_id)
 
 
-def _successor(launcher: Launcher, members: ShardMembers, gone: NodeSpec) -> NodeSpec:
+def _successor(platform: Platform, members: ShardMembers, gone: NodeSpec) -> NodeSpec:
     """Return the voter that has replaced the removed node `gone`, which cluster.toml still lists. Raises
     ConfigError if there is none."""
-    saved = {node.id for node in launcher.saved_config.topology.nodes if not node.joining}
+    saved = {node.id for node in platform.saved_topology.nodes if not node.joining}
     for node in members.voters:
         if node.id not in saved and Goal((node,), (gone,)).replaced is not None:
             return node
@@ -154,17 +153,17 @@ def _host_in(az: Az, text: str) -> Host:
     return parse_host(rest)
 
 
-def undo_replacement(launcher: Launcher, node_id: str, on_progress: Progress) -> NodeSpec:
+def undo_replacement(platform: Platform, node_id: str, on_progress: Progress) -> NodeSpec:
     """Cancel the replacement of `node_id`, delete the joining node and return it. Raises ConfigError or
     LaunchError."""
-    with launcher.locked(on_progress):
-        stays = old_node(launcher, node_id)
-        members = read_members(launcher, stays.shard)
+    with platform.locked(on_progress):
+        stays = old_node(platform, node_id)
+        members = read_members(platform, stays.shard)
         if members.was_removed(stays.id):
-            successor = _successor(launcher, members, stays)
+            successor = _successor(platform, members, stays)
             raise ConfigError(f"{successor.id} has replaced it already: run the command again without --undo")
-        cancelled = cancel_change(launcher, members, lambda goal: goal.replaced == stays.id, on_progress)
+        cancelled = cancel_change(platform, members, lambda goal: goal.replaced == stays.id, on_progress)
         if not cancelled:
             raise ConfigError(f"{stays.id} is not being replaced: there is nothing to undo")
-        launcher.note_begun(COMMAND, {})
+        platform.note_begun(COMMAND, {})
     return cancelled[0]

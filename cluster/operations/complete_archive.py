@@ -8,11 +8,10 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec
-from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.progress import Progress
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import NO_TIMEOUT, Deadline, Waiter
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.admin import Admin
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.waiting import NO_TIMEOUT, CommandClock, Deadline, Waiter
 from azimuth.cluster.runtime.pb.admin_pb2 import ArchiveReply
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -26,7 +25,7 @@ class ArchiveIncomplete(AzimuthError):
     """The log archive may lack writes that were acknowledged."""
 
 
-def complete_archive(admin: AdminClient, shards: Sequence[ShardSpec], on_progress: Progress) -> int | None:
+def complete_archive(admin: Admin, shards: Sequence[ShardSpec], on_progress: Progress) -> int | None:
     """Hold the writes to `shards` and wait until the archive has all earlier ones.
 
     Returns the whole second that restores them all, in Unix milliseconds. Returns 0 if the cluster does not
@@ -39,8 +38,8 @@ def complete_archive(admin: AdminClient, shards: Sequence[ShardSpec], on_progres
         return 0 if statuses else None
     on_progress("completing the log archive")
     replies = admin.archive(nodes, pause_writes=True)
-    watches = {shard.id: _Watch(shard, replies) for shard in shards}
-    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S)  # each shard has its own deadlines
+    watches = {shard.id: _Watch(shard, replies, admin.clock) for shard in shards}
+    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S, clock=admin.clock)  # each shard has its own deadlines
     while True:
         waiter.sleep()
         replies = admin.archive(nodes, pause_writes=True)
@@ -60,13 +59,13 @@ def complete_archive(admin: AdminClient, shards: Sequence[ShardSpec], on_progres
 class _Watch:
     """The progress of one shard's archive, as its nodes report it."""
 
-    def __init__(self, shard: ShardSpec, replies: Mapping[NodeId, ArchiveReply]) -> None:
+    def __init__(self, shard: ShardSpec, replies: Mapping[NodeId, ArchiveReply], clock: CommandClock) -> None:
         self._nodes = [node.id for node in shard.nodes]
         self._failures_before = {node: reply.failures for node, reply in replies.items()}
         self._primary: tuple[NodeId, ArchiveReply] | None = None
         self._progress: object = None
-        self._stall = Deadline(STALL_S * slowness())
-        self._no_primary = Deadline(NO_PRIMARY_S_MAX)
+        self._stall = Deadline(STALL_S * clock.slowness(), clock=clock)
+        self._no_primary = Deadline(NO_PRIMARY_S_MAX, clock=clock)
 
     def update(self, replies: Mapping[NodeId, ArchiveReply]) -> ArchiveReply | None:
         """Record the latest replies, and return the primary's. Returns None unless exactly one node

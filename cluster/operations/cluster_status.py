@@ -7,8 +7,8 @@ report being its primary, and the one with the higher term is right. local/statu
 
 from collections.abc import Iterable, Mapping
 
-from azimuth.cluster.control.waiting import Deadline
-from azimuth.cluster.runtime.node_status import NodeStatus, ServingState
+from azimuth.cluster.operations.node_status import NodeStatus, ServingState
+from azimuth.cluster.operations.waiting import Deadline
 from azimuth.cluster.types import NodeId, ShardId
 
 

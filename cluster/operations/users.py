@@ -5,14 +5,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.find_primary import find_primary
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.node.users import RULES_REFUSED
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.admin import Admin, Unreachable
+from azimuth.cluster.operations.find_primary import find_primary
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.shard.acl import Access, decode
 from azimuth.cluster.types import NodeId
 
@@ -27,28 +25,28 @@ class Changed:
     refused: tuple[str, ...] = ()  # a message for each node whose engine refuses the changed user's rules
 
 
-def read_access(launcher: Launcher) -> Access:
+def read_access(platform: Platform) -> Access:
     """Return the newest users and ACLs that any node has. Raises ConfigError if no node answers."""
-    with launcher.admin() as client:
-        found = [decode(client.access(node).record) for node in client.statuses(launcher.node_ids())]
+    with platform.admin() as client:
+        found = [decode(client.access(node).record) for node in client.statuses(platform.node_ids())]
     if not found:
-        raise ConfigError(f"no node of the cluster in {launcher.directory} answers")
+        raise ConfigError(f"no node of the cluster in {platform.directory} answers")
     return max(found, key=lambda access: access.version)
 
 
-def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Changed:
+def change_access(platform: Platform, action: str, fields: dict[str, Any]) -> Changed:
     """Commit a change of users or ACLs, and wait for it to reach the nodes and the routers.
 
     `action` names the change, such as "user create", and `fields` holds its arguments (see
     cluster/shard/acl.py). Returns the new users and ACLs, and the nodes that do not have them yet. Raises
     ConfigError if the change fails.
     """
-    if launcher.config.durability == "async":
+    if platform.config.durability == "async":
         raise ConfigError("an asynchronous cluster has no users")
-    nodes = launcher.node_ids()
-    with launcher.admin() as client:
-        access = _change(client, launcher, action, fields)
-        for _ in Waiter(SPREAD_S * slowness()).polls():
+    nodes = platform.node_ids()
+    with platform.admin() as client:
+        access = _change(client, platform, action, fields)
+        for _ in platform.clock.waiter(SPREAD_S).polls():
             statuses = client.statuses(nodes)
             late = [
                 node
@@ -75,9 +73,9 @@ def _may_have_leases(statuses: Iterable[NodeStatus]) -> bool:
     return any(is_waiting and (shard, False) not in reports for shard, is_waiting in reports)
 
 
-def _change(client: AdminClient, launcher: Launcher, action: str, fields: dict[str, Any]) -> Access:
-    first = launcher.topology.shards[0].id
-    node = find_primary(client, launcher, first, timeout_s=FIND_S, confirmed=False)
+def _change(client: Admin, platform: Platform, action: str, fields: dict[str, Any]) -> Access:
+    first = platform.topology.shards[0].id
+    node = find_primary(client, platform, first, timeout_s=FIND_S, confirmed=False)
     if node is None:
         raise ConfigError(f"shard {first}, which keeps the users, has no serving primary")
     try:

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.replicas import Goal, possible_goals
 from azimuth.cluster.az.topology import NodeSpec, Topology
-from azimuth.cluster.control.unfinished import Unfinished
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.unfinished import Unfinished
 from azimuth.cluster.raft.messages import Membership
-from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.shard.routing.member_change import Change, next_step
 from azimuth.cluster.shard.routing.members import Members, decode_nodes, is_same_node, members_of, number_of
 from azimuth.cluster.types import NodeId, ShardId

@@ -1,9 +1,9 @@
 """Polling with a timeout, for commands that wait for nodes, processes or files.
 
 A wait checks its condition first, so it succeeds even with a timeout of 0, and checks it once more at the
-deadline. Timeouts are used as given: a caller that waits for a node multiplies them by `slowness()`.
+deadline. A `Waiter` uses its timeout as given, and `CommandClock.waiter` lengthens it on a slow machine.
 
-    waiter = Waiter(60, error=LaunchError, advice="see `azimuth status`")
+    waiter = platform.clock.waiter(60, error=LaunchError, advice="see `azimuth status`")
     while late := find_late_nodes():
         waiter.sleep_or_raise("the replicas to catch up", last_seen=describe(late))
 
@@ -11,13 +11,13 @@ Periodic work and pacing have no condition and no deadline, and do not use this 
 """
 
 import math
-import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from itertools import count
 from typing import Final, Protocol
 
-from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.progress import Progress
 
 POLL_S: Final = 0.05
 NO_TIMEOUT: Final = math.inf
@@ -34,7 +34,7 @@ class Clock(Protocol):
 class Deadline:
     """A point in time, `timeout_s` after the start or after the last progress."""
 
-    def __init__(self, timeout_s: float, clock: Clock = time) -> None:
+    def __init__(self, timeout_s: float, clock: Clock) -> None:
         self.timeout_s = timeout_s
         self.was_extended = False
         self._clock = clock
@@ -77,7 +77,7 @@ class Waiter:
         error: Callable[[str], Exception] = AzimuthError,
         advice: str = "",
         on_progress: Progress | None = None,
-        clock: Clock = time,
+        clock: Clock,
     ) -> None:
         self.deadline = Deadline(timeout_s, clock)
         self.poll_s = poll_s
@@ -124,3 +124,42 @@ class Waiter:
     def sleep(self) -> None:
         """Sleep until the next poll, or until the deadline if that comes first and has not passed yet."""
         self._clock.sleep(min(self.poll_s, self.deadline.remaining_s or self.poll_s))
+
+
+class CommandClock(ABC):
+    """The time and the speed of the machine on which a command runs."""
+
+    @abstractmethod
+    def monotonic(self) -> float:
+        """Return the seconds since an arbitrary start."""
+
+    @abstractmethod
+    def unix_ms(self) -> int:
+        """Return the wall clock time, which another process can compare with its own."""
+
+    @abstractmethod
+    def sleep(self, seconds: float, /) -> None:
+        """Suspend the command for `seconds`."""
+
+    def slowness(self) -> float:
+        """Return the factor by which timeouts are multiplied on this machine."""
+        return 1.0
+
+    def waiter(
+        self,
+        timeout_s: float,
+        *,
+        poll_s: float = POLL_S,
+        error: Callable[[str], Exception] = AzimuthError,
+        advice: str = "",
+        on_progress: Progress | None = None,
+    ) -> Waiter:
+        """Return a `Waiter` whose timeout is `timeout_s` on an idle machine, and longer on a slow one."""
+        return Waiter(
+            timeout_s * self.slowness(),
+            poll_s=poll_s,
+            error=error,
+            advice=advice,
+            on_progress=on_progress,
+            clock=self,
+        )

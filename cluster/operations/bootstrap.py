@@ -1,24 +1,16 @@
 """The operator's view of shards that have no log: why one does not form, and whether it has lost its disks.
 
-A shard may lose all its disks where no node has evidence of that (cluster/node/bootstrap.py). It then forms
-again, empty. To detect this, `status` records each node's founder id beside the operator's cluster.toml. A
-node gets a new, non-zero founder id only by forming its shard, so a changed one proves the loss.
+founders.py detects a shard that has already formed again.
 """
 
-import json
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from azimuth.cluster.az.topology import ShardSpec
-from azimuth.cluster.control.local.cluster_directory import ClusterDirectory
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.raft.bootstrap import NOT_STARTED
 from azimuth.cluster.raft.messages import BootstrapPhase
-from azimuth.cluster.runtime.node_status import NodeStatus
-from azimuth.cluster.runtime.system.directory import make_directories, save_atomically
-from azimuth.cluster.runtime.system.markers import FOUNDERS, shared_marker
 from azimuth.cluster.types import NodeId
 
 Answers = Mapping[NodeId, NodeStatus]
@@ -32,25 +24,6 @@ class FormationProblem:
 
     text: str
     is_loss: bool  # the shard's data are gone, and only the operator can resolve that
-
-
-def formation_problem(
-    directory: ClusterDirectory, shard: ShardSpec, answers: Answers
-) -> FormationProblem | None:
-    """Check whether `shard` has not bootstrapped yet or has lost disks that it cannot recover by itself, and
-    return that problem or None.
-
-    `answers` holds the status replies of the shard's nodes. Also saves the id that each node got at
-    bootstrap. A node gets a new id when its shard bootstraps again, so a later call can detect that the shard
-    restarted without its data.
-    """
-    if has_formed_again(directory, shard, answers):
-        return FormationProblem(
-            f"shard {shard.id} lost all its disks and has started again empty: check that its volumes are "
-            f"mounted; else restore a snapshot, or run `azimuth shard accept-loss {shard.id}`",
-            is_loss=True,
-        )
-    return why_not_formed(shard, answers) or why_not_recovering(shard, answers)
 
 
 def why_majority_lost(shard: ShardSpec, answers: Answers) -> FormationProblem | None:
@@ -136,12 +109,6 @@ def _describe_set_aside_logs(shard: ShardSpec, answers: Answers) -> str:
     )
 
 
-def record_founders(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> None:
-    """Take the founder ids in `answers` for the original ones, so that only a later loss is reported."""
-    founders = {str(node): it for node in answers if (it := _founder_id(answers[node])) is not None}
-    _write_record(_record_path(directory, shard), founders, lost=False)
-
-
 def check_all_lost(shard: ShardSpec, answers: Answers) -> None:
     """Raise ConfigError unless `shard` has had data, and every voter reports that it has none."""
     voters = _voters(shard)
@@ -158,57 +125,6 @@ def check_all_lost(shard: ShardSpec, answers: Answers) -> None:
             f"{', '.join(kept)} (see 'A lost or damaged disk' in docs/operate/recovery.md)"
         )
     raise ConfigError(f"shard {shard.id} is forming, and no loss is known: there is nothing to accept")
-
-
-def has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> bool:
-    """Return whether the shard has lost all its disks and bootstrapped again without data.
-
-    A node gets a new id at every bootstrap. This function saves each node's first id in the cluster's
-    directory, and reports a loss if the status replies `answers` show a different id. Later calls keep
-    reporting the loss until a majority of the nodes has its first id again, which means that the original
-    disks are back.
-    """
-    path = _record_path(directory, shard)
-    recorded = _read_record(path)
-    now = {str(node.id): it for node in shard.nodes if (it := _founder_id(answers.get(node.id))) is not None}
-    founders = {**now, **recorded[0]}  # the first id of each node stays recorded
-    has_other_id = any(founder_id not in (0, founders[node]) for node, founder_id in now.items())
-    originals = sum(recorded[0].get(node) == founder_id for node, founder_id in now.items())
-    lost = has_other_id or (recorded[1] and 2 * originals <= len(shard.nodes))
-    if (founders, lost) != recorded:
-        _write_record(path, founders, lost=lost)
-    return lost
-
-
-def _write_record(path: Path, founders: Mapping[str, int], *, lost: bool) -> None:
-    with suppress(OSError):  # a read-only directory keeps no evidence
-        make_directories(path.parent)
-        save_atomically(path, json.dumps({"founders": founders, "lost": lost}).encode())
-
-
-def _founder_id(answer: NodeStatus | None) -> int | None:
-    """Return the id that a node got when it bootstrapped its shard, taken from its status reply `answer`.
-
-    Returns None if the id is not known yet. Version 0.2.0 has no such ids, so its nodes count as having the
-    id 0, which they keep after an upgrade.
-    """
-    if answer is None:
-        return None
-    if answer.bootstrap_phase is None and answer.commit_offset:
-        return 0
-    return answer.founder_id
-
-
-def _read_record(path: Path) -> tuple[dict[str, int], bool]:
-    try:
-        raw = json.loads(path.read_bytes())
-        return dict(raw["founders"]), bool(raw["lost"])
-    except (OSError, ValueError, KeyError, TypeError):
-        return {}, False
-
-
-def _record_path(directory: ClusterDirectory, shard: ShardSpec) -> Path:
-    return shared_marker(directory.directory, directory.topology.cluster_id, shard.id, FOUNDERS)
 
 
 def _voters(shard: ShardSpec) -> list[NodeId]:

@@ -9,28 +9,17 @@ from dataclasses import dataclass
 from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec
-from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import (
-    describe_states,
-    lacks_functions,
-    primaries_by_shard,
-)
-from azimuth.cluster.control.layout import current_topology
-from azimuth.cluster.control.local.bootstrap import (
-    Answers,
-    check_all_lost,
-    has_formed_again,
-    record_founders,
-    why_not_formed,
-)
-from azimuth.cluster.control.local.cluster_directory import LaunchError
-from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.progress import Progress
-from azimuth.cluster.control.settings import effective_config, read_settings
-from azimuth.cluster.control.shard_steps import accept_missing_slots
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.operations.admin import Admin
+from azimuth.cluster.operations.bootstrap import Answers, check_all_lost, why_not_formed
+from azimuth.cluster.operations.cluster_status import describe_states, lacks_functions, primaries_by_shard
+from azimuth.cluster.operations.founders import has_formed_again, record_founders
+from azimuth.cluster.operations.layout import current_topology
+from azimuth.cluster.operations.platform import Platform
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.settings import effective_values, read_settings
+from azimuth.cluster.operations.shard_steps import accept_missing_slots
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.types import ShardId
 
@@ -47,25 +36,25 @@ class AcceptedLoss:
     warnings: list[str]
 
 
-def accept_loss(launcher: Launcher, shard_id: str, on_progress: Progress) -> AcceptedLoss:
+def accept_loss(platform: Platform, shard_id: str, on_progress: Progress) -> AcceptedLoss:
     """Let a shard that lost all its disks serve again without its keys.
 
     If the shard has already started again empty, this only clears the warning of `azimuth status`. Raises
     ConfigError if a voter does not answer, has restarted or still has a log, or if another shard cannot give
     its state. Raises LaunchError after a timeout.
     """
-    with launcher.locked(on_progress), launcher.admin() as admin:
-        shards = current_topology(admin, launcher.topology).shards
+    with platform.locked(on_progress), platform.admin() as admin:
+        shards = current_topology(admin, platform.topology).shards
         shard = next((one for one in shards if one.id == shard_id), None)
         if shard is None:
             known = ", ".join(one.id for one in shards)
             raise ConfigError(f"there is no shard {shard_id!r}; there are {known}")
         unknown = _shards_never_added(admin, shards) - {shard.id}
         shards = tuple(one for one in shards if one.id not in unknown)
-        return _Acceptance(launcher, admin, shards, shard, on_progress).run()
+        return _Acceptance(platform, admin, shards, shard, on_progress).run()
 
 
-def _shards_never_added(admin: AdminClient, shards: tuple[ShardSpec, ...]) -> set[ShardId]:
+def _shards_never_added(admin: Admin, shards: tuple[ShardSpec, ...]) -> set[ShardId]:
     """Return the shards that an interrupted `shard add` has written only to cluster.toml. A node without a
     log may have forgotten a shard, so this needs the answer of a primary."""
     nodes = [node.id for shard in shards for node in shard.nodes]
@@ -84,29 +73,29 @@ class _Acceptance:
 
     def __init__(
         self,
-        launcher: Launcher,
-        admin: AdminClient,
+        platform: Platform,
+        admin: Admin,
         shards: tuple[ShardSpec, ...],
         shard: ShardSpec,
         on_progress: Progress,
     ) -> None:
-        self._launcher, self._admin, self._on_progress = launcher, admin, on_progress
+        self._platform, self._admin, self._on_progress = platform, admin, on_progress
         self._shard, self._first = shard, shards[0].id
         self._others = [other for other in shards if other is not shard]
         self._nodes = [node.id for one in shards for node in one.nodes]
         self._voters = [node.id for node in shard.nodes if not node.joining]
 
     def run(self) -> AcceptedLoss:
-        launcher, shard, seen = self._launcher, self._shard, self._admin.statuses(self._voters)
+        platform, shard, seen = self._platform, self._shard, self._admin.statuses(self._voters)
         reporting = {node: it for node, it in seen.items() if it.archive_history_lost or it.lacks_slots}
-        is_empty = has_formed_again(launcher, shard, seen) or any(
+        is_empty = has_formed_again(platform, shard, seen) or any(
             it.archive_history_lost for it in seen.values()
         )
         if (is_empty or reporting) and why_not_formed(shard, seen) is None:
             founders = {node: it for node, it in seen.items() if it.founder_id and not it.recovering}
             self._send(reporting | (founders if is_empty else {}))
             accept_missing_slots(self._admin, shard, seen.values())
-            record_founders(launcher, shard, seen)
+            record_founders(platform, shard, seen)
             if not is_empty:
                 return AcceptedLoss(False, [f"the keys of the slots that shard {shard.id} lacked"], [])
             return AcceptedLoss(False, self._describe_losses(has_survivor=bool(self._others)), [])
@@ -128,7 +117,7 @@ class _Acceptance:
         received the users and members. Returns the shards whose loss is not accepted yet, and whether any
         shard has kept its log. Raises ConfigError."""
         advice = "nothing was changed: see `azimuth status`, then run the command again"
-        waiter = Waiter(ELECTION_TIMEOUT_S * slowness(), error=ConfigError, advice=advice)
+        waiter = self._platform.clock.waiter(ELECTION_TIMEOUT_S, error=ConfigError, advice=advice)
         while True:
             answers = self._admin.statuses(self._nodes)
             if self._others and (old := sorted(node for node, it in answers.items() if not it.incarnation)):
@@ -175,7 +164,7 @@ class _Acceptance:
         same = {node: it for node, it in answers.items() if it.incarnation == seen[node].incarnation}
         if not same:
             raise ConfigError(f"all nodes of shard {self._shard.id} have restarted: see `azimuth status`")
-        record_founders(self._launcher, self._shard, same)
+        record_founders(self._platform, self._shard, same)
 
     def _await_shared_state(self) -> None:
         waiter, shard = self._new_waiter(), self._shard.id
@@ -186,7 +175,7 @@ class _Acceptance:
                 missing = "slots"
             elif primary.access_version < max(it.access_version for it in answers):
                 missing = "users"
-            elif primary.node in read_settings(self._launcher).pending:
+            elif primary.node in read_settings(self._platform).pending:
                 missing = "settings"
             elif lacks_functions(answers, shard, self._first):
                 missing = "functions and indexes"
@@ -196,8 +185,8 @@ class _Acceptance:
 
     def _new_waiter(self) -> Waiter:
         advice = "see `azimuth status`"
-        return Waiter(
-            FORM_TIMEOUT_S * slowness(), error=LaunchError, advice=advice, on_progress=self._on_progress
+        return self._platform.clock.waiter(
+            FORM_TIMEOUT_S, error=LaunchError, advice=advice, on_progress=self._on_progress
         )
 
     def _describe_losses(self, *, has_survivor: bool) -> list[str]:
@@ -205,7 +194,7 @@ class _Acceptance:
         lost = [f"the keys of shard {self._shard.id}"]
         if has_survivor:
             return lost
-        config = effective_config(self._launcher)
+        config = self._platform.config
         lost.append("any functions and search indexes: load and create them again")
         if not any(it.access_version for it in self._admin.statuses(self._nodes).values()):
             effect = (
@@ -213,12 +202,7 @@ class _Acceptance:
             )
             lost.append(f"any users and ACLs, so {effect}: run `azimuth user create`")
         lost.append("any parameters, network rules and IAM keys that were only on the lost disks")
-        days = {
-            "log archive": config.snapshots.archive_days,
-            "daily snapshot": config.snapshots.retention_days,
-        }
         return lost + [
             f"any schedule for the {backup}, which is now off: run `azimuth snapshot schedule`"
-            for backup, kept_days in days.items()
-            if not kept_days
+            for backup in self._platform.disabled_backups(effective_values(self._platform))
         ]

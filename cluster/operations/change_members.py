@@ -17,26 +17,23 @@ from dataclasses import replace
 
 from azimuth.cluster.az.replicas import Goal
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec
-from azimuth.cluster.control.address_claims import nodes_to_withdraw, read_other_nodes
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.cluster_status import describe_states
-from azimuth.cluster.control.layout import check_upgraded, nodes_with_shared_address
-from azimuth.cluster.control.local.cluster_directory import ensure_certificates
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.local.status import ask
-from azimuth.cluster.control.operations.placement import (
+from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.operations.address_claims import nodes_to_withdraw, read_other_nodes
+from azimuth.cluster.operations.admin import Admin, Unreachable, ask
+from azimuth.cluster.operations.cluster_status import describe_states
+from azimuth.cluster.operations.layout import check_upgraded, nodes_with_shared_address
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.placement import (
     Host,
+    HostProbe,
     check_new_nodes,
     has_own_addresses,
     host_of,
     place_node,
 )
-from azimuth.cluster.control.progress import Part
-from azimuth.cluster.control.shard_members import ShardMembers, reported_members
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.platform import Platform
+from azimuth.cluster.operations.progress import Part, Progress
+from azimuth.cluster.operations.shard_members import ShardMembers, reported_members
 from azimuth.cluster.shard.routing.member_change import Change, check_expected_voters
 from azimuth.cluster.shard.routing.members import decode_nodes, members_of, newcomer_like, shard_of
 from azimuth.cluster.types import NodeId, ShardId
@@ -50,14 +47,14 @@ class Refused(ConfigError):
     """A leader's refusal of a membership change."""
 
 
-def read_members(launcher: Launcher, shard: ShardId, *, wait_for_majority: bool = False) -> ShardMembers:
+def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool = False) -> ShardMembers:
     """Return the committed members of `shard`. Raises ConfigError if the shard has no leader, and unless
     `wait_for_majority`, as soon as no majority of its voters answers and may vote."""
-    topology = launcher.topology
+    topology = platform.topology
     nodes = {node.id: node for node in topology.shard(shard).nodes}
     timeout_s = FIND_S if wait_for_majority else LEADER_S
-    waiter = Waiter(timeout_s * slowness(), error=ConfigError, advice="restore the links between its nodes")
-    with launcher.admin() as admin:
+    waiter = platform.clock.waiter(timeout_s, error=ConfigError, advice="restore the links between its nodes")
+    with platform.admin() as admin:
         while True:
             answers = ask(topology, admin, list(nodes))
             for answer in answers.values():
@@ -91,7 +88,7 @@ def _check_majority(shard: ShardSpec, answers: Mapping[NodeId, NodeStatus]) -> N
         )
 
 
-def _has_committed_members(admin: AdminClient, leader: NodeStatus) -> bool:
+def _has_committed_members(admin: Admin, leader: NodeStatus) -> bool:
     """Return whether the members in the status `leader` are committed and current."""
     if leader.is_primary and not leader.confirmed:
         return False
@@ -106,28 +103,28 @@ def _has_committed_members(admin: AdminClient, leader: NodeStatus) -> bool:
     return False
 
 
-def save_members(launcher: Launcher, members: ShardMembers, dropped: Collection[NodeId] = ()) -> None:
+def save_members(platform: Platform, members: ShardMembers, dropped: Collection[NodeId] = ()) -> None:
     """Kill and delete the nodes that have left the shard, and write its `members` to cluster.toml.
 
     The caller must have held the directory's lock since it read `members`. `dropped` names the nodes that a
     committed change has removed, including planned ones, of which an older leader keeps no record.
     """
-    shard = launcher.topology.shard(members.leader.shard)
+    shard = platform.topology.shard(members.leader.shard)
     configured = [node.id for node in shard.nodes]
     # The topology that the nodes report lacks removed nodes, whose processes or files may still be here.
-    saved = [node.id for node in launcher.saved_config.topology.nodes if not launcher.is_supervised(node.id)]
-    here = {node for node in (*configured, *saved, *launcher.running()) if shard_of(node) == shard.id}
+    saved = [node.id for node in platform.saved_topology.nodes if not platform.is_supervised(node.id)]
+    here = {node for node in (*configured, *saved, *platform.running()) if shard_of(node) == shard.id}
     never_joined = {*dropped} - members.membership.members
     if gone := sorted(node for node in here if members.was_removed(node) or node in never_joined):
-        launcher.kill(gone)
-        supervised = launcher.answering_elsewhere(node for node in gone if node in configured)
+        platform.kill(gone)
+        supervised = platform.answering_elsewhere(node for node in gone if node in configured)
         for node in gone:
             if node not in supervised:
-                launcher.delete_node(node)
+                platform.delete_node(node)
     left_out = {*gone, *_joining_at_taken_address(members)}
     nodes = tuple(node for node in members.nodes if node.id not in left_out)
-    if nodes != shard.nodes or launcher.config != launcher.saved_config:
-        launcher.change_nodes(shard.id, nodes)
+    if nodes != shard.nodes or platform.topology != platform.saved_topology:
+        platform.change_nodes(shard.id, nodes)
 
 
 def _joining_at_taken_address(members: ShardMembers) -> set[NodeId]:
@@ -136,7 +133,7 @@ def _joining_at_taken_address(members: ShardMembers) -> set[NodeId]:
 
 
 def begin_change(
-    launcher: Launcher,
+    platform: Platform,
     members: ShardMembers,
     change: Change,
     on_progress: Progress,
@@ -148,70 +145,73 @@ def begin_change(
     If a supervisor runs the new nodes, `on_added` receives each that the operator must start. The caller must
     have held the directory's lock since it read `members`. Raises ConfigError or LaunchError.
     """
-    save_members(launcher, members)
+    save_members(platform, members)
     if not change.comes:
         return change, []
     shard = members.leader.shard
-    if conflict := _find_address_conflict(launcher, shard, change):
-        change = _with_free_addresses(members, change, *conflict)
+    if conflict := _find_address_conflict(platform, shard, change):
+        change = _with_free_addresses(platform.hosts, members, change, *conflict)
     while True:
         try:
-            _commit_goal(launcher, members, change, on_progress, is_supervised=on_added is not None)
+            _commit_goal(platform, members, change, on_progress, is_supervised=on_added is not None)
         except Refused:  # the leader may have learned of the other shard's node first
-            if not (conflict := _find_address_conflict(launcher, shard, change)):
+            if not (conflict := _find_address_conflict(platform, shard, change)):
                 raise
         else:
-            if not (conflict := _find_address_conflict(launcher, shard, change)):
+            if not (conflict := _find_address_conflict(platform, shard, change)):
                 break
-        members = read_members(launcher, shard, wait_for_majority=True)
-        change = _with_free_addresses(members, change, *conflict)
-    elsewhere = launcher.answering_elsewhere(node.id for node in change.comes)
+        members = read_members(platform, shard, wait_for_majority=True)
+        change = _with_free_addresses(platform.hosts, members, change, *conflict)
+    elsewhere = platform.answering_elsewhere(node.id for node in change.comes)
     to_start = [node for node in change.comes if node.id not in elsewhere]
-    if to_start and launcher.config.tls and members.logged.goal is not None:
+    if to_start and members.logged.goal is not None:
         # Another directory may have begun the change, and have issued the certificates only there.
-        ensure_certificates(launcher.config.tls_in(launcher.directory), launcher.topology)
+        platform.issue_certificates(platform.topology)
     if on_added is None:
-        launcher.start([node.id for node in to_start])
+        platform.start([node.id for node in to_start])
     else:
         for node in to_start:
             on_added(node)
-    if launcher.state().isolated:
-        launcher.apply_isolation()
+    platform.restore_isolation()
     return change, [node.id for node in to_start if on_added is None]
 
 
 def _commit_goal(
-    launcher: Launcher, members: ShardMembers, change: Change, on_progress: Progress, *, is_supervised: bool
+    platform: Platform, members: ShardMembers, change: Change, on_progress: Progress, *, is_supervised: bool
 ) -> None:
     """Add the new nodes of `change` to cluster.toml, and wait until the shard has them as learners."""
     shard = members.leader.shard
     for node in change.comes:
         if is_supervised:
-            launcher.mark_supervised(node.id)
+            platform.mark_supervised(node.id)
         if node not in members.nodes:
-            launcher.add(node)
+            platform.add(node)
     try:
-        _repeat_request(launcher, shard, change, on_progress, until_logged=True)
+        _repeat_request(platform, shard, change, on_progress, until_logged=True)
     except ConfigError:
-        save_members(launcher, members)
+        save_members(platform, members)
         raise
     if members.membership.learners.intersection(change.goes):  # their addresses may be another shard's
-        save_members(launcher, read_members(launcher, shard, wait_for_majority=True))
+        save_members(platform, read_members(platform, shard, wait_for_majority=True))
 
 
 def _find_address_conflict(
-    launcher: Launcher, shard: ShardId, change: Change
+    platform: Platform, shard: ShardId, change: Change
 ) -> tuple[list[NodeSpec], list[NodeSpec]] | None:
     """Return the new nodes of `change` whose address another shard has taken, and the nodes of all other
     shards. Returns None if no address is taken."""
-    with launcher.admin() as admin:
-        others = read_other_nodes(admin, launcher.topology, shard)
+    with platform.admin() as admin:
+        others = read_other_nodes(admin, platform.topology, shard)
         withdrawn = nodes_to_withdraw(admin, change.comes, others)
     return (withdrawn, others) if withdrawn else None
 
 
 def _with_free_addresses(
-    members: ShardMembers, change: Change, withdrawn: Sequence[NodeSpec], others: Sequence[NodeSpec]
+    probe: HostProbe,
+    members: ShardMembers,
+    change: Change,
+    withdrawn: Sequence[NodeSpec],
+    others: Sequence[NodeSpec],
 ) -> Change:
     """Return `change` with a node at free ports of the same host in place of each `withdrawn` one. `others`
     are the nodes of the other shards. Raises ConfigError if the change has ended meanwhile."""
@@ -224,16 +224,16 @@ def _with_free_addresses(
             raise ConfigError(f"another command has ended the addition of {node.id}: see `azimuth status`")
         nodes = [*others, *members.cluster_nodes, *comes]
         if any(node.id == known.id for known in members.nodes):  # an id never changes its address
-            comes.append(newcomer(nodes, node, used, host_of(node, len(withdrawn) + skipped)))
+            comes.append(newcomer(probe, nodes, node, used, host_of(node, len(withdrawn) + skipped)))
             goes.append(node.id)
             used += 1
         else:
-            comes.append(place_node(node, host_of(node), nodes, node.port))
+            comes.append(place_node(probe, node, host_of(node), nodes, node.port))
     return replace(change, comes=sorted(comes, key=lambda node: node.id), goes=goes)
 
 
 def finish_change(
-    launcher: Launcher, shard: ShardId, change: Change, on_progress: Progress, started: Sequence[NodeId] = ()
+    platform: Platform, shard: ShardId, change: Change, on_progress: Progress, started: Sequence[NodeId] = ()
 ) -> ShardMembers:
     """Wait until `change` has committed, then save and return the shard's members. Raises ConfigError, or
     LaunchError, for example if one of the nodes `started` exits.
@@ -241,40 +241,40 @@ def finish_change(
     The caller should not hold the directory's lock, because the copy may take long, and an operator may have
     to start a node or heal a zone meanwhile.
     """
-    _repeat_request(launcher, shard, change, on_progress, started)
-    with launcher.admin() as admin:
-        for node in launcher.topology.shard(shard).nodes:
+    _repeat_request(platform, shard, change, on_progress, started)
+    with platform.admin() as admin:
+        for node in platform.topology.shard(shard).nodes:
             if node.id in change.goes:
                 _let_clients_go(admin, node)
-    with launcher.locked(on_progress):
-        members = read_members(launcher, shard, wait_for_majority=True)
-        save_members(launcher, members, change.goes)
+    with platform.locked(on_progress):
+        members = read_members(platform, shard, wait_for_majority=True)
+        save_members(platform, members, change.goes)
     return members
 
 
 def cancel_change(
-    launcher: Launcher, members: ShardMembers, matches: Callable[[Goal], bool], on_progress: Progress
+    platform: Platform, members: ShardMembers, matches: Callable[[Goal], bool], on_progress: Progress
 ) -> list[NodeSpec]:
     """Cancel the unfinished change if its goal `matches`, delete its joining nodes, and return them.
 
     Also completes an interrupted cancellation. The caller must have held the directory's lock since it read
     `members`. Raises ConfigError if the shard has another goal, or if the nodes become voters first.
     """
-    shard = launcher.topology.shard(members.leader.shard)
+    shard = platform.topology.shard(members.leader.shard)
     cancelled = [node for node in shard.nodes if node.joining and members.was_removed(node.id)]
     joining = members.joining if members.goal_to_resume(matches) else []
     if joining or cancelled:
-        save_members(launcher, members)
+        save_members(platform, members)
     if joining:
         # A leader of release 0.6.0 ignores the expected voters, but removes no voter if a voter is to come.
         voters = [node for node in members.logged.nodes if node.id in members.membership.voters]
         change = Change(voters, [node.id for node in joining], members.membership.voters)
-        finish_change(launcher, shard.id, change, on_progress)
+        finish_change(platform, shard.id, change, on_progress)
     return [*joining, *cancelled]
 
 
 def _repeat_request(
-    launcher: Launcher,
+    platform: Platform,
     shard: ShardId,
     change: Change,
     on_progress: Progress,
@@ -284,12 +284,12 @@ def _repeat_request(
 ) -> None:
     """Send `change` to the shard's leader until it has committed, or with `until_logged`, until its goal has.
     Raises ConfigError if the leader refuses, and LaunchError if there is none or a `started` node exits."""
-    nodes, came = [node.id for node in launcher.topology.shard(shard).nodes], [it.id for it in change.comes]
+    nodes, came = [node.id for node in platform.topology.shard(shard).nodes], [it.id for it in change.comes]
     waits_for, advice = "a leader", "repeat the command later to resume"
-    waiter = Waiter(FIND_S * slowness(), error=LaunchError, advice=advice, on_progress=on_progress)
-    with launcher.admin() as admin:
+    waiter = platform.clock.waiter(FIND_S, error=LaunchError, advice=advice, on_progress=on_progress)
+    with platform.admin() as admin:
         while True:
-            answers = ask(launcher.topology, admin, nodes)
+            answers = ask(platform.topology, admin, nodes)
             newcomer = answers.get(came[0]) if came else None
             can_serve = all(node in answers and can_become_voter(answers[node]) for node in came)
             for leader in (answer for answer in answers.values() if answer.is_leader):
@@ -303,9 +303,9 @@ def _repeat_request(
             if newcomer is not None and newcomer.engine_trouble:
                 waits_for = f"the engine of {newcomer.node}: {newcomer.engine_trouble}"
             for node in started:
-                if node not in launcher.running():
+                if node not in platform.running():
                     raise LaunchError(
-                        f"node {node} ended: {launcher.last_words(node)} (fix it and repeat, or --undo)"
+                        f"node {node} ended: {platform.last_words(node)} (fix it and repeat, or --undo)"
                     )
             waiter.sleep_or_raise(
                 f"a leader of shard {shard} to answer",
@@ -314,7 +314,7 @@ def _repeat_request(
             )
 
 
-def _request_step(admin: AdminClient, leader: NodeStatus, change: Change, *, can_serve: bool) -> str | None:
+def _request_step(admin: Admin, leader: NodeStatus, change: Change, *, can_serve: bool) -> str | None:
     """Send `change` to `leader` once, and return what it waits for, or "" if it is complete. Returns None if
     the node does not answer as the leader. Raises ConfigError if the change is refused."""
     wanted = change.expected_voters.union(node.id for node in change.comes).difference(change.goes)
@@ -329,31 +329,33 @@ def _request_step(admin: AdminClient, leader: NodeStatus, change: Change, *, can
     return reply.waits_for if reply.accepted else None
 
 
-def _let_clients_go(admin: AdminClient, gone: NodeSpec) -> None:
+def _let_clients_go(admin: Admin, gone: NodeSpec) -> None:
     """Wait briefly for the removed node `gone` to redirect its clients and close their connections. Returns
     at once if the node is down."""
-    for _ in Waiter(CLIENT_DRAIN_S * slowness()).polls():
+    for _ in admin.clock.waiter(CLIENT_DRAIN_S).polls():
         answer = admin.statuses([gone.id]).get(gone.id)
         if answer is None or not answer.sessions:
             return
 
 
-def newcomer(nodes: Sequence[NodeSpec], like: NodeSpec, used: int, host: Host) -> NodeSpec:
+def newcomer(probe: HostProbe, nodes: Sequence[NodeSpec], like: NodeSpec, used: int, host: Host) -> NodeSpec:
     """Return a joining node on `host`, with the shard, zone and kind of the node `like`. Its number follows
     `used`, and its ports differ from those of the cluster's `nodes`."""
     spec = newcomer_like(like, used, host=like.host, port=like.port, peer_port=like.peer_port)
-    return place_node(replace(spec, joining=True), host, nodes, like.port)
+    return place_node(probe, replace(spec, joining=True), host, nodes, like.port)
 
 
 def check_newcomers(
-    launcher: Launcher, members: ShardMembers, comes: Sequence[NodeSpec], goes: Sequence[NodeSpec]
+    platform: Platform, members: ShardMembers, comes: Sequence[NodeSpec], goes: Sequence[NodeSpec]
 ) -> None:
     """Raise ConfigError if the nodes `comes` must not be added to the cluster in place of the nodes
     `goes`."""
-    check_new_nodes(launcher.config, [node for node in members.cluster_nodes if node not in goes], comes)
+    check_new_nodes(
+        platform.hosts, platform.config, [node for node in members.cluster_nodes if node not in goes], comes
+    )
     if has_own_addresses(comes):
-        with launcher.admin() as admin:
-            check_upgraded(admin, launcher.topology, "read bind and announce addresses")
+        with platform.admin() as admin:
+            check_upgraded(admin, platform.topology, "read bind and announce addresses")
 
 
 def can_become_voter(answer: NodeStatus) -> bool:

@@ -17,6 +17,7 @@ from azimuth.cluster.runtime.pb.admin_pb2 import ReplicationStatus, StatusReply
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 _GRAY_FAILURES: Final = ("slow_disk", "slow_engine", "slow_links", "clock_skew_ms")
+ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses writes
 _E = TypeVar("_E", bound=Enum)
 
 
@@ -222,7 +223,7 @@ class NodeStatus:
     @property
     def is_primary(self) -> bool:
         """Whether the node reports being a primary. A deposed one may still do so, so use
-        `control.cluster_status.primary_of` to find a shard's primary."""
+        `cluster_status.primary_of` to find a shard's primary."""
         return self.serving is ServingState.PRIMARY
 
     @property

@@ -8,18 +8,17 @@ began to serve. The new primary reports how long it has been serving, so the pol
 The request's latency is included, so the result is an upper bound.
 """
 
-import time
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.cluster_status import describe_states
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.operations.find_primary import find_primary
-from azimuth.cluster.control.regions import effective_topology
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.waiting import Waiter
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.operations.admin import Admin, Unreachable
+from azimuth.cluster.operations.cluster_status import describe_states
+from azimuth.cluster.operations.find_primary import find_primary
+from azimuth.cluster.operations.platform import Platform
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.settings import effective_topology
+from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.types import NodeId, ShardId
 
 READY_S = 60.0  # timeout for the next primary to apply what was committed at the time of the request
@@ -36,8 +35,8 @@ class FailedOver:
 
 
 def fail_over(
-    launcher: Launcher,
-    admin: AdminClient,
+    platform: Platform,
+    admin: Admin,
     shard_id: str,
     on_progress: Progress,
     to: str | None = None,
@@ -48,21 +47,21 @@ def fail_over(
     `to` defaults to the most caught-up replica outside `avoid`. On failure, raises ConfigError or
     LaunchError, and the old primary keeps serving.
     """
-    shard = check_shard(launcher, shard_id)
+    shard = check_shard(platform, shard_id)
     if to is not None:
-        _check_target(launcher, shard, to)
-    old = find_primary(admin, launcher, shard)
+        _check_target(platform, shard, to)
+    old = find_primary(admin, platform, shard)
     if old is None:
         raise LaunchError(f"shard {shard} has no primary now; `azimuth status` says why")
     if old == to:
         return FailedOver(shard, old, old, 0.0)
-    check_has_successor(launcher, shard, [old, *avoid])
-    new = _wait_ready(launcher, admin, old, NodeId(to) if to else None, avoid, on_progress)
-    begin, waiter = 0.0, Waiter(TAKE_OVER_S * slowness(), poll_s=POLL_S)
+    check_has_successor(platform, shard, [old, *avoid])
+    new = _wait_ready(platform, admin, old, NodeId(to) if to else None, avoid, on_progress)
+    begin, waiter = 0.0, platform.clock.waiter(TAKE_OVER_S, poll_s=POLL_S)
     on_progress(f"shard {shard}: {old} hands over to {new}")
     refusal = "it does not answer"
     while not waiter.deadline.has_passed:
-        asked = time.monotonic()
+        asked = platform.clock.monotonic()
         try:
             reply = admin.transfer(old, new)
             refusal = "the transfer did not complete" if reply.accepted else reply.reason
@@ -79,16 +78,16 @@ def fail_over(
     raise LaunchError(f"{old} still leads shard {shard}, and could not hand over to {new}: {refusal}")
 
 
-def check_shard(launcher: Launcher, shard_id: str) -> ShardId:
-    known = [shard.id for shard in launcher.topology.shards]
+def check_shard(platform: Platform, shard_id: str) -> ShardId:
+    known = [shard.id for shard in platform.topology.shards]
     if shard_id not in known:
         raise ConfigError(f"there is no shard {shard_id!r}; there are {', '.join(known)}")
     return ShardId(shard_id)
 
 
-def check_has_successor(launcher: Launcher, shard: ShardId, gone: Collection[NodeId]) -> None:
+def check_has_successor(platform: Platform, shard: ShardId, gone: Collection[NodeId]) -> None:
     """Raise LaunchError if every node of the shard that has an engine is in `gone`."""
-    able = [node.id for node in launcher.topology.shard(shard).nodes if not node.journal_only]
+    able = [node.id for node in platform.topology.shard(shard).nodes if not node.journal_only]
     if all(node in gone for node in able):
         raise LaunchError(
             f"shard {shard} has no replica that could serve in place of {', '.join(able)}: "
@@ -96,16 +95,16 @@ def check_has_successor(launcher: Launcher, shard: ShardId, gone: Collection[Nod
         )
 
 
-def _check_target(launcher: Launcher, shard: ShardId, to: str) -> None:
-    able = [n.id for n in launcher.topology.shard(shard).nodes if not (n.journal_only or n.joining)]
+def _check_target(platform: Platform, shard: ShardId, to: str) -> None:
+    able = [n.id for n in platform.topology.shard(shard).nodes if not (n.journal_only or n.joining)]
     if to not in able:
-        launcher.node(to)
+        platform.node(to)
         raise ConfigError(f"{to} cannot lead shard {shard}; these can: {', '.join(able)}")
 
 
 def _wait_ready(
-    launcher: Launcher,
-    admin: AdminClient,
+    platform: Platform,
+    admin: Admin,
     old: NodeId,
     to: NodeId | None,
     avoid: Collection[NodeId],
@@ -118,13 +117,13 @@ def _wait_ready(
     lagging replica would stall writes. A replica that is slow or has a skewed clock is chosen only if there
     is no other. Replicas in the preferred region come first.
     """
-    shard = launcher.topology.shard(launcher.node(old).shard)
+    shard = platform.topology.shard(platform.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
     able = [to] if to else [node for node in engines if node != old and node not in avoid]
     committed, awaited = None, to or "another member with an engine"
     outcome = f"{old} remains the primary of shard {shard.id}"
-    waiter = Waiter(
-        READY_S * slowness(), poll_s=POLL_S, error=LaunchError, advice=outcome, on_progress=on_progress
+    waiter = platform.clock.waiter(
+        READY_S, poll_s=POLL_S, error=LaunchError, advice=outcome, on_progress=on_progress
     )
     while True:
         answers = admin.statuses([old, *able])
@@ -134,22 +133,22 @@ def _wait_ready(
         healthy = [answer for answer in replicas if not answer.has_gray_failure]
         ready = [answer for answer in healthy or replicas if answer.applied_offset >= (committed or 0)]
         if ready:
-            is_preferred = effective_topology(launcher).regions.is_preferred
+            is_preferred = effective_topology(platform).regions.is_preferred
             return max(ready, key=lambda it: (is_preferred(it.az), it.applied_offset)).node
         if not any(node in answers for node in able):
             raise LaunchError(f"{outcome}: {awaited} does not answer")
         waiter.sleep_or_raise(f"{awaited} to catch up", describe_states(able, answers))
 
 
-def _await_primary(admin: AdminClient, old: NodeId, new: NodeId, waiter: Waiter) -> float | None:
+def _await_primary(admin: Admin, old: NodeId, new: NodeId, waiter: Waiter) -> float | None:
     """Wait for the failover from the node `old` to the node `new` to finish.
 
-    Returns the time at which `new` began to serve as primary, on the clock of `time.monotonic`. Returns None
+    Returns the time at which `new` began to serve as primary, on the monotonic clock. Returns None
     if `old` remains primary or the deadline of `waiter` passes.
     """
     for _ in waiter.polls():
         status = admin.statuses([new]).get(new)
-        received_at = time.monotonic()
+        received_at = admin.clock.monotonic()
         if status is not None and status.is_primary:
             return received_at - status.serving_us / 1e6
         left = admin.statuses([old]).get(old)

@@ -7,27 +7,29 @@ hosts can be tried on one machine.
 """
 
 import ipaddress
-import socket
-import threading
-import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+import operator
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-import psutil
-
-from azimuth.cluster.az.topology import HOST_PATTERN, PEER_PORT_OFFSET, PORT_MAX, NodeSpec, Topology
-from azimuth.cluster.control.local.ports import is_here, port_is_free
+from azimuth.cluster.az.topology import (
+    ADDRESS_KEYS,
+    HOST_PATTERN,
+    PEER_PORT_OFFSET,
+    PORT_MAX,
+    NodeSpec,
+    Topology,
+    check_placement,
+)
 from azimuth.cluster.errors import ConfigError, shown
-from azimuth.cluster.runtime.config import ADDRESS_KEYS, ClusterConfig, unsafe_placement
+from azimuth.cluster.operations.options import Options
 from azimuth.cluster.types import Az
 
 HOST_KEYS: Final[Mapping[str, type[Any]]] = {"port": int, "peer_port": int, **ADDRESS_KEYS}
 PORT_KEYS: Final = tuple(key for key, kind in HOST_KEYS.items() if kind is int)
 _BOUND: Final = ("bind_port", "bind_peer_port")
-RESOLVE_S: Final = 3.0
-THIS_MACHINE: Final = "127.0.0.1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +68,7 @@ def _parse_name(text: str, key: str) -> str:
         raise ConfigError(f"{key} {shown(text)} has a port: write {host},{port_key}={port}")
     if not HOST_PATTERN.fullmatch(name) or not name.strip(".") or name.startswith("-"):
         raise ConfigError(f"{key} {text!r} is not a host name or address")
-    if key != "bind_host" and _numeric_address(name) in ("0.0.0.0", "::"):
+    if key != "bind_host" and _is_unspecified(name):
         raise ConfigError(f"{key} {name} is not an address to connect to: use it as bind_host={name}")
     return name
 
@@ -83,66 +85,24 @@ def hosts_by_zone(places: Iterable[str]) -> dict[Az, list[str]]:
     return hosts
 
 
-# -- telling hosts apart -----------------------------------------------------------------------------------
-
-
-class HostIdentities:
-    """The addresses behind host names, looked up once, to find out which names mean the same host."""
-
-    def __init__(self, names: Iterable[str]) -> None:
-        """Resolve `names` in parallel. A name that is not resolved within RESOLVE_S is compared as text."""
-        found = {name: {name.lower().rstrip(".")} for name in names}
-        resolved: dict[str, list[str]] = {}
-        lookups = []
-        for name, addresses in found.items():
-            if (address := _numeric_address(name.rstrip("."))) is not None:
-                addresses.add(address)
-            elif len(found) > 1:
-                lookups.append(threading.Thread(target=_resolve_into, args=(resolved, name), daemon=True))
-                lookups[-1].start()
-        deadline = time.monotonic() + RESOLVE_S
-        for lookup in lookups:
-            lookup.join(max(0.0, deadline - time.monotonic()))
-        own = _own_names()
-        for name, addresses in found.items():
-            addresses.update(_numeric_address(address) or address for address in resolved.get(name, ()))
-            if addresses & own:
-                addresses.add(THIS_MACHINE)
-        self._addresses = found
-
-    def are_same(self, one: str, other: str) -> bool:
-        return not self._addresses[one].isdisjoint(self._addresses[other])
-
-
-def resolve(name: str) -> list[str]:
-    """Return the addresses of the host `name`. Raises OSError."""
-    return [str(entry[4][0]) for entry in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)]
-
-
-def _resolve_into(resolved: dict[str, list[str]], name: str) -> None:
-    with suppress(OSError, UnicodeError):
-        resolved[name] = resolve(name)
-
-
-def _numeric_address(name: str) -> str | None:
-    """Return the usual spelling of the IP address `name`, or None if it is a host name. Accepts all spellings
-    that the C library does, such as 10.5 and ::ffff:10.0.0.5."""
-    with suppress(OSError):
-        return socket.inet_ntoa(socket.inet_aton(name))
+def _is_unspecified(name: str) -> bool:
+    """Return whether `name` is a spelling of the address 0.0.0.0 or ::, such as 0 or ::ffff:0.0.0.0."""
     with suppress(ValueError):
         address = ipaddress.IPv6Address(name.partition("%")[0])
-        return str(address.ipv4_mapped or address)
-    return None
+        return (address.ipv4_mapped or address).is_unspecified
+    return re.fullmatch(r"(0x)?0+(\.(0x)?0+){0,3}", name.lower()) is not None
 
 
-def _own_names() -> set[str]:
-    """Return this machine's host name and the addresses of its network interfaces."""
-    names = {"localhost", "::1", socket.gethostname().lower()}
-    with suppress(OSError):
-        for addresses in psutil.net_if_addrs().values():
-            usual = (_numeric_address(it.address) for it in addresses if it.family != psutil.AF_LINK)
-            names.update(address for address in usual if address and not address.startswith("127."))
-    return names
+class HostProbe:
+    """A source of facts about hosts. This base class compares names as text, and finds every port free."""
+
+    def compare_hosts(self, names: Iterable[str]) -> Callable[[str, str], bool]:
+        """Return a function that tests whether two of `names` mean the same host."""
+        return operator.eq
+
+    def port_checker(self, host: str) -> Callable[[str, int], bool]:
+        """Return a function that tests whether a node on `host` may listen at an address and port."""
+        return lambda address, port: True
 
 
 # -- choosing a host and ports -----------------------------------------------------------------------------
@@ -166,13 +126,13 @@ def choose_host(az: Az, given: Sequence[str], nodes: Sequence[NodeSpec]) -> Host
 
 
 def on_host(
-    node: NodeSpec, host: Host, neighbours: Sequence[NodeSpec], first_port: int, *, probe: bool = True
+    node: NodeSpec, host: Host, neighbours: Sequence[NodeSpec], first_port: int, probe: HostProbe
 ) -> NodeSpec:
     """Return `node` with the address of `host`, and with ports that the host's `neighbours` do not use.
 
     The node inherits the bind and announce settings of the neighbour with the highest port. Without
-    neighbours, ports start at `first_port`. With `probe`, ports that are in use on this machine are skipped;
-    those of another machine cannot be checked. Raises ConfigError if no port is left.
+    neighbours, ports start at `first_port`. Ports that `probe` finds in use are skipped.
+    Raises ConfigError if no port is left.
     """
     values: dict[str, Any] = {key: kind() for key, kind in ADDRESS_KEYS.items()}
     values |= {"port": first_port, "peer_port": first_port + PEER_PORT_OFFSET}
@@ -183,12 +143,12 @@ def on_host(
         values["peer_port"] = host.settings["port"] + PEER_PORT_OFFSET
     values |= host.settings
     taken = {port for other in neighbours for port in _ports_of(other).values()}
-    probe = probe and is_here(host.name)
+    is_free = probe.port_checker(host.name)
     while all(values[key] <= PORT_MAX for key in PORT_KEYS):
         placed = replace(node, host=host.name, **values)
         key = next((key for key, port in _ports_of(placed).items() if port in taken), None)
         for name, (address, port) in zip(_BOUND, (placed.client_listener, placed.peer_listener), strict=True):
-            if key is None and probe and is_here(address) and not port_is_free(address, port):
+            if key is None and not is_free(address, port):
                 key = name
         if key is None:
             return placed
@@ -222,46 +182,50 @@ def _ports_of(node: NodeSpec) -> dict[str, tuple[str, int]]:
     }
 
 
-def place_node(node: NodeSpec, host: Host, nodes: Sequence[NodeSpec], first_port: int) -> NodeSpec:
+def place_node(
+    probe: HostProbe, node: NodeSpec, host: Host, nodes: Sequence[NodeSpec], first_port: int
+) -> NodeSpec:
     """Return `node` placed on `host`, in a cluster that already has `nodes`. Raises ConfigError."""
-    identities = HostIdentities({host.name, *(other.host for other in nodes)})
-    neighbours = [other for other in nodes if identities.are_same(other.host, host.name)]
-    return on_host(node, host, neighbours, first_port)
+    are_same = probe.compare_hosts({host.name, *(other.host for other in nodes)})
+    neighbours = [other for other in nodes if are_same(other.host, host.name)]
+    return on_host(node, host, neighbours, first_port, probe)
 
 
 # -- checks ------------------------------------------------------------------------------------------------
 
 
-def check_new_nodes(config: ClusterConfig, staying: Sequence[NodeSpec], new: Sequence[NodeSpec]) -> None:
+def check_new_nodes(
+    probe: HostProbe, config: Options, staying: Sequence[NodeSpec], new: Sequence[NodeSpec]
+) -> None:
     """Raise ConfigError if the `new` nodes cannot be added to the nodes that are `staying` in the cluster.
 
     A new node must not share its host with another zone, and clients must be able to tell it from the other
     nodes and to reach it like them.
     """
     if not config.allow_unsafe_placement:
-        _check_zones_apart(staying, new)
+        _check_zones_apart(probe, staying, new)
     _check_announced(staying, new, plain=config.plain)
 
 
-def check_new_shard(config: ClusterConfig, topology: Topology, new: Collection[NodeSpec]) -> None:
+def check_new_shard(probe: HostProbe, config: Options, topology: Topology, new: Collection[NodeSpec]) -> None:
     """Raise ConfigError if `topology`, which includes the `new` nodes of whole shards, is unsafe."""
     shards = {node.shard for node in new}
-    for risk in [] if config.allow_unsafe_placement else unsafe_placement(topology, config.durability):
+    for risk in [] if config.allow_unsafe_placement else check_placement(topology):
         if any(risk.startswith(f"shard {shard}") for shard in shards):
             raise ConfigError(risk)
-    check_new_nodes(config, [node for node in topology.nodes if node.shard not in shards], list(new))
+    check_new_nodes(probe, config, [node for node in topology.nodes if node.shard not in shards], list(new))
 
 
-def _check_zones_apart(staying: Sequence[NodeSpec], new: Sequence[NodeSpec]) -> None:
+def _check_zones_apart(probe: HostProbe, staying: Sequence[NodeSpec], new: Sequence[NodeSpec]) -> None:
     nodes = [*staying, *new]
     voting_hosts = {node.host for node in nodes if not node.joining}
-    identities = HostIdentities({node.host for node in nodes})
+    are_same = probe.compare_hosts({node.host for node in nodes})
     zones = {(node.host, node.az): node for node in reversed(nodes)}
     for node in {(node.host, node.az): node for node in new}.values():
         if voting_hosts == {node.host}:
             continue  # the whole cluster is on this host
         for other in zones.values():
-            if other.az != node.az and identities.are_same(node.host, other.host):
+            if other.az != node.az and are_same(node.host, other.host):
                 same = "" if other.host == node.host else f" is the same host as {other.host}, which"
                 raise ConfigError(
                     f"{node.host}{same} cannot be in both {other.az} and {node.az}, because its failure "

@@ -4,13 +4,11 @@ from collections.abc import Iterable
 from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec, SlotRange, Topology
-from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.cluster_status import primaries_by_shard
-from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.unfinished import Unfinished
-from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.operations.admin import Admin
+from azimuth.cluster.operations.cluster_status import primaries_by_shard
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.unfinished import Unfinished
 from azimuth.cluster.runtime.pb.admin_pb2 import ChangeShardsRequest
 from azimuth.cluster.shard.routing.slot_ownership import ShardStep
 from azimuth.cluster.shard.routing.slots import parse_slot_range
@@ -38,12 +36,12 @@ def check_can_commit_steps(statuses: Iterable[NodeStatus]) -> None:
 
 
 def commit_step(
-    admin: AdminClient, at: ShardSpec, step: ShardStep, shard: ShardId, expected: bytes = b""
+    admin: Admin, at: ShardSpec, step: ShardStep, shard: ShardId, expected: bytes = b""
 ) -> list[SlotRange]:
     """Commit a `step` for `shard` in the log of the shard `at`, and return slots that `at` has owned since.
     Raises ConfigError if its primary refuses, and AzimuthError at the timeout."""
     request = ChangeShardsRequest(step=step, shard=shard, expected=expected)
-    waiter = Waiter(COMMIT_S * slowness(), advice="see `azimuth status`, then run the command again")
+    waiter = admin.clock.waiter(COMMIT_S, advice="see `azimuth status`, then run the command again")
     while True:
         leaders = [it for it in admin.statuses([node.id for node in at.nodes]).values() if it.is_leader]
         leader = max(leaders, key=lambda it: it.term, default=None)
@@ -57,7 +55,7 @@ def commit_step(
             return [parse_slot_range(text) for text in reply.slots]
 
 
-def accept_missing_slots(admin: AdminClient, shard: ShardSpec, seen: Iterable[NodeStatus]) -> None:
+def accept_missing_slots(admin: Admin, shard: ShardSpec, seen: Iterable[NodeStatus]) -> None:
     """Let `shard` serve, without keys, the slots that its primary lacks according to the statuses `seen`.
     Raises AzimuthError, also if another process is the primary by now."""
     if primary := max((it for it in seen if it.lacks_slots), key=lambda it: it.term, default=None):

@@ -5,15 +5,16 @@ shard survives the loss of a zone throughout. Repeating an interrupted command f
 has the goal (change_members.py), and the replica counts saved in state.json show which shards are done.
 """
 
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
 from azimuth.cluster.az.replicas import Place, Plan, check_plan, on_hosts, plan_replicas
-from azimuth.cluster.az.topology import NodeSpec, voters_needed
-from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.operations.change_members import (
+from azimuth.cluster.az.topology import NodeSpec, is_same_host, voters_needed
+from azimuth.cluster.engine.info import parse_info
+from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.node.setting_names import AUTO, PARAMETER_PREFIX
+from azimuth.cluster.operations.change_members import (
     Refused,
     begin_change,
     cancel_change,
@@ -23,17 +24,13 @@ from azimuth.cluster.control.operations.change_members import (
     read_members,
     save_members,
 )
-from azimuth.cluster.control.operations.failover import check_shard
-from azimuth.cluster.control.operations.find_primary import find_primary
-from azimuth.cluster.control.operations.placement import choose_host, parse_host
-from azimuth.cluster.control.progress import within
-from azimuth.cluster.control.settings import read_settings
-from azimuth.cluster.control.shard_members import ShardMembers
-from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.memory.node import is_same_host
-from azimuth.cluster.runtime.settings.schema import PARAMETER
-from azimuth.cluster.runtime.valkey.binary import parse_info
-from azimuth.cluster.runtime.valkey.parameters import AUTO
+from azimuth.cluster.operations.failover import check_shard
+from azimuth.cluster.operations.find_primary import find_primary
+from azimuth.cluster.operations.placement import choose_host, parse_host
+from azimuth.cluster.operations.platform import Platform
+from azimuth.cluster.operations.progress import Progress, within
+from azimuth.cluster.operations.settings import read_settings
+from azimuth.cluster.operations.shard_members import ShardMembers
 from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.types import Az, NodeId, ShardId
 
@@ -59,7 +56,7 @@ class Supervised:
 
 
 def change_each(
-    launcher: Launcher,
+    platform: Platform,
     shard_ids: Sequence[str],
     by: Literal[1, -1],
     az: str | None,
@@ -71,49 +68,49 @@ def change_each(
     If the same command was interrupted earlier, this call resumes it and does not change the finished shards
     again.
     """
-    shards = [check_shard(launcher, shard) for shard in shard_ids]
+    shards = [check_shard(platform, shard) for shard in shard_ids]
     command, hosts = _command(by, shards), {} if supervised is None else supervised.hosts
-    begun = launcher.state().begun.get(command)
+    begun = platform.load_notes().get(command)
     if begun is None:
         begun = {}
         for shard in shards:  # validate all shards before changing any
-            members = _read_members(launcher, shard)
-            _plan(launcher, members, by, az, hosts)
+            members = _read_members(platform, shard)
+            _plan(platform, members, by, az, hosts)
             begun[shard] = members.replicas
-        launcher.note_begun(command, begun)
+        platform.note_begun(command, begun)
     for number, shard in enumerate(shards):
         step_progress = within(on_progress, f"shard {shard}", number, len(shards))
         try:
-            yield change_replicas(launcher, shard, by, az, step_progress, supervised, begun[shard])
+            yield change_replicas(platform, shard, by, az, step_progress, supervised, begun[shard])
         except Refused:
             if len(shards) == 1:  # the shard has not changed, so there is no progress to remember
-                launcher.note_begun(command, {})
+                platform.note_begun(command, {})
             raise
-    launcher.note_begun(command, {})
+    platform.note_begun(command, {})
 
 
 def undo_each(
-    launcher: Launcher, shard_ids: Sequence[str], by: Literal[1, -1], on_progress: Progress
+    platform: Platform, shard_ids: Sequence[str], by: Literal[1, -1], on_progress: Progress
 ) -> list[Changed]:
     """Cancel the unfinished addition (`by` = 1) or removal (-1) of a replica in each shard. Shards in which
     the change has committed keep it. Raises ConfigError if there is nothing to cancel, or LaunchError."""
     results, command = [], _command(by, shard_ids)
-    with launcher.locked(on_progress):
-        begun = launcher.state().begun.get(command, {})
+    with platform.locked(on_progress):
+        begun = platform.load_notes().get(command, {})
         is_pending = False
         for shard in shard_ids:
-            begin, members = time.monotonic(), _read_members(launcher, shard)
+            begin, members = platform.clock.monotonic(), _read_members(platform, shard)
             gone = cancel_change(
-                launcher, members, lambda goal: goal.is_replica_change(by, None), on_progress
+                platform, members, lambda goal: goal.is_replica_change(by, None), on_progress
             )
             is_pending |= bool(gone) or begun.get(shard) == members.replicas
             results.append(
-                Changed(ShardId(shard), members.replicas, (), tuple(gone), time.monotonic() - begin)
+                Changed(ShardId(shard), members.replicas, (), tuple(gone), platform.clock.monotonic() - begin)
             )
         if not is_pending:
             raise ConfigError(f"`{command}` has not begun or has committed: there is nothing to undo")
         if begun:
-            launcher.note_begun(command, {})
+            platform.note_begun(command, {})
     return results
 
 
@@ -123,7 +120,7 @@ def _command(by: Literal[1, -1], shards: Sequence[str]) -> str:
 
 
 def change_replicas(
-    launcher: Launcher,
+    platform: Platform,
     shard_id: str,
     by: Literal[1, -1],
     az: str | None,
@@ -137,34 +134,34 @@ def change_replicas(
     `replicas_before` is the number of replicas when the command first ran. If the shard has the intended
     number by now, only the directory is updated.
     """
-    begin, shard = time.monotonic(), ShardId(shard_id)
-    with launcher.locked(on_progress):
-        members = _read_members(launcher, shard)
+    begin, shard = platform.clock.monotonic(), ShardId(shard_id)
+    with platform.locked(on_progress):
+        members = _read_members(platform, shard)
         is_settled = len(members.voters) == voters_needed(members.replicas + 1)
         if is_settled and members.replicas - by == replicas_before:
-            save_members(launcher, members)
+            save_members(platform, members)
             return Changed(shard, members.replicas, (), (), 0.0)
         if replicas_before is not None and members.replicas not in (replicas_before, replicas_before + by):
-            save_members(launcher, members)
-            launcher.note_begun(_command(by, [shard]), {})
+            save_members(platform, members)
+            platform.note_begun(_command(by, [shard]), {})
             raise ConfigError(
                 f"another command has changed the number of replicas of shard {shard} to {members.replicas}: "
                 "repeat this command if it is still needed"
             )
-        change = _plan(launcher, members, by, az, {} if supervised is None else supervised.hosts)
+        change = _plan(platform, members, by, az, {} if supervised is None else supervised.hosts)
         if supervised is None:
-            launcher.check_unsupervised(
-                node.id for node in launcher.topology.shard(shard).nodes if not node.joining
+            platform.check_unsupervised(
+                node.id for node in platform.topology.shard(shard).nodes if not node.joining
             )
         on_added = None if supervised is None else supervised.on_added
-        change, started = begin_change(launcher, members, change, on_progress, on_added)
-    replicas = finish_change(launcher, shard, change, on_progress, started).replicas
+        change, started = begin_change(platform, members, change, on_progress, on_added)
+    replicas = finish_change(platform, shard, change, on_progress, started).replicas
     gone = tuple(node for node in members.nodes if node.id in change.goes)
-    return Changed(shard, replicas, tuple(change.comes), gone, time.monotonic() - begin)
+    return Changed(shard, replicas, tuple(change.comes), gone, platform.clock.monotonic() - begin)
 
 
 def plan_change(
-    launcher: Launcher,
+    platform: Platform,
     shard_id: str,
     by: Literal[1, -1],
     az: str | None,
@@ -172,29 +169,29 @@ def plan_change(
 ) -> Change:
     """Return the request with which the shard gains (`by` = 1) or loses (`by` = -1) one replica, without
     changing anything. Raises ConfigError if the change could not succeed now."""
-    return _plan(launcher, _read_members(launcher, shard_id), by, az, hosts or {})
+    return _plan(platform, _read_members(platform, shard_id), by, az, hosts or {})
 
 
-def _read_members(launcher: Launcher, shard_id: str) -> ShardMembers:
-    if launcher.config.durability == "async":
+def _read_members(platform: Platform, shard_id: str) -> ShardMembers:
+    if platform.config.durability == "async":
         raise ConfigError("the replicas of an asynchronous cluster cannot change")
-    shard = check_shard(launcher, shard_id)
-    with launcher.admin() as admin:
-        find_primary(admin, launcher, shard)  # waits for a failover to end
-    return read_members(launcher, shard)
+    shard = check_shard(platform, shard_id)
+    with platform.admin() as admin:
+        find_primary(admin, platform, shard)  # waits for a failover to end
+    return read_members(platform, shard)
 
 
 def _plan(
-    launcher: Launcher,
+    platform: Platform,
     members: ShardMembers,
     by: Literal[1, -1],
     az: str | None,
     hosts: Mapping[Az, Sequence[str]],
 ) -> Change:
     """Return the request that resumes the unfinished change of `members`, or else begins a new one."""
-    topology, leader, allow_unsafe = launcher.topology, members.leader, launcher.config.allow_unsafe_placement
+    topology, leader, allow_unsafe = platform.topology, members.leader, platform.config.allow_unsafe_placement
     if az is not None:
-        launcher.nodes_of_az(az)
+        platform.nodes_of_az(az)
     if goal := members.goal_to_resume(lambda goal: goal.is_replica_change(by, az)):
         plan = Plan(tuple(Place(node.az, node.journal_only, node) for node in goal.comes), goal.goes)
     elif not leader.is_primary:
@@ -212,9 +209,9 @@ def _plan(
     if not allow_unsafe:
         check_plan(members.nodes, plan, topology.regions)
     if halves_maxmemory(members.nodes, plan):
-        _check_data_fit_in_half(launcher, leader.shard, leader.node)
+        _check_data_fit_in_half(platform, leader.shard, leader.node)
     return members.request(
-        _place_members(launcher, members, plan, hosts), plan.goes, allow_unsafe=allow_unsafe
+        _place_members(platform, members, plan, hosts), plan.goes, allow_unsafe=allow_unsafe
     )
 
 
@@ -225,12 +222,12 @@ def halves_maxmemory(nodes: Sequence[NodeSpec], plan: Plan) -> bool:
     return len(engines) == 2 and any(node in plan.goes for node in engines) and not is_same_host(*engines)
 
 
-def _check_data_fit_in_half(launcher: Launcher, shard: ShardId, primary: NodeId) -> None:
+def _check_data_fit_in_half(platform: Platform, shard: ShardId, primary: NodeId) -> None:
     """Raise ConfigError if `maxmemory` is automatic, and the shard's data exceed half of it."""
-    name = PARAMETER + "maxmemory"
-    if read_settings(launcher, name).values.get(name, AUTO) != AUTO:
+    name = PARAMETER_PREFIX + "maxmemory"
+    if read_settings(platform, name).values.get(name, AUTO) != AUTO:
         return
-    with launcher.admin() as admin:
+    with platform.admin() as admin:
         report = admin.engine_reports([primary], REPORT_TIMEOUT_S).get(primary)
     info = {} if report is None else parse_info(report.info)
     if "maxmemory" not in info:
@@ -245,7 +242,7 @@ def _check_data_fit_in_half(launcher: Launcher, shard: ShardId, primary: NodeId)
 
 
 def _place_members(
-    launcher: Launcher, members: ShardMembers, plan: Plan, hosts: Mapping[Az, Sequence[str]]
+    platform: Platform, members: ShardMembers, plan: Plan, hosts: Mapping[Az, Sequence[str]]
 ) -> list[NodeSpec]:
     """Return a node for each member that `plan` adds.
 
@@ -260,7 +257,7 @@ def _place_members(
             like = replace(members.nodes[0], az=place.az, journal_only=place.journal_only)
             staying = [node for node in nodes if not (node.joining and node in plan.goes)]
             host = choose_host(place.az, hosts.get(place.az, ()), staying)
-            new.append(newcomer(nodes, like, members.numbers_used + len(new), host))
+            new.append(newcomer(platform.hosts, nodes, like, members.numbers_used + len(new), host))
         comes.append(place.taken or new[-1])
-    check_newcomers(launcher, members, new, plan.goes)
+    check_newcomers(platform, members, new, plan.goes)
     return comes

@@ -1,0 +1,190 @@
+"""The requests of the Admin service (proto/admin.proto) that operations send, above an abstract transport.
+
+A node may be dead, paused or starting. Calls to several nodes omit such a node from their result, and calls
+to a single node raise `Unreachable`.
+"""
+
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from types import TracebackType
+from typing import Any, Self
+
+from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.waiting import CommandClock
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.shard.routing.gossip import MembersRecord
+from azimuth.cluster.shard.routing.member_change import Change
+from azimuth.cluster.shard.routing.members import members_of
+from azimuth.cluster.types import NodeId, ShardId
+
+
+class Unreachable(AzimuthError):
+    """The node did not answer in time."""
+
+
+class Admin(ABC):
+    """A client of the Admin services of a set of nodes."""
+
+    def __init__(self, nodes: Iterable[NodeSpec], cluster_id: str, clock: CommandClock) -> None:
+        """Create a client for `nodes`. With `cluster_id`, a node refuses the requests that are meant for
+        another node or cluster."""
+        self.cluster_id = cluster_id
+        self.clock = clock
+        self.addresses: dict[NodeId, str] = {}  # as `host:peer_port`
+        # The replies to `layouts` from nodes that were not the expected ones, by `host:peer_port`.
+        self.foreign_replies: dict[str, admin_pb2.LayoutReply] = {}
+        self.learn(nodes)
+
+    @abstractmethod
+    def call(self, node: NodeId, method: str, request: object, timeout_s: float) -> Any:
+        """Send `request` to the RPC named `method` of `node`, and return the reply. Keeps trying to connect
+        until the timeout. Raises Unreachable."""
+
+    @abstractmethod
+    def call_each(
+        self, requests: Mapping[NodeId, object], method: str, timeout_s: float
+    ) -> dict[NodeId, Any]:
+        """Send each node its request in parallel, and return the replies in the order of `requests`. Leaves
+        out the nodes that fail or time out, and does not wait for a node that refuses the connection."""
+
+    def close(self) -> None:  # noqa: B027  # a transport may have no connections
+        """Close the client's connections."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def learn(self, nodes: Iterable[NodeSpec]) -> None:
+        """Add the addresses of `nodes` to this client, so that it can call nodes that joined the cluster
+        later."""
+        self.addresses |= {node.id: f"{node.host}:{node.peer_port}" for node in nodes}
+
+    def _call_all(
+        self, nodes: Sequence[NodeId], method: str, request: object, timeout_s: float
+    ) -> dict[NodeId, Any]:
+        return self.call_each(dict.fromkeys(nodes, request), method, timeout_s)
+
+    def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]:
+        """Return the status of each of `nodes` that answers."""
+        replies = self._call_all(nodes, "Status", admin_pb2.StatusRequest(), timeout_s)
+        return {node: NodeStatus.from_reply(reply) for node, reply in replies.items()}
+
+    def engine_reports(
+        self, nodes: Sequence[NodeId], timeout_s: float = 2.0
+    ) -> dict[NodeId, admin_pb2.EngineInfoReply]:
+        """Return the engine's INFO and the host's statistics for each of `nodes` that answers."""
+        return self._call_all(nodes, "EngineInfo", admin_pb2.EngineInfoRequest(), timeout_s)
+
+    def archive(self, nodes: Sequence[NodeId], *, pause_writes: bool) -> dict[NodeId, admin_pb2.ArchiveReply]:
+        """Make `nodes` archive their logs without delay, and return the state of those that answer."""
+        request = admin_pb2.ArchiveRequest(pause_writes=pause_writes)
+        return self._call_all(nodes, "Archive", request, 1.0)
+
+    def transfer(
+        self, node: NodeId, to: NodeId | None = None, timeout_s: float = 5.0
+    ) -> admin_pb2.TransferReply:
+        """Ask the leader `node` to transfer leadership to `to`, by default the most caught-up node. Raises
+        Unreachable."""
+        reply: admin_pb2.TransferReply = self.call(
+            node, "Transfer", admin_pb2.TransferRequest(to_node=to or ""), timeout_s
+        )
+        return reply
+
+    def access(
+        self, node: NodeId, action: str = "", fields: dict[str, Any] | None = None, timeout_s: float = 15.0
+    ) -> admin_pb2.AccessReply:
+        """Return the users and ACLs that `node` knows. If `action` is given, such as "user create", the node
+        first applies that change with the arguments `fields`. Raises Unreachable."""
+        request = admin_pb2.AccessRequest(action=action, fields=json.dumps(fields or {}).encode())
+        reply: admin_pb2.AccessReply = self.call(node, "Access", request, timeout_s)
+        return reply
+
+    def settings(
+        self, nodes: Sequence[NodeId], timeout_s: float = 1.0
+    ) -> dict[NodeId, admin_pb2.SettingsReply]:
+        """Return the cluster-wide settings of each of `nodes` that answers. Nodes of version 0.2.0 do not."""
+        return self._call_all(nodes, "Settings", admin_pb2.SettingsRequest(), timeout_s)
+
+    def change_settings(
+        self, node: NodeId, changes: Mapping[str, tuple[int, str | None]], timeout_s: float = 6.0
+    ) -> admin_pb2.SettingsReply:
+        """Ask the first shard's leader `node` to commit `changes`: for each setting, the version that the
+        caller has read and the new value. Raises Unreachable."""
+        request = admin_pb2.SettingsRequest(changes=json.dumps(changes).encode())
+        reply: admin_pb2.SettingsReply = self.call(node, "Settings", request, timeout_s)
+        return reply
+
+    def change_members(
+        self, node: NodeId, change: Change, *, can_serve: bool, timeout_s: float = 5.0
+    ) -> admin_pb2.ChangeMembersReply:
+        """Ask the leader `node` to start or continue a Raft membership change.
+
+        The caller must repeat the request until the change has committed. Pass `can_serve=True` once the new
+        nodes have caught up and may become voters. Raises Unreachable if `node` does not answer.
+        """
+        request = admin_pb2.ChangeMembersRequest(
+            comes=members_of(change.comes).encode() if change.comes else b"",
+            goes=change.goes,
+            can_serve=can_serve,
+            expected_voters=sorted(change.expected_voters),
+            allow_unsafe_placement=change.allow_unsafe_placement,
+        )
+        reply: admin_pb2.ChangeMembersReply = self.call(node, "ChangeMembers", request, timeout_s)
+        return reply
+
+    def change_shards(
+        self, node: NodeId, request: admin_pb2.ChangeShardsRequest, timeout_s: float = 5.0
+    ) -> admin_pb2.ChangeShardsReply | None:
+        """Ask the primary `node` to commit a step of adding or removing a shard. Returns None if it does not
+        answer."""
+        return self._call_all([node], "ChangeShards", request, timeout_s).get(node)
+
+    def introduce(self, node: NodeId, record: MembersRecord, timeout_s: float = 5.0) -> None:
+        """Notify `node` that a shard was added or removed. The caller must have committed that with
+        `change_shards`. Raises Unreachable."""
+        request = admin_pb2.IntroduceRequest(
+            shard=record.shard, version=record.version, members=record.data, is_committed=True
+        )
+        self.call(node, "Introduce", request, timeout_s)
+
+    def layouts(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.LayoutReply]:
+        """Return the changes of shards and members that each of `nodes` knows of. Leaves out the nodes that
+        do not answer, those whose address another node has, and those of version 0.2.0 or older."""
+        replies = self._call_all(nodes, "Layout", admin_pb2.LayoutRequest(), timeout_s)
+        for node, reply in list(replies.items()):
+            if self.cluster_id and (reply.cluster_id, reply.node or node) != (self.cluster_id, node):
+                self.foreign_replies[self.addresses[node]] = replies.pop(node)
+        return replies
+
+    def accept_loss(self, node: NodeId, incarnation: int, timeout_s: float = 5.0) -> bool:
+        """Allow `node`, whose shard has lost all its disks, to bootstrap that shard again without data.
+        Returns False if the node has restarted since it reported `incarnation`. Raises Unreachable."""
+        request = admin_pb2.AcceptLossRequest(incarnation=incarnation)
+        return not self.call(node, "AcceptLoss", request, timeout_s).has_restarted
+
+    def move_slots(
+        self, node: NodeId, slots: Sequence[str], to: ShardId, hold_ms: int = 0, timeout_s: float = 5.0
+    ) -> admin_pb2.MoveSlotsReply:
+        """Ask the primary `node` to start moving `slots` to shard `to`. Raises Unreachable."""
+        request = admin_pb2.MoveSlotsRequest(slots=slots, to_shard=to, hold_ms=hold_ms)
+        reply: admin_pb2.MoveSlotsReply = self.call(node, "MoveSlots", request, timeout_s)
+        return reply
+
+    def slots(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.SlotsReply]:
+        """Return the slot ownership and the state of slot moves from each of `nodes` that answers."""
+        return self._call_all(nodes, "Slots", admin_pb2.SlotsRequest(), timeout_s)
+
+
+def ask(topology: Topology, admin: Admin, nodes: Sequence[NodeId]) -> dict[NodeId, NodeStatus]:
+    """Return the status of each of `nodes` that answers with the right cluster id and node id. The ids are
+    checked because another cluster may be using the ports of a dead node."""
+    found = admin.statuses(nodes)
+    ours = topology.cluster_id
+    return {node: it for node, it in found.items() if it.cluster_id == ours and it.node == node}

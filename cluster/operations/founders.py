@@ -1,0 +1,66 @@
+"""Detects a shard that has lost all its disks and has formed again.
+
+A shard may lose all its disks where no node has evidence of that (cluster/node/bootstrap.py). It then forms
+again, empty. To detect this, `status` records each node's founder id beside the operator's cluster.toml. A
+node gets a new, non-zero founder id only by forming its shard, so a changed one proves the loss.
+"""
+
+from azimuth.cluster.az.topology import ShardSpec
+from azimuth.cluster.operations.bootstrap import Answers, FormationProblem, why_not_formed, why_not_recovering
+from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.platform import Platform
+
+
+def formation_problem(platform: Platform, shard: ShardSpec, answers: Answers) -> FormationProblem | None:
+    """Check whether `shard` has not bootstrapped yet or has lost disks that it cannot recover by itself, and
+    return that problem or None.
+
+    `answers` holds the status replies of the shard's nodes. Also saves the id that each node got at
+    bootstrap. A node gets a new id when its shard bootstraps again, so a later call can detect that the shard
+    restarted without its data.
+    """
+    if has_formed_again(platform, shard, answers):
+        return FormationProblem(
+            f"shard {shard.id} lost all its disks and has started again empty: check that its volumes are "
+            f"mounted; else restore a snapshot, or run `azimuth shard accept-loss {shard.id}`",
+            is_loss=True,
+        )
+    return why_not_formed(shard, answers) or why_not_recovering(shard, answers)
+
+
+def record_founders(platform: Platform, shard: ShardSpec, answers: Answers) -> None:
+    """Take the founder ids in `answers` for the original ones, so that only a later loss is reported."""
+    founders = {str(node): it for node in answers if (it := _founder_id(answers[node])) is not None}
+    platform.store_founders(shard.id, founders, lost=False)
+
+
+def has_formed_again(platform: Platform, shard: ShardSpec, answers: Answers) -> bool:
+    """Return whether the shard has lost all its disks and bootstrapped again without data.
+
+    A node gets a new id at every bootstrap. This function saves each node's first id in the cluster's
+    directory, and reports a loss if the status replies `answers` show a different id. Later calls keep
+    reporting the loss until a majority of the nodes has its first id again, which means that the original
+    disks are back.
+    """
+    recorded = platform.load_founders(shard.id)
+    now = {str(node.id): it for node in shard.nodes if (it := _founder_id(answers.get(node.id))) is not None}
+    founders = {**now, **recorded[0]}  # the first id of each node stays recorded
+    has_other_id = any(founder_id not in (0, founders[node]) for node, founder_id in now.items())
+    originals = sum(recorded[0].get(node) == founder_id for node, founder_id in now.items())
+    lost = has_other_id or (recorded[1] and 2 * originals <= len(shard.nodes))
+    if (founders, lost) != recorded:
+        platform.store_founders(shard.id, founders, lost=lost)
+    return lost
+
+
+def _founder_id(answer: NodeStatus | None) -> int | None:
+    """Return the id that a node got when it bootstrapped its shard, taken from its status reply `answer`.
+
+    Returns None if the id is not known yet. Version 0.2.0 has no such ids, so its nodes count as having the
+    id 0, which they keep after an upgrade.
+    """
+    if answer is None:
+        return None
+    if answer.bootstrap_phase is None and answer.commit_offset:
+        return 0
+    return answer.founder_id

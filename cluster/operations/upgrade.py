@@ -1,0 +1,224 @@
+"""`azimuth upgrade`: a rolling restart onto the installed version and engine, while the cluster serves.
+
+Replicas restart first, so that a primary hands over to an upgraded node. An older engine could not apply what
+a newer one writes, and would stop (cluster/shard/engine_version.py). Each node reports the versions it runs,
+so an interrupted upgrade resumes with the remaining nodes, and a finished one does nothing. If the versions
+do not differ (`--all`, or another binary of the same engine), the start time is saved and older processes are
+restarted.
+
+Modules are added or replaced in the same way. Engines load a new module once the last node has restarted with
+it (cluster/node/modules.py).
+
+Supervised nodes are restarted with the operator's own command, in the same order and with the same waits.
+
+There is no downgrade, because an older version may be unable to read newer logs and snapshots.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.operations.admin import Admin, ask
+from azimuth.cluster.operations.drain import (
+    await_caught_up,
+    await_clients,
+    leave,
+    spread_primaries,
+    stands_without,
+)
+from azimuth.cluster.operations.failover import FailedOver, check_has_successor
+from azimuth.cluster.operations.modules import (
+    await_modules,
+    check_none_removed,
+    lacking_modules,
+    reported_requirements,
+)
+from azimuth.cluster.operations.node_status import NodeStatus, parse_release
+from azimuth.cluster.operations.platform import Platform, await_serving
+from azimuth.cluster.operations.progress import Progress, within
+from azimuth.cluster.operations.unfinished import UPGRADE
+from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
+from azimuth.cluster.shard.modules import Versions, describe
+from azimuth.cluster.types import NodeId
+
+RESTART_S = 120.0  # from the end of the operator's command until the node answers
+
+# Asks a supervisor to restart a node, and returns the command that it has used, for messages.
+Restart = Callable[[NodeSpec], str]
+
+
+@dataclass(slots=True)
+class Upgraded:
+    version: str
+    engine: str
+    restarted: list[NodeId] = field(default_factory=list)
+    moved: list[FailedOver] = field(default_factory=list)
+    modules: Versions | None = None  # None: their files are not on this machine, so they are not compared
+
+
+def check_can_upgrade(
+    platform: Platform, answers: Mapping[NodeId, NodeStatus], wanted: Upgraded, restart: Restart | None
+) -> None:
+    """Raise AzimuthError if the nodes with the statuses `answers` cannot be upgraded to `wanted` now."""
+    if not restart and (supervised := platform.supervised()):
+        raise ConfigError(
+            f"a supervisor runs {', '.join(supervised)}: say how it restarts a node, as in "
+            "--restart 'ssh root@{host} systemctl restart azimuth-{node}'"
+        )
+    begun = platform.load_notes().get(UPGRADE, {})
+    if missing := [node for node in platform.node_ids() if node not in answers and node not in begun]:
+        how = "start it on its host" if restart else "`azimuth up` starts what is missing"
+        raise LaunchError(f"{', '.join(missing)} must answer first: {how}")
+    check_no_step_back(answers.values(), wanted.version, wanted.engine)
+    if wanted.modules is not None:
+        check_none_removed(reported_requirements(answers.values()), wanted.modules)
+
+
+def upgrade_nodes(
+    platform: Platform,
+    done: Upgraded,
+    on_progress: Progress,
+    *,
+    all_nodes: bool,
+    restart: Restart | None = None,
+    save_engine: Callable[[], None] | None = None,
+) -> None:
+    """Restart nodes one at a time until all run the versions in `done`, and record the restarts there.
+
+    With `all_nodes`, up-to-date nodes restart too. So they do with `save_engine`, which writes another engine
+    or other modules to cluster.toml. Raises AzimuthError; every shard keeps serving, and a repeated call
+    resumes the upgrade.
+    """
+    with platform.locked(on_progress), platform.admin() as admin:
+        now_ms = platform.clock.unix_ms()
+        answers = ask(platform.topology, admin, platform.node_ids())
+        check_can_upgrade(platform, answers, done, restart)
+        begun = platform.load_notes().get(UPGRADE, {})
+        silent = [node for node in platform.node_ids() if node not in answers]
+        left = [node for node, it in answers.items() if now_ms - it.uptime_ms <= begun.get(node, 0)]
+        all_nodes = save_engine is not None or (all_nodes and not left and not silent)
+        due = [node for node, it in answers.items() if all_nodes or node in left or is_old(it, done)]
+        for node in due:
+            check_has_successor(platform, platform.node(node).shard, [node])
+        platform.note_begun(UPGRADE, dict.fromkeys([*silent, *due], now_ms))
+        if save_engine is not None:
+            save_engine()
+        if silent:
+            _restart_nodes(platform, admin, silent, done, on_progress, restart)
+        restart_each(platform, admin, due, answers, done, on_progress, restart)
+        platform.note_begun(UPGRADE, {})
+        await_modules(platform, on_progress)
+
+
+def restart_each(
+    platform: Platform,
+    admin: Admin,
+    due: Sequence[NodeId],
+    answers: Mapping[NodeId, NodeStatus],
+    done: Upgraded,
+    on_progress: Progress,
+    restart: Restart | None = None,
+) -> None:
+    """Restart the nodes in `due` one at a time, primaries last, while the cluster serves.
+
+    `answers` holds the nodes' recent statuses. The restarts and failovers are recorded in `done`. `restart`
+    restarts a node under a supervisor.
+    """
+    away_s: dict[NodeId, float] = {}
+    for number, node in enumerate(sorted(due, key=lambda node: (answers[node].is_primary, node))):
+        step_progress = within(on_progress, node, number, len(due))
+        step_progress("restarting")
+        shard = platform.node(node).shard
+        if answers[node].is_primary:
+            await_clients(
+                admin, {it: away_s[it] for it in away_s if answers[it].shard == shard}, step_progress
+            )
+        stands_without(platform, admin, shard, [node], step_progress)
+        leave(platform, admin, [node], done.moved, step_progress)
+        begin = platform.clock.monotonic()
+        _restart_nodes(platform, admin, [node], done, step_progress, restart)
+        away_s[node] = platform.clock.monotonic() - begin
+    await_clients(admin, away_s, on_progress)
+    if done.restarted and platform.config.primaries_return_after_s:
+        done.moved += spread_primaries(platform, admin, on_progress)
+
+
+def _restart_nodes(
+    platform: Platform,
+    admin: Admin,
+    nodes: Sequence[NodeId],
+    done: Upgraded,
+    on_progress: Progress,
+    restart: Restart | None,
+) -> None:
+    if restart and {*nodes}.isdisjoint(platform.running()):
+        for node in nodes:
+            _restart_by(restart, platform, admin, node)
+    else:
+        platform.stop(nodes)
+        platform.start(nodes)
+        await_serving(platform, nodes, on_progress)
+    for node, reason in lacking_modules(platform, nodes).items():
+        raise LaunchError(f"{node} came back, but {reason}")
+    await_caught_up(platform, admin, nodes, on_progress)
+    for node, answer in admin.statuses(nodes).items() if restart else ():
+        if _has_other_modules(answer, done):
+            raise LaunchError(
+                f"{node} came back with other modules ({describe(answer.installed_modules) or 'none'}): "
+                f"put the files and this cluster.toml on {platform.node(node).host}, and try again"
+            )
+        if is_old(answer, done):
+            raise LaunchError(
+                f"{node} came back with version {answer.version or '0.1'} and "
+                f"{answer.engine_version or 'no engine'}: install {done.version} with {done.engine} on "
+                f"{platform.node(node).host}, and run the command again"
+            )
+    done.restarted += nodes
+
+
+def _restart_by(restart: Restart, platform: Platform, admin: Admin, node: NodeId) -> None:
+    """Call `restart` for `node`, and wait until the node answers from a new
+    process. The node's uptime is checked, because the command may return before the old process exits."""
+    begin = platform.clock.monotonic()
+    command = restart(platform.node(node))
+    waiter = platform.clock.waiter(RESTART_S, error=LaunchError, advice="see its log on its host")
+    while True:
+        asked = platform.clock.monotonic()
+        answer = admin.statuses([node]).get(node)
+        if answer is not None and asked - answer.uptime_ms / 1000 > begin:
+            return
+        seen = "it does not answer" if answer is None else "it has not restarted"
+        waiter.sleep_or_raise(f"{node} to restart after `{command}`", seen)
+
+
+def is_old(answer: NodeStatus, wanted: Upgraded) -> bool:
+    """Return whether a node needs an upgrade, because its Azimuth, engine or modules differ from `wanted`.
+
+    `answer` is the node's status. For a node without an engine, the engine's version does not count.
+    """
+    has_other_engine = answer.engine_version not in ("", wanted.engine)
+    return answer.version != wanted.version or has_other_engine or _has_other_modules(answer, wanted)
+
+
+def _has_other_modules(answer: NodeStatus, wanted: Upgraded) -> bool:
+    return wanted.modules is not None and answer.installed_modules != wanted.modules
+
+
+def check_no_step_back(answers: Iterable[NodeStatus], version: str, engine: str) -> None:
+    """Raise ConfigError if installing Azimuth `version` and the engine version `engine` would be a downgrade.
+
+    It is a downgrade if a node runs a newer Azimuth, or if the new engine cannot replay the writes of a
+    node's current engine.
+    """
+    for answer in answers:
+        if parse_release(answer.version) > parse_release(version):
+            raise ConfigError(
+                f"{answer.node} runs version {answer.version}, and {version} is installed here: an older "
+                "version may not read its log (restore a snapshot into a new cluster instead)"
+            )
+        if not can_apply(major_minor_of(engine), major_minor_of(answer.engine_version)):
+            raise ConfigError(
+                f"{answer.node} runs {answer.engine_version}, and {engine} could not apply what that has "
+                "written (restore a snapshot into a new cluster instead)"
+            )
