@@ -109,14 +109,14 @@ class LogReader:
         if self in self._open_readers:
             self._open_readers.remove(self)
 
-    def read(self, bytes_max: int = READ_BYTES) -> Sequence[Entry]:
+    def read(self, bytes_max: int | None = None) -> Sequence[Entry]:
         """Return the next committed entries of any kind but LOAD, up to `bytes_max` payload bytes. The first
-        entry may be larger.
+        entry may be larger. The default is `READ_BYTES`.
 
         Returns no entries if the reader has caught up. Raises LogPositionGone if the next entry was
         compacted, or if the position is from another log. Raises DataReplaced if the next entry is a LOAD.
         """
-        entries = self._next_entries(bytes_max)
+        entries = self._next_entries(READ_BYTES if bytes_max is None else bytes_max)
         stream = CommittedStream(self.position)
         for count, entry in enumerate(entries):
             if entry.kind is EntryKind.LOAD:
@@ -134,7 +134,7 @@ class LogReader:
             self.offset = stream.offset
         return entries
 
-    def read_effects(self, bytes_max: int = READ_BYTES, rewrite: Callable[[bytes], bytes] = bytes) -> bytes:
+    def read_effects(self, bytes_max: int | None = None, rewrite: Callable[[bytes], bytes] = bytes) -> bytes:
         """Return the effects of the entries that `read` would return, from `offset` on. They end between two
         commands, outside any transaction. The result is also empty if those entries hold no effects.
 

@@ -59,6 +59,36 @@ LIMITS: Final[dict[str, tuple[int, ...]]] = {
     "shard.uncommitted.KEYS_MAX": (1, 4),
     "shard.uncommitted.PARSE_BYTES_MAX": (50, 500),
 }
+# The further values for runs with background work (faults/background_work.py)
+JOB_LIMITS: Final[dict[str, tuple[int, ...]]] = {
+    "node.archive.session.READS_MAX": (1, 2),
+    "node.archive.time_marker.UNANSWERED_MAX": (2, 5),
+    "node.clients.key_search.STEP_WORK": (2, 20),
+    "node.gossip.SMALL_CLUSTER_SHARDS_MAX": (1,),
+    "node.migration.applier.UNCOMMITTED_BYTES_MAX": (300, 2_000),
+    "node.migration.connection.BATCH_BYTES": (50, 500),
+    "node.migration.connection.BUFFER_BYTES_MAX": (500, 2_000),
+    "node.migration.source_reader.SCAN_KEYS": (1, 3),
+    "node.script_replication.BATCH_BYTES_MAX": (200,),
+    "raft.leader.progress.INFLIGHT_BYTES_MAX": (2_000, 8_000),
+    "shard.archive.layout.COMPLETENESS_CHANGES_KEPT": (1, 2),
+    "shard.archive.pages.PAGE_NAMES": (2, 5),
+    "shard.batcher.BLOCK_BYTES": (300, 2_000),
+    "shard.batcher.HANDOFF_BYTES_MAX": (200, 2_000),
+    "shard.batcher.INFLIGHT_BYTES_MAX": (2_000, 8_000),
+    "shard.effect_scanner.STEP_BYTES": (50, 500),
+    "shard.log_reader.READ_BYTES": (100, 1_000),
+    "shard.sequencer.REMEMBERED_MAX": (5,),
+    "shard.slot_moves.manager.SCAN_KEYS": (1, 1, 1, 4),
+    "shard.slot_moves.source.BATCH_KEYS": (3, 5),
+    "shard.slot_moves.source.DISTANT_PIECE_KEYS": (8, 20),
+    "shard.slot_moves.source.END_US": (50_000, 500_000),
+    "shard.slot_moves.source.OFFER_US": (3_000_000,),
+    "shard.slot_moves.source.SCAN_KEYS": (1, 4, 30),
+    "shard.slot_moves.source.STEP_KEYS": (1, 4),
+    "shard.snapshot.store.VALIDATION_STEP_BYTES": (100, 1_000),
+    "wal.group_commit.GROUP_BYTES_MAX": (500, 4_000),
+}
 
 
 @contextmanager

@@ -14,8 +14,9 @@ from typing import Any, Final, Literal, TypeVar, cast, get_args, get_origin, get
 
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.faults.phase_faults import PHASE_FAULTS
 from azimuth.cluster.sim.kernel.config import SimConfig
-from azimuth.cluster.sim.limits import LIMITS
+from azimuth.cluster.sim.limits import JOB_LIMITS, LIMITS
 from azimuth.cluster.sim.scenario.schema import VALUE_BYTES_MAX, Subject
 from azimuth.cluster.sim.workloads.kinds import KINDS
 
@@ -108,15 +109,16 @@ def _check(config: SimConfig, where: str) -> None:
         if not all(0 <= size <= VALUE_BYTES_MAX for size in work.sizes.choices):
             raise ConfigError(f"{where}: {work.kind}: value sizes must be from 0 to {VALUE_BYTES_MAX} bytes")
     for fault in config.faults:
-        if fault.kind not in swarm.FAULTS:
-            kinds = ", ".join(sorted(swarm.FAULTS))
+        if fault.kind not in (known := PHASE_FAULTS if fault.phase else tuple(swarm.FAULTS)):
+            kinds = ", ".join(sorted(known))
             raise ConfigError(f"{where}: no fault {shown(fault.kind)}; there are {kinds}")
         if not (0 <= fault.pick < 1 and 0 <= fault.amount <= 1 and min(fault.at_us, fault.duration_us) >= 0):
             raise ConfigError(f"{where}: {fault.kind}: pick or amount is not 0 … 1, or a time is negative")
     for limit in config.limits:
-        if limit.name not in LIMITS:
-            raise ConfigError(f"{where}: no limit {shown(limit.name)}; there are {', '.join(LIMITS)}")
-        if not min(values := LIMITS[limit.name]) <= limit.value <= max(values):
+        if not (values := LIMITS.get(limit.name, ()) + JOB_LIMITS.get(limit.name, ())):
+            names = ", ".join(LIMITS | JOB_LIMITS)
+            raise ConfigError(f"{where}: no limit {shown(limit.name)}; there are {names}")
+        if not min(values) <= limit.value <= max(values):
             raise ConfigError(f"{where}: {limit.name} must be from {min(values)} to {max(values)}")
     load = config.reference_load
     if load and min(load.keys, load.commands, load.pipeline_commands_max, load.repeats_max) < 1:

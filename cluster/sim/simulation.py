@@ -55,6 +55,7 @@ from azimuth.cluster.sim.machine.router import ROUTER, keep_seeds_current
 from azimuth.cluster.sim.migration.driver import MigrationDriver
 from azimuth.cluster.sim.observe import observe, random_faults
 from azimuth.cluster.sim.outcome import Outcome
+from azimuth.cluster.sim.preload import maybe_preload
 from azimuth.cluster.sim.psync_client import SimPsyncClient, start_followers
 from azimuth.cluster.sim.racing_clients import RacingClients
 from azimuth.cluster.sim.reference_client import ReferenceClient, start_reference_clients
@@ -162,6 +163,8 @@ class Simulation(SimCluster):
                 self.world.after(self.fault_rng.randrange(100_000), machine.boot)
         if not self.go(BOOT_US, self.all_serve):
             self._fail_liveness("no primary on every shard after starting with nothing broken")
+        if self.is_azimuth and not maybe_preload(self, self.go):
+            self._fail_liveness("the resting keys could not be written although nothing was broken")
         if self.setup.users:
             self._create_users()
         if self.config.router and self.is_azimuth:

@@ -26,7 +26,7 @@ SLOT_MOVE = SimConfig(
 
 def test_seeds_combine_every_limit_and_most_faults_with_the_reference_clients():
     runs = [run for run in map(draw_config, range(300)) if run.reference_load]
-    assert {limit.name for run in runs for limit in run.limits} == set(LIMITS)
+    assert {limit.name for run in runs for limit in run.limits} >= set(LIMITS)
     faults = {fault.kind for run in runs for fault in run.faults}
     assert {"move_slots", "empty_shard", "replace", "upgrade"} <= faults
     assert set(DRAWN) <= faults

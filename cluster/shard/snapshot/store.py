@@ -214,12 +214,12 @@ class DumpValidation:
     It works in steps, because a large file takes a minute, and transfers need `SnapshotFiles` meanwhile.
     """
 
-    def __init__(self, name: str, check: DumpCheck | None, step_bytes: int = VALIDATION_STEP_BYTES) -> None:
+    def __init__(self, name: str, check: DumpCheck | None, step_bytes: int | None = None) -> None:
         """Prepare the validation of the file `name`. Without `check`, it is only synced and checksummed."""
         self._position = self._steps = 0
         self._name = name
         self._check = check
-        self._step_bytes = step_bytes
+        self._step_bytes = step_bytes or VALIDATION_STEP_BYTES
         self._sha256, self._crc = hashlib.sha256(), 0
 
     @property

@@ -114,6 +114,6 @@ def _first_keys(effects: bytes) -> Iterator[bytes]:
         elif (
             len(argv) > 1
             and argv[0].lower() in model_data.HANDLERS
-            and not argv[0].upper().startswith(b"FLUSH")
+            and not argv[0].upper().startswith((b"FLUSH", b"FUNCTION"))
         ):
             yield argv[1]

@@ -25,6 +25,7 @@ from azimuth.cluster.sim.archive.checker import RestoreChecker
 from azimuth.cluster.sim.archive.history import Execution, ShardHistory
 from azimuth.cluster.sim.archive.store import FailingStore, SimWorker
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.invariants.interception import intercept
 from azimuth.cluster.sim.kernel.clock import WALL_START_US
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.machine.process import SimProcess
@@ -41,6 +42,7 @@ STEP_MS = 50
 PROMISES_US = 700_000
 CATCH_UP_US = 60_000_000
 SAMPLES = 4
+MARGIN_MS_MIN = 1_000  # the time between two marks
 FOREVER_MS = 1 << 40
 
 
@@ -79,6 +81,9 @@ class SimArchive:
             part_bytes=rng.choice((400, 8_000)), base_age_ms=rng.choice((1_000, FOREVER_MS)),
             base_log_bytes=rng.choice((3_000, 1 << 30)), margin_ms=FOREVER_MS if moves else 0, deletes_max=5,
         )  # fmt: skip
+        if sim.config.varies_archive:
+            idle_ms = random.Random(f"idle archive {sim.config.seed}").choice((0, 3_000))
+            self.policy = replace(self.policy, idle_flush_ms_max=idle_ms, margin_ms=0)
         self._delay_us_max = rng.choice((1_000, 20_000))
         self.has_faults = True  # the store is sometimes slow or unavailable
         self._cluster = ClusterInfo(sim.topology.cluster_id, sim.topology.name, sim.config.plain)
@@ -132,7 +137,17 @@ class SimArchive:
             return self._rng.randrange(1_000_000 if is_slow else self._delay_us_max)
 
         writer = ShardWriter(self.store, self._cluster, process.spec.shard, FixedKey(self.keys), self.policy)
+        if self._sim.config.varies_archive:
+            intercept(
+                writer, "prune", lambda prune, cutoff_ms, shards: prune(cutoff_ms - self._margin_ms(), shards)
+            )
         return SimWorker(process, writer, delay_us)
+
+    def _margin_ms(self) -> int:
+        """Return how long data are kept beyond the retention period. The product's hour exceeds any move, but
+        also any run. So this margin just exceeds the longest move so far."""
+        longest_ms = self._sim.owners.longest_move_us() // 1000
+        return longest_ms and longest_ms + 2 * self._skew_ms + MARGIN_MS_MIN
 
     def _on_executed(self, process: SimProcess, node: AzimuthNode, end: int, effects: bytes) -> None:
         executed = self._executed.setdefault((process.id, node.raft.term), [])
@@ -197,7 +212,7 @@ class SimArchive:
         sim, marks = self._sim, MarkFormat(self._cluster.cluster_id)
         assert sim.safety is not None
         seen = sim.safety.shards[shard]
-        history = ShardHistory(shard, lambda slot: sim.topology.shard_of_slot(slot).id, seen.log)
+        history = ShardHistory(shard, sim.owners.first_owner, seen.log)
         history.add_executions(
             lambda term: self._executed.get((seen.leaders[term], term), ()),
             lambda effects: any(marks.candidates(effects)),

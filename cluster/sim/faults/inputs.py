@@ -106,7 +106,7 @@ def add_racing_clients(rng: random.Random, config: SimConfig) -> SimConfig:
         config.plot in QUIET_PROFILES
         or config.sources
         or config.command_bytes_max
-        or _has_large_values(config)
+        or has_large_values(config)
     ):
         return config
     limits = tuple(limit for limit in config.limits if limit.name not in BACKPRESSURE_LIMITS)
@@ -123,7 +123,7 @@ def lower_limits(rng: random.Random, config: SimConfig) -> SimConfig:
 
     A run with large values stays unchanged. It reaches the real limits, and would need too many small steps.
     """
-    if _has_large_values(config):
+    if has_large_values(config):
         return config
     share = rng.choice((0.3, 0.6, 0.9))
     limits = []
@@ -134,7 +134,7 @@ def lower_limits(rng: random.Random, config: SimConfig) -> SimConfig:
     return replace(config, limits=tuple(limits))
 
 
-def _has_large_values(config: SimConfig) -> bool:
+def has_large_values(config: SimConfig) -> bool:
     sizes = [size for work in config.workloads for size in work.sizes.choices]
     return max([config.command_bytes_max, *sizes]) > SMALL_VALUE_BYTES_MAX
 

@@ -18,6 +18,7 @@ from azimuth.cluster.sim.faults import (
     handshakes,
     late_answers,
     passwords,
+    phase_faults,
     profiles,
     resharding,
     restore,
@@ -250,6 +251,8 @@ def _draw_moves(rng: random.Random, shards: int, duration_us: int) -> tuple[Plan
 
 def apply(sim: SimCluster, fault: PlannedFault) -> Undo:
     """Start a planned fault and return the function that ends it."""
+    if fault.phase:
+        return phase_faults.wait_for_phase(sim, fault)
     targets, act = FAULTS[fault.kind]
     machines = targets(sim, fault.pick)
     if not machines:

@@ -8,6 +8,7 @@ from azimuth.cluster.shard.snapshot.transfer import REFUSE_MAX_US, RETRY_US
 from azimuth.cluster.sim.kernel.config import SimConfig
 
 SERVE_TIMEOUTS = 3
+RESTING_KEY_BYTES = 40  # in a snapshot
 SNAPSHOT_BYTES_MAX = 4_000  # enough for the few keys of the workloads, without the filler of their values
 PROBE_TIMEOUT_US = 5_000_000
 PROBES_PER_SECOND_MAX = 50.0
@@ -69,6 +70,7 @@ def install_deadline_us(config: SimConfig) -> int:
     """
     values_bytes = sum(work.sizes.total_bytes_max or 0 for work in config.workloads)
     values_bytes += config.reference_load.data_bytes if config.reference_load else 0
+    values_bytes += config.resting_keys * RESTING_KEY_BYTES
     pieces = (SNAPSHOT_BYTES_MAX + values_bytes) // config.chunk_bytes + 10
     piece_us = _exchange_us(config)
     lost = math.ceil(pieces * 2 * (config.drop_percent + config.damage_percent) / 100)

@@ -44,6 +44,7 @@ Raft thesis.
 25. Invariant 25 concerns reading the WAL, and is in stored_log.py.
 26. Invariant 26 concerns reads that do not wait for a commit, and is in early_reads.py.
 27. Invariant 27 concerns the order of different clients' commands, and is in arrival_order.py.
+28. Invariants 28 and 29 concern the keys and jobs of slot moves, and are in resting_keys.py and slot_jobs.py.
 
 The Raft core's own invariants are checked whenever an index, the term or the role changes, and periodically
 otherwise. Its window of entries is only checked periodically.
@@ -58,6 +59,7 @@ from dataclasses import dataclass, field
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.node.data_directory.files import WAL_NAME
 from azimuth.cluster.raft import RaftNode, Role, invariants
+from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.raft.messages import (
     AppendEntries,
     AppendResponse,
@@ -84,10 +86,12 @@ from azimuth.cluster.sim.invariants.forked_snapshots import ForkedSnapshots
 from azimuth.cluster.sim.invariants.loss_reports import LossReports
 from azimuth.cluster.sim.invariants.quorums import Memberships, is_majority, is_quorum
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
+from azimuth.cluster.sim.invariants.slot_jobs import SlotJobs
 from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
 from azimuth.cluster.sim.invariants.stored_log import StoredLogCheck
 from azimuth.cluster.sim.kernel.disk import SimFile
 from azimuth.cluster.sim.kernel.environment import Environment
+from azimuth.cluster.sim.kernel.phases import ELECTION_WON
 from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess, UndetectableDamage, Watcher
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
@@ -175,6 +179,7 @@ class Safety(Watcher):
         has_forwarders = sim.config.plain or sim.config.router
         self.settlement = SettlementCheck(sim, machines, owners) if has_forwarders else None
         self.loss_reports = LossReports()
+        self.slot_jobs = SlotJobs()
         self._interrupted_copies = Counter[NodeId]()  # offers that a node got while it copied a snapshot
         self._views: dict[NodeId, _View] = {}
         nodes = sim.all_specs
@@ -391,6 +396,8 @@ class Safety(Watcher):
                 shard.uncommitted[entry.index, entry.term] = entry
             if entry.kind is EntryKind.MEMBERSHIP:
                 shard.memberships.on_written(entry)
+                if (entry.index, entry.term) not in shard.entries:
+                    self._report_membership_phase(process, decode_membership(entry.payload))
             known = (before, zlib.crc32(entry.payload) ^ entry.kind)
             assert shard.entries.setdefault((entry.index, entry.term), known) == known, (
                 f"two entries {entry.index} of term {entry.term}"
@@ -398,6 +405,14 @@ class Safety(Watcher):
             before = entry.term
         disk = self._disks[process.id]
         disk.writing_from = min(disk.writing_from, entries[0].index)
+
+    def _report_membership_phase(self, process: SimProcess, proposed: Membership) -> None:
+        """Report the phase of a change of voters whose entry `process` is the first to write."""
+        shard = process.spec.shard
+        if proposed.outgoing:
+            self._sim.phases.reach("joint_proposed", shard, process.id)
+        elif self.shards[shard].memberships.in_log(self._disks[process.id].terms).outgoing:
+            self._sim.phases.reach("final_proposed", shard, process.id)
 
     def on_written(self, process: SimProcess, written: Written) -> None:
         """Update the checker's record of a node's disk after the WAL batch `written` has been synced.
@@ -595,6 +610,7 @@ class Safety(Watcher):
         """
         raft = self._raft(process)
         log = raft.log
+        self.slot_jobs.watch(process, self._owners.log_of(process.spec.shard))
         replica = process.node.replica  # type: ignore[union-attr]
         view = self._views[process.id]
         view.term = self._disks[process.id].hard_state.term  # a restart forgets what was not durable
@@ -655,6 +671,7 @@ class Safety(Watcher):
             f"{process.id} leads term {raft.term} without a quorum's votes (1)"
         )
         shard.elected_us.setdefault(raft.term, self._sim.world.now)
+        self._sim.phases.reach(ELECTION_WON, process.spec.shard, process.id)
         shard.term_max = max(shard.term_max, raft.term)
         for index in range(len(shard.committed), 0, -1):
             if shard.committed_in[index - 1] < raft.term:
@@ -773,8 +790,7 @@ class Safety(Watcher):
             shard.loads.add(index)
             shard.effects_bytes += decode_load(entry.payload)[1].size
             shard.stream += bytes(shard.effects_bytes - len(shard.stream))
-        elif entry.kind is EntryKind.SLOTS:
-            self._owners.on_committed(process.spec.shard, entry.payload)
+        self._owners.on_committed(process.spec.shard, entry)
         shard.offsets.append(shard.effects_bytes)
         if self.settlement is not None:
             self.settlement.records.on_committed(process.spec.shard, entry)

@@ -40,6 +40,7 @@ class PlannedFault:
     pick: float  # 0 … 1
     duration_us: int
     amount: float = 0.0  # 0 … 1; the meaning depends on the kind
+    phase: str = ""  # from `at_us` on, the fault waits for this phase (sim/faults/phase_faults.py)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +81,7 @@ class ReferenceLoad:
 class LoweredLimit:
     """A limit of the product that has a lower value in a run."""
 
-    name: str  # in `LIMITS` of sim/limits.py
+    name: str  # in `LIMITS` or `JOB_LIMITS` of sim/limits.py
     value: int
 
 
@@ -144,6 +145,11 @@ class SimConfig:
     uneven_disks: bool = False  # each disk's syncs are all near one end of that range
     drift_percent: float = 0.0  # clocks run up to this much fast or slow
     silence_us: int = 0  # idle time at the end, in which expirations must still reach the replicas
+    # Background work (sim/faults/background_work.py)
+    resting_keys: int = 0  # in the whole cluster, written before the clients start (sim/preload.py)
+    job_key_us: int = 0  # the engine's time for each key that it scans, dumps, restores or unlinks
+    functions: bool = False  # the engines have the FUNCTION commands
+    varies_archive: bool = False  # archived data also expire while slots move, and idle shards may defer
     # Limits
     limits: tuple[LoweredLimit, ...] = ()
     sector_bytes: int = 512  # unit of atomic disk writes
@@ -242,6 +248,7 @@ class SimConfig:
             **({"old_release_percent": self.old_release_percent} if self.old_release_percent else {}),
             **({"reference_load": asdict(self.reference_load)} if self.reference_load else {}),
             **({"limits": {limit.name: limit.value for limit in self.limits}} if self.limits else {}),
+            **({"resting_keys": self.resting_keys} if self.resting_keys else {}),
             **({"bursts": self.bursts} if self.bursts else {}),
             **({"final_operations": ", ".join(self.final_operations)} if self.final_operations else {}),
             "first_start": self.first_start,

@@ -13,6 +13,7 @@ from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.shard.routing.members import members_of, newcomer_like
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.kernel.network import LinkFaults, Network
+from azimuth.cluster.sim.kernel.phases import Phases
 from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.sim.kernel.trace import Sink, Trace
 from azimuth.cluster.sim.model.engine import MODEL_VERSION
@@ -26,6 +27,8 @@ _INVARIANT_FILES = (
     "quorums.py",
     "acknowledgements.py",
     "slot_owners.py",
+    "slot_jobs.py",
+    "resting_keys.py",
     "completion_records.py",
     "invariants.py",
 )
@@ -45,6 +48,7 @@ class Environment:
         self.is_azimuth = is_azimuth
         self.world: World = World(f"world {config.seed}")
         self.trace: Trace = Trace(self.world, sink)
+        self.phases = Phases(self.trace.marks)
         self.topology: Topology = plan_topology(
             name="sim", cluster_id="sim", shards=config.shards, replicas=config.replicas, azs=config.azs,
             host="sim", base_port=7001, regions=config.regions,

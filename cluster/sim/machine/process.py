@@ -238,7 +238,7 @@ class SimProcess:
         self._soon: list[Callback] = []
         self._engine_queue: list[Callback] = []
         self._engine_delay_us = 0
-        self._engine_hung_until = 0
+        self._engine_hung_until = self._engine_busy_until = 0
         self._tick_us = self.sim.raft_config(machine.spec).tick_ms * 1000
         self.ticks: Ticks | None = None  # set if the node skips ticks while it is idle
         self._ticks_left = 0
@@ -550,14 +550,18 @@ class SimProcess:
         self._engine_queue.append(callback)
 
     def _run_engine(self) -> None:
-        if self._engine_hung_until > self.world.now:
-            self.at(self._engine_hung_until, self._run_engine)
+        if (free_at := max(self._engine_hung_until, self._engine_busy_until)) > self.world.now:
+            self.at(free_at, self._run_engine)
             return
         callbacks, self._engine_queue = self._engine_queue, []
         for callback in callbacks:
             if not self.alive:
                 return
             callback()
+
+    def occupy_engine(self, duration_us: int) -> None:
+        """Delay the engine's next turn by the time that a command of its current turn takes."""
+        self._engine_busy_until = max(self._engine_busy_until, self.world.now) + duration_us
 
     def boot_engine(self, delay_us: int) -> None:
         """Simulate an engine's startup time by delaying its first event loop iteration by `delay_us`. Also

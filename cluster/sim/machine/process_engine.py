@@ -2,7 +2,7 @@
 
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -11,6 +11,8 @@ from azimuth.cluster.sim.kernel.clock import WallClock
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process_files import ProcessFiles
 from azimuth.cluster.sim.model.engine import Feed, ModelEngine
+from azimuth.cluster.sim.model.lane import ModelLane
+from azimuth.cluster.sim.model.replies import Reply
 from azimuth.cluster.types import Offset
 
 
@@ -24,6 +26,7 @@ class Parent(Protocol):
     def after(self, delay_us: int, callback: Callable[[], object]) -> None: ...
     def engine_defer(self, callback: Callable[[], object]) -> None: ...
     def boot_engine(self, delay_us: int) -> None: ...
+    def occupy_engine(self, duration_us: int) -> None: ...
     def point(self, name: str) -> None: ...
     def on_applied(self, offset: Offset) -> None: ...
 
@@ -88,6 +91,17 @@ class _OrderedLane:
             self._on_closed()
 
 
+def _keys_of_work(argv: Sequence[bytes], reply: Reply) -> int:
+    """Return how many keys a command of a background job has processed, or 0 for any other command."""
+    match argv[0], reply:
+        case b"SCAN", [_, list(keys)]:
+            return max(1, len(keys))
+        case b"UNLINK", int(deleted):
+            return deleted
+        case _:
+            return int(argv[0] in (b"DUMP", b"RESTORE", b"FUNCTION"))
+
+
 class SimEngine(ModelEngine):
     """The in-memory model of Valkey, run as a child process of a simulated node.
 
@@ -107,6 +121,8 @@ class SimEngine(ModelEngine):
             version=version,
         )
         self._process = process
+        self.has_functions = process.sim.config.functions
+        self._job_key_us = process.sim.config.job_key_us
         self._late: deque[tuple[object, bytes]] = deque()  # delayed data, each with its feed connection
         # The other subjects can only handle whole commands.
         self._in_pieces = process.sim.config.engine_read_us > 0 and process.sim.is_azimuth
@@ -126,6 +142,12 @@ class SimEngine(ModelEngine):
     def boot(self) -> None:
         self._process.boot_engine(self._process.sim.config.engine_boot_us)
         super().boot()
+
+    def execute(self, lane: ModelLane, argv: list[bytes]) -> Reply:
+        reply = super().execute(lane, argv)
+        if self._job_key_us and (keys := _keys_of_work(argv, reply)):
+            self._process.occupy_engine(keys * self._job_key_us)
+        return reply
 
     def promote(self) -> None:
         self._process.point("promote")

@@ -135,17 +135,29 @@ zrem; -3; write fast; 1 1 1; @write @sortedset @fast; ; RW delete
 zscore; 3; readonly fast; 1 1 1; @read @sortedset @fast; ; RO access
 """
 
+_FUNCTION_ROWS = """
+fcall; -3; noscript stale skip_monitor no_mandatory_keys movablekeys; 0 0 0; @slow @scripting;;RW access update
+function; -2; ; 0 0 0; @slow; ;
+function|delete; 3; write noscript; 0 0 0; @write @slow @scripting; req:all_shards,resp:all_ok;
+function|dump; 2; noscript; 0 0 0; @slow @scripting; ;
+function|flush; -2; write noscript; 0 0 0; @write @slow @scripting; req:all_shards,resp:all_ok;
+function|list; -2; noscript; 0 0 0; @slow @scripting; nondeterministic_output_order;
+function|load; -3; write denyoom noscript; 0 0 0; @write @slow @scripting; req:all_shards,resp:all_ok;
+function|restore; -3; write denyoom noscript; 0 0 0; @write @slow @scripting; req:all_shards,resp:all_ok;
+"""
+
 _NEWER_ROW = (
     "msetex; -4; write denyoom movablekeys; 0 0 0; @write @string @slow; req:multi_shard,resp:all_ok;"
     " OW update"
 )
 
 # The commands whose keys follow their number, each with the position of that number and the keys' distance.
-_COUNTED_KEYS = {b"eval": (2, 1), b"eval_ro": (2, 1), b"evalsha": (2, 1), b"msetex": (1, 2)}
+_COUNTED_KEYS = {b"eval": (2, 1), b"eval_ro": (2, 1), b"evalsha": (2, 1), b"fcall": (2, 1), b"msetex": (1, 2)}
 # The key specs that have notes.
 _NOTES = {
     b"eval": b"We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
     b"eval_ro": b"We cannot tell how the keys will be used so we assume the worst, RO and ACCESS",
+    b"fcall": b"We cannot tell how the keys will be used so we assume the worst, RW and UPDATE",
     b"set": b"RW and ACCESS due to the optional `GET` argument",
     b"xadd": b"UPDATE instead of INSERT because of the optional trimming feature",
 }
@@ -193,10 +205,10 @@ def _entry(row: str) -> list[object]:
     ]
 
 
-def _table() -> list[list[object]]:
-    """Build the COMMAND table from `_ROWS`, nesting each subcommand in its parent, which must come first."""
+def _table(rows: str) -> list[list[object]]:
+    """Build the COMMAND table from `rows`, nesting each subcommand in its parent, which must come first."""
     table: dict[bytes, list[object]] = {}
-    for row in _ROWS.strip().splitlines():
+    for row in rows.strip().splitlines():
         entry = _entry(row)
         container, bar, _ = row.split(";")[0].partition("|")
         if bar:
@@ -208,5 +220,6 @@ def _table() -> list[list[object]]:
     return list(table.values())
 
 
-COMMAND_TABLE: list[list[object]] = _table()
+COMMAND_TABLE: list[list[object]] = _table(_ROWS)
+FUNCTION_COMMANDS: list[list[object]] = _table(_FUNCTION_ROWS)  # only in an engine with `has_functions`
 NEWER_COMMAND_TABLE: list[list[object]] = [*COMMAND_TABLE, _entry(_NEWER_ROW)]

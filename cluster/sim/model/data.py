@@ -21,7 +21,7 @@ between 1e-4 and 1e16 are formatted as in Valkey.
 import re
 from collections.abc import Callable, Iterable, Sequence
 
-from azimuth.cluster.sim.model.commands import COMMAND_TABLE
+from azimuth.cluster.sim.model.commands import COMMAND_TABLE, FUNCTION_COMMANDS
 from azimuth.cluster.sim.model.keyspace import (
     INT64_MAX,
     OVERFLOW,
@@ -54,7 +54,7 @@ def _index_commands(rows: Iterable[object]) -> None:
                 _index_commands(inner)
 
 
-_index_commands(COMMAND_TABLE)
+_index_commands([*COMMAND_TABLE, *FUNCTION_COMMANDS])
 
 
 # ---------------------------------------------------------------- strings

@@ -40,11 +40,11 @@ import msgpack
 
 from azimuth.cluster.engine.protocol import EMPTY_STREAM, EngineEvents, Lane, checked_name
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.sim.model import connection_commands, data
+from azimuth.cluster.sim.model import connection_commands, data, functions
 from azimuth.cluster.sim.model import move as model_move
 from azimuth.cluster.sim.model import snapshot as model_snapshot
 from azimuth.cluster.sim.model.acl import Users
-from azimuth.cluster.sim.model.commands import COMMAND_TABLE, NEWER_COMMAND_TABLE
+from azimuth.cluster.sim.model.commands import COMMAND_TABLE, FUNCTION_COMMANDS, NEWER_COMMAND_TABLE
 from azimuth.cluster.sim.model.effects import as_stream
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.model.lane import ModelLane
@@ -56,7 +56,7 @@ from azimuth.cluster.types import Clock, Offset, Subscribers
 MODEL_VERSION, NEWER_VERSION = "model 9.1", "model 9.2"
 FEED_BYTES_MAX = 4 * 1024 * 1024
 
-data.HANDLERS.update(model_move.HANDLERS)
+data.HANDLERS.update(model_move.HANDLERS | functions.HANDLERS)
 NOT_QUEUED = (b"multi", b"exec", b"discard", b"watch")  # executed immediately inside MULTI
 
 
@@ -100,6 +100,7 @@ class ModelEngine:
         self.splits_script_errors = False
         self.parameters: dict[bytes, bytes] = {}
         self.import_mode = False
+        self.has_functions = False  # clients may send FUNCTION; set this before `boot`
         # Gets the effects of each command or transaction and the offset after them, for checkers
         self.on_executed = Subscribers[[Offset, bytes]]()
         # Gets the same offset, and the keys that the command or transaction has changed
@@ -171,7 +172,8 @@ class ModelEngine:
     @property
     def command_table(self) -> list[list[object]]:
         """The reply of this version of the engine to COMMAND."""
-        return NEWER_COMMAND_TABLE if self._is_newer else COMMAND_TABLE
+        table = NEWER_COMMAND_TABLE if self._is_newer else COMMAND_TABLE
+        return table + FUNCTION_COMMANDS if self.has_functions else table
 
     def kill(self) -> None:
         self._incarnation += 1
@@ -649,6 +651,18 @@ class ModelEngine:
         self._db.select(0)
         return list(self._db.data)
 
+    def peek(self, key: bytes) -> tuple[int, bytes] | None:
+        """Return the expiry time, or 0, and the serialized value of a key in database 0, for the simulator's
+        checks. Returns None if the key does not exist."""
+        self._db.select(0)
+        if (value := self._db.data.get(key)) is None:
+            return None
+        return self._db.expires.get(key, 0), msgpack.packb(model_snapshot.canonical(value))
+
+    def libraries(self) -> dict[bytes, bytes]:
+        """Return the code of each function library by its name, for the simulator's checks."""
+        return dict(self._db.libraries)
+
     @property
     def is_running(self) -> bool:
         return self._state is not _State.STOPPED
@@ -666,7 +680,7 @@ class ModelEngine:
         self.ask_digest(on_digest)  # the model's digest is always complete
 
     def digest(self) -> str:
-        """Return a SHA-1 digest of all keys, values and expiries, in sorted order."""
+        """Return a SHA-1 digest of all libraries, keys, values and expiries, in sorted order."""
         hashed = hashlib.sha1(usedforsecurity=False)
         for row in model_snapshot.rows(self._db):
             hashed.update(msgpack.packb(row))

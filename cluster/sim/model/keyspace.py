@@ -60,6 +60,7 @@ class Keyspace:
         self.data: dict[bytes, Value] = {}
         self.expires: dict[bytes, int] = {}  # unix time, ms
         self._databases = {0: (self.data, self.expires)}
+        self.libraries: dict[bytes, bytes] = {}  # the code of each function library, by name
         self.now_ms = 0  # constant during a unit
         self.primary = False
         self.newer = False  # dumps use the newer format, which older engines reject

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Protocol
 
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.sim.model import data
+from azimuth.cluster.sim.model import data, functions
 from azimuth.cluster.sim.model.acl import DEFAULT, Users
 from azimuth.cluster.sim.model.parser import CommandReader
 from azimuth.cluster.sim.model.replies import Push, Refused, Reply, encode, wrong_arity
@@ -20,6 +20,7 @@ class LaneHost(Protocol):
     scripts: dict[bytes, bytes]  # texts by digest
     users: Users
     import_mode: bool
+    has_functions: bool
 
     @property
     def is_primary(self) -> bool: ...
@@ -166,7 +167,8 @@ class ModelLane:
 
     def check(self, name: bytes, argv: list[bytes], *, leads: bool) -> None:
         """Raise Refused if Valkey would reject the command before executing or queueing it."""
-        if name not in data.ARITIES or b"|" in name:
+        is_disabled = name in functions.HANDLERS and not self._engine.has_functions
+        if name not in data.ARITIES or b"|" in name or is_disabled:
             raise _unknown_command(argv)
         full = full_name(argv)
         if full not in data.ARITIES:
@@ -180,7 +182,7 @@ class ModelLane:
             raise Refused(f"ERR Command '{name.decode()}' not allowed inside a transaction")
         if self.user != DEFAULT and (denial := self._engine.users.denial(self.user, full)):
             raise Refused(f"NOPERM {denial}")
-        if b"write" in data.FLAGS[name] and not leads:
+        if b"write" in data.FLAGS[full] and not leads:
             raise Refused("READONLY You can't write against a read only replica.")
         if self._engine.busy_reply and b"allow_busy" not in data.FLAGS[full]:
             raise Refused(self._engine.busy_reply[1:-2].decode())
@@ -189,7 +191,9 @@ class ModelLane:
 def full_name(argv: Sequence[bytes]) -> bytes:
     """Return the name of a command as it appears in the command table, such as `client|id`."""
     name = argv[0].lower()
-    has_subcommand = name in (b"acl", b"client", b"command", b"memory", b"script") and len(argv) > 1
+    has_subcommand = (
+        name in (b"acl", b"client", b"command", b"function", b"memory", b"script") and len(argv) > 1
+    )
     return name + b"|" + argv[1].lower() if has_subcommand else name
 
 

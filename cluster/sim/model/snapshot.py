@@ -6,6 +6,7 @@
 The digest hashes exactly these rows, so equal digests mean equal files, regardless of the order in which a
 value was built. A row [n] selects database n for the following rows; as the last row it gives the stream's
 selected database. The default is database 0. Loaded sets, hashes and sorted sets are ordered by member.
+A row [name, code] is a function library.
 
 Snapshots are read whole, because simulated data sets are small.
 """
@@ -34,8 +35,10 @@ class SnapshotFiles(Protocol):
 def rows(db: keyspace.Keyspace) -> Iterator[list[object]]:
     """Yield the rows of a snapshot: [key, expiry, type, content] for each key, sorted by database and key.
 
-    The keys of each database other than 0 are preceded by a row that holds only the database number.
+    The keys of each database other than 0 are preceded by a row that holds only the database number. The
+    function libraries come first.
     """
+    yield from map(list, sorted(db.libraries.items()))
     here = db.database
     for database in db.databases:
         db.select(database)
@@ -82,6 +85,9 @@ def load(db: keyspace.Keyspace, raw: bytes, *, newer: bool = False) -> None:
         for row in msgpack.unpackb(body):
             if len(row) == 1:
                 db.select(row[0])
+                continue
+            if len(row) == 2:
+                db.libraries[row[0]] = row[1]
                 continue
             key, expiry, kind, *content = row
             db.data[key] = value_of(kind, content)

@@ -139,6 +139,8 @@ class Pair:
             recorder = Recorder()
             engine = new_engine(kind, self.directory / kind, recorder)
             self.sides.append(Side(engine, recorder))
+            if isinstance(engine, ModelEngine):
+                engine.has_functions = True
             engine.boot()
             await feed_empty(engine, recorder)
             await promoted(engine, recorder)
@@ -226,6 +228,50 @@ def test_model_matches_valkey(pair: Pair, story: list[Command], resp3: bool) -> 
         pair.runner.run(pair.compare(story, resp3))
     except asyncio.CancelledError as error:
         raise AssertionError(error) from None
+
+
+def library(name: str, function: str) -> str:
+    return f"#!lua name={name}\nredis.register_function('{function}', function() return 1 end)"
+
+
+@pytest.mark.parametrize("resp3", [False, True])
+def test_function_commands_match_valkey(pair: Pair, resp3: bool) -> None:
+    story = [
+        ("FLUSH",),
+        ("LOAD", library("a", "f")),
+        ("LOAD", library("a", "g")),
+        ("LOAD", library("b", "f")),
+        ("LOAD", "REPLACE", library("a", "g")),
+        ("LOAD", "return 1"),
+        ("LOAD", "#!lua name=c\nlocal a = 1"),
+        ("LIST", "WITHCODE"),
+        ("DELETE", "b"),
+        ("LOAD", library("b", "f")),
+        ("DELETE", "a"),
+        ("RESTORE", "a damaged payload"),
+        ("LIST",),
+    ]
+    pair.runner.run(pair.compare([(0, ("FUNCTION", *words)) for words in story], resp3))
+
+
+@pytest.mark.parametrize("policy", [(), ("APPEND",), ("REPLACE",), ("FLUSH",)])
+def test_function_restore_matches_valkey(pair: Pair, policy: tuple[str, ...]) -> None:
+    async def restore(side: Side) -> list[object]:
+        await side.begin(resp3=False)
+        call = side.clients[0].call
+        await call("FUNCTION", "FLUSH")
+        empty = await call("FUNCTION", "DUMP")
+        await call("FUNCTION", "LOAD", library("a", "f"))
+        payload = await call("FUNCTION", "DUMP")
+        await call("FUNCTION", "LOAD", "REPLACE", library("a", "g"))
+        await call("FUNCTION", "LOAD", library("b", "h"))
+        reply = await call("FUNCTION", "RESTORE", payload, *policy)
+        listed = await call("FUNCTION", "LIST", "WITHCODE")
+        side.end()
+        return [len(empty), str(reply), sorted(listed), payload in await side.effects()]
+
+    model, valkey = (pair.runner.run(restore(side)) for side in pair.sides)
+    assert model == valkey
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.sim.model import snapshot as model_snapshot
-from azimuth.cluster.sim.model.commands import COMMAND_TABLE, NEWER_COMMAND_TABLE
+from azimuth.cluster.sim.model.commands import COMMAND_TABLE, FUNCTION_COMMANDS, NEWER_COMMAND_TABLE
 from azimuth.cluster.sim.model.data import HANDLERS
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.model.parser import CommandReader, cut_whole, pack
@@ -85,7 +85,7 @@ async def test_command_table_matches_valkey(make_valkey: Maker) -> None:
     _, recorder = await make_valkey()
     assert isinstance(recorder.command_table, list)
     real = {entry[0]: entry for entry in recorder.command_table}
-    for entry in NEWER_COMMAND_TABLE:
+    for entry in NEWER_COMMAND_TABLE + FUNCTION_COMMANDS:
         name = entry[0]
         assert isinstance(name, bytes)
         assert entry[:9] == real[name][:9]
@@ -96,7 +96,7 @@ async def test_command_table_matches_valkey(make_valkey: Maker) -> None:
 
 
 def test_every_handler_is_in_the_table() -> None:
-    assert set(HANDLERS) <= {entry[0] for entry in COMMAND_TABLE}
+    assert set(HANDLERS) <= {entry[0] for entry in COMMAND_TABLE + FUNCTION_COMMANDS}
 
 
 def test_tick_deletes_expired_keys_in_key_order() -> None:

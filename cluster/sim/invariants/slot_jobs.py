@@ -1,0 +1,166 @@
+"""Invariant 29, **no job of a slot move acts without permission** from its shard's committed log.
+
+* A cleanup scans and deletes only while the log lists its slots as leftovers.
+* A key is restored only into a slot that is arriving.
+* The end of a move is reported only when no decision of that move can commit any more.
+* A node reports, as in a manifest, only slots that its log owns.
+
+An action is compared with the checker's records (slot_log.py) at the node's position in the log. So a deposed
+primary may use an outdated record; nothing that it writes can commit.
+
+This module also reports the phases of moves, and counts long jobs as the marks `job:<job>:<batches>`.
+"""
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from azimuth.cluster.shard.routing.members import shard_of
+from azimuth.cluster.shard.routing.slot_ownership import MoveId
+from azimuth.cluster.shard.routing.slots import key_slot, parse_slot_range
+from azimuth.cluster.shard.slot_moves.messages import (
+    MoveGiven,
+    MoveOffer,
+    MoveOver,
+    MovePiece,
+    MoveRequest,
+    SlotMessage,
+    SlotUpdate,
+)
+from azimuth.cluster.shard.slot_moves.source import Export
+from azimuth.cluster.sim.invariants.interception import intercept
+from azimuth.cluster.sim.invariants.slot_log import SlotLog, SlotState, slot_mask
+from azimuth.cluster.sim.machine.process import SimProcess
+from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.types import NodeId, ShardId, Slot
+
+COUNTED_BATCHES: Final = (1, 10, 50)
+RECENT_MESSAGES_MAX: Final = 32
+_PHASES: Final = {MoveOffer: "offer", MovePiece: "copy", MoveGiven: "decision_committed", MoveOver: "end"}
+
+
+class SlotJobs:
+    """The checker of the slot moves of all nodes."""
+
+    def __init__(self) -> None:
+        self.ended: set[MoveId] = set()
+        # By receiving shard, each with its sender, for the fault that duplicates them
+        self.recent_messages: defaultdict[ShardId, deque[tuple[NodeId, SlotMessage]]] = defaultdict(
+            lambda: deque(maxlen=RECENT_MESSAGES_MAX)
+        )
+        self._watched: dict[NodeId, AzimuthNode] = {}
+
+    def watch(self, process: SimProcess, log: SlotLog) -> None:
+        """Start checking the node of `process`, unless it is checked already."""
+        if isinstance(node := process.node, AzimuthNode) and self._watched.get(process.id) is not node:
+            self._watched[process.id] = node
+            _NodeJobs(self, process, node, log)
+
+
+class _NodeJobs:
+    """The checker of one node's slot moves."""
+
+    def __init__(self, jobs: SlotJobs, process: SimProcess, node: AzimuthNode, log: SlotLog) -> None:
+        self._jobs, self._node, self._log = jobs, node.inner, log
+        self._sim, self._id, self._shard = process.sim, process.id, process.spec.shard
+        self._cleanup_slots: frozenset[Slot] = frozenset()
+        self._batches = Counter[str]()  # of the running job of each kind
+        self._last_request: MoveRequest | None = None
+        moves = node.inner.moves
+        intercept(moves.host, "execute", self._on_execute)
+        intercept(moves.host, "send_slots", self._on_send)
+        intercept(moves, "give", self._on_decision)
+        intercept(moves, "owned", self._on_report)
+        intercept(moves, "_sweep", self._on_cleanup)
+
+    def _require(self, permits: Callable[[SlotState], bool], action: str) -> None:
+        """Check that a record between the node's applied index and its commit index `permits` an action."""
+        applied, committed = self._node.replica.stream.index, self._node.raft.commit_index
+
+        def check() -> None:
+            assert any(map(permits, self._log.states_between(applied, committed))), (
+                f"{self._id} {action} (29)"
+            )
+
+        self._log.when_committed(committed, check)
+
+    def _count_batch(self, job: str) -> None:
+        self._batches[job] += 1
+        if self._batches[job] in COUNTED_BATCHES:
+            self._sim.trace.marks[f"job:{job}:{self._batches[job]}"] += 1
+
+    def _on_cleanup(self, begin: Callable[[frozenset[Slot]], None], slots: frozenset[Slot]) -> None:
+        self._cleanup_slots, self._batches["cleanup"] = slots, 0
+        self._sim.phases.reach("cleanup", self._shard, self._id)
+        begin(slots)
+
+    def _on_execute(self, execute: Callable[..., None], words: Sequence[bytes], on_reply: object) -> None:
+        if words[0] == b"RESTORE":
+            slot = key_slot(words[1])
+            self._require(
+                lambda it: it.is_arriving(slot), f"restores into slot {slot}, which is not arriving"
+            )
+        elif words[0] == b"UNLINK":
+            slots = frozenset(map(key_slot, words[1:]))
+            self._require(lambda it: slots <= it.record.leftovers, "deletes keys that are not leftovers")
+        elif words[0] == b"SCAN" and isinstance(getattr(on_reply, "__self__", None), Export):
+            self._count_batch("find")
+        elif words[0] == b"SCAN":
+            slots = self._cleanup_slots
+            self._require(
+                lambda it: slots <= it.record.leftovers, "continues a cleanup whose record has ended"
+            )
+            self._count_batch("cleanup")
+        execute(words, on_reply)
+
+    def _on_report(self, owned: Callable[[], list[str]]) -> list[str]:
+        ranges = owned()
+        reported = slot_mask(map(parse_slot_range, ranges))
+        self._require(lambda it: not reported & ~it.owned, "reports slots that its log does not own")
+        return ranges
+
+    def _on_decision(self, give: Callable[..., bool], slots: frozenset[Slot], to: ShardId) -> bool:
+        is_proposed, export = give(slots, to), self._node.moves.export
+        if is_proposed and export is not None:
+            assert export.move not in self._jobs.ended or self._node.raft.term < self._log.term, (
+                f"{self._id} proposes a decision after the end of its move was reported (29)"
+            )
+            self._log.decisions[export.move] = self._node.raft.last_index
+            self._sim.phases.reach("decision_proposed", self._shard, self._id, to)
+        return is_proposed
+
+    def _on_send(self, send: Callable[..., None], to: NodeId, message: SlotMessage) -> None:
+        if not isinstance(message, SlotUpdate) and message is not self._last_request:
+            self._jobs.recent_messages[shard_of(to)].append((self._id, message))
+            if isinstance(message, MoveRequest):
+                self._on_new_request(message, shard_of(to))
+        send(to, message)
+
+    def _on_new_request(self, request: MoveRequest, target: ShardId) -> None:
+        self._last_request = request
+        if isinstance(request.body, MoveOffer):
+            self._batches["find"] = self._batches["copy"] = 0
+            self._log.decisions[request.move] = 0
+        elif isinstance(request.body, MovePiece):
+            self._count_batch("copy")
+        elif isinstance(request.body, MoveOver):
+            self._check_end(request)
+        self._sim.phases.reach(_PHASES[type(request.body)], self._shard, self._id, target)
+
+    def _check_end(self, request: MoveRequest) -> None:
+        """Check that no decision can commit for the move whose end `request` reports.
+
+        A committed entry of a later term proves that. Without one, only the move's own primary knows which
+        decisions it has proposed.
+        """
+        move, log, raft = request.move, self._log, self._node.raft
+        is_own = request.number > 0 or raft.term == move.term
+        self._jobs.ended.add(move)
+
+        def check() -> None:
+            assert log.term > move.term or (is_own and log.index >= log.decisions[move]), (
+                f"{self._id} reports the end of a move whose decision can still commit (29)"
+            )
+
+        if move in log.decisions:  # otherwise the move began in a log that was lost
+            log.when_committed(raft.commit_index, check)
