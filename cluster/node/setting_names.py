@@ -10,7 +10,7 @@ AUTO_HANDOVER: Final = "auto_handover"  # "false" keeps a slow primary
 FEATURES_PREFIX: Final = "features."  # see member_features.py; operators do not see these settings
 PARAMETER_PREFIX: Final = "parameters."  # of the settings that are engine parameters
 PREFERRED_REGION: Final = "preferred_region"  # "" means that no region is preferred
-UNFINISHED_PREFIX: Final = "unfinished."  # see control/unfinished.py
+UNFINISHED_PREFIX: Final = "unfinished."  # see operations/unfinished.py
 
 
 AUTO: Final = "auto"  # for `maxmemory`: computed by each node (runtime/memory/node.py)

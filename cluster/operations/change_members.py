@@ -2,7 +2,7 @@
 
 1. `read_members` asks the shard's leader for the committed members, from which the command plans.
 2. `begin_change` adds the new nodes to cluster.toml as `joining`, has the leader commit the goal, which
-   reserves their ids and addresses (control/address_claims.py), and only then starts them.
+   reserves their ids and addresses (operations/address_claims.py), and only then starts them.
 3. `finish_change` repeats the request until the change has committed.
 4. `save_members` deletes the nodes that have left, and writes the committed members to cluster.toml. A node
    that has lost its disk recovers from the members in that file (cluster/raft/recovery.py).

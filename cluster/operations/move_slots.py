@@ -50,6 +50,9 @@ class Planned:
         return count_slots(self.slots)
 
 
+Reporting = Callable[[Planned, int, int], AbstractContextManager[Report]]  # see `rebalance_slots`
+
+
 def read_owners(platform: Platform, client: Admin, nodes: Sequence[NodeId] | None = None) -> ShardMap:
     """Return the newest slot ownership that any of `nodes` (default all) knows. Raises ConfigError if no node
     answers or the cluster is asynchronous."""
@@ -204,7 +207,7 @@ def rebalance_slots(
     platform: Platform,
     without: Collection[ShardId],
     hold_ms: int,
-    reporting: Callable[[Planned, int, int], AbstractContextManager[Report]] | None = None,
+    reporting: Reporting | None = None,
 ) -> list[Planned]:
     """Move slots until the nodes report equally many in all shards but those in `without`, which get none.
 

@@ -114,7 +114,7 @@ class NodeStatus:
     lacks_slots: bool  # it is a primary, and slots were moved to its shard but not to its log
     reserved_shard: ShardId | None  # the shard that is being added; only the first shard reports it
     closed_shards: tuple[ShardId, ...] | None  # those that are being removed, or were
-    unfinished: Mapping[str, str]  # the settings of control/unfinished.py
+    unfinished: Mapping[str, str]  # the settings of operations/unfinished.py
     shards_known: int
     shards_numbers_used: int  # the highest number that a shard has ever had
     members_numbers_used: int  # the highest number that a node of its shard has ever had

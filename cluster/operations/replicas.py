@@ -74,7 +74,7 @@ def change_each(
     if begun is None:
         begun = {}
         for shard in shards:  # validate all shards before changing any
-            members = _read_members(platform, shard)
+            members = read_after_failover(platform, shard)
             _plan(platform, members, by, az, hosts)
             begun[shard] = members.replicas
         platform.note_begun(command, begun)
@@ -99,7 +99,7 @@ def undo_each(
         begun = platform.load_notes().get(command, {})
         is_pending = False
         for shard in shard_ids:
-            begin, members = platform.clock.monotonic(), _read_members(platform, shard)
+            begin, members = platform.clock.monotonic(), read_after_failover(platform, shard)
             gone = cancel_change(
                 platform, members, lambda goal: goal.is_replica_change(by, None), on_progress
             )
@@ -136,7 +136,7 @@ def change_replicas(
     """
     begin, shard = platform.clock.monotonic(), ShardId(shard_id)
     with platform.locked(on_progress):
-        members = _read_members(platform, shard)
+        members = read_after_failover(platform, shard)
         is_settled = len(members.voters) == voters_needed(members.replicas + 1)
         if is_settled and members.replicas - by == replicas_before:
             save_members(platform, members)
@@ -169,15 +169,16 @@ def plan_change(
 ) -> Change:
     """Return the request with which the shard gains (`by` = 1) or loses (`by` = -1) one replica, without
     changing anything. Raises ConfigError if the change could not succeed now."""
-    return _plan(platform, _read_members(platform, shard_id), by, az, hosts or {})
+    return _plan(platform, read_after_failover(platform, shard_id), by, az, hosts or {})
 
 
-def _read_members(platform: Platform, shard_id: str) -> ShardMembers:
+def read_after_failover(platform: Platform, shard_id: str) -> ShardMembers:
+    """Wait for any failover of the shard to end, and return its committed members. Raises ConfigError."""
     if platform.config.durability == "async":
         raise ConfigError("the replicas of an asynchronous cluster cannot change")
     shard = check_shard(platform, shard_id)
     with platform.admin() as admin:
-        find_primary(admin, platform, shard)  # waits for a failover to end
+        find_primary(admin, platform, shard)
     return read_members(platform, shard)
 
 

@@ -4,7 +4,7 @@ A new shard owns no slots, so nothing depends on it until `azimuth slots rebalan
 shard without slots can be removed. The shards' logs check both (node/shard_changes.py), so a command may be
 interrupted or delayed at any step, and any copy of the directory can finish it. To add a shard:
 
-1. The first shard reserves its id and its addresses (control/address_claims.py).
+1. The first shard reserves its id and its addresses (operations/address_claims.py).
 2. The shard is added to cluster.toml. Its nodes start, here or under a supervisor, and elect a primary.
 3. Each node is notified (`Introduce`) and stores the change. A node that misses this learns it by gossip.
 4. The new nodes receive the cluster's users, settings and functions, and the reservation ends.

@@ -23,9 +23,7 @@ from azimuth.cluster.operations.admin import Admin, ask
 from azimuth.cluster.operations.drain import (
     await_caught_up,
     await_clients,
-    leave,
     spread_primaries,
-    stands_without,
 )
 from azimuth.cluster.operations.failover import FailedOver, check_has_successor
 from azimuth.cluster.operations.modules import (
@@ -37,6 +35,7 @@ from azimuth.cluster.operations.modules import (
 from azimuth.cluster.operations.node_status import NodeStatus, parse_release
 from azimuth.cluster.operations.platform import Platform, await_serving
 from azimuth.cluster.operations.progress import Progress, within
+from azimuth.cluster.operations.rolling_restart import RestartState, choose_next, prepare_restart
 from azimuth.cluster.operations.unfinished import UPGRADE
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
 from azimuth.cluster.shard.modules import Versions, describe
@@ -106,7 +105,7 @@ def upgrade_nodes(
             save_engine()
         if silent:
             _restart_nodes(platform, admin, silent, done, on_progress, restart)
-        restart_each(platform, admin, due, answers, done, on_progress, restart)
+        restart_each(platform, admin, due, done, on_progress, restart)
         platform.note_begun(UPGRADE, {})
         await_modules(platform, on_progress)
 
@@ -115,33 +114,36 @@ def restart_each(
     platform: Platform,
     admin: Admin,
     due: Sequence[NodeId],
-    answers: Mapping[NodeId, NodeStatus],
     done: Upgraded,
     on_progress: Progress,
     restart: Restart | None = None,
 ) -> None:
     """Restart the nodes in `due` one at a time, primaries last, while the cluster serves.
 
-    `answers` holds the nodes' recent statuses. The restarts and failovers are recorded in `done`. `restart`
-    restarts a node under a supervisor.
+    The restarts and failovers are recorded in `done`. `restart` restarts a node under a supervisor.
     """
     away_s: dict[NodeId, float] = {}
-    for number, node in enumerate(sorted(due, key=lambda node: (answers[node].is_primary, node))):
-        step_progress = within(on_progress, node, number, len(due))
+    while chosen := choose_next([_observe(platform, admin, sorted({*due} - {*away_s}))]):
+        node = chosen.node.id
+        step_progress = within(on_progress, node, len(away_s), len(due))
         step_progress("restarting")
-        shard = platform.node(node).shard
-        if answers[node].is_primary:
-            await_clients(
-                admin, {it: away_s[it] for it in away_s if answers[it].shard == shard}, step_progress
-            )
-        stands_without(platform, admin, shard, [node], step_progress)
-        leave(platform, admin, [node], done.moved, step_progress)
+        done.moved += prepare_restart(platform, admin, chosen, away_s, step_progress)
         begin = platform.clock.monotonic()
         _restart_nodes(platform, admin, [node], done, step_progress, restart)
         away_s[node] = platform.clock.monotonic() - begin
     await_clients(admin, away_s, on_progress)
     if done.restarted and platform.config.primaries_return_after_s:
         done.moved += spread_primaries(platform, admin, on_progress)
+
+
+def _observe(platform: Platform, admin: Admin, outdated: Sequence[NodeId]) -> list[RestartState]:
+    """Return the `outdated` nodes as one group. All count as running and ready, because each restart waits
+    for its node to catch up, and `prepare_restart` checks the others."""
+    primaries = {node for node, it in ask(platform.topology, admin, outdated).items() if it.is_primary}
+    return [
+        RestartState(platform.node(node), is_outdated=True, is_running=True, is_primary=node in primaries)
+        for node in outdated
+    ]
 
 
 def _restart_nodes(

@@ -1,4 +1,4 @@
-"""The background jobs that can run on a cluster. Each wraps functions of cluster/control/.
+"""The background jobs that can run on a cluster. Each wraps functions of `operations` or `control`.
 
 Every job must be idempotent: run again after the service died midway, it finishes what was started.
 Docstrings name a job's arguments, the keys of `Task.arguments`.
@@ -30,10 +30,8 @@ from azimuth.cluster.operations.move_slots import (
     move_slots,
     rebalance_slots,
 )
-from azimuth.cluster.operations.replicas import change_replicas
+from azimuth.cluster.operations.scaling import scale_replicas, scale_shards
 from azimuth.cluster.operations.settings import Settings
-from azimuth.cluster.operations.shard_steps import shards_being_removed
-from azimuth.cluster.operations.shards import add_shard, is_half_added, remove_shard
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.parameters import NO_DEFRAG, checked
 from azimuth.cluster.runtime.valkey.trial import can_defragment
@@ -59,6 +57,10 @@ class Task:
 
     def report(self, what: str, done: int, total: int) -> None:
         self.on_progress(f"{what}: {done:,} of {total:,}" if total else what)
+
+    def reporting_move(self, move: Planned, before: int, total: int) -> AbstractContextManager[Report]:
+        """Report one move of a rebalance of `total` slots, of which `before` have moved earlier."""
+        return nullcontext(lambda done, _: self.report("moving slots", before + done, total))
 
 
 class Work(NamedTuple):
@@ -191,29 +193,13 @@ def failover(task: Task) -> None:
 def shards(task: Task) -> None:
     """Add or remove shards until their number equals the task argument `count`, and balance the slots over
     them."""
-    launcher, count = task.launcher(), task.arguments["count"]
-    with launcher.admin() as admin:
-        closed = shards_being_removed(launcher.topology, admin.statuses(launcher.node_ids()).values())
-    for shard in closed:  # an earlier job has failed, and these shards can never take slots again
-        remove_shard(launcher, shard, task.on_progress)
-    while len(launcher.topology.shards) < count or is_half_added(launcher):
-        add_shard(launcher, task.on_progress)
-    spare = [shard.id for shard in launcher.topology.shards[count:]]
-    rebalance(launcher, spare, task)
-    for shard in reversed(spare):
-        remove_shard(launcher, shard, task.on_progress)
-
-
-def rebalance(launcher: Launcher, without: list[ShardId], task: Task) -> None:
-    def reporting(move: Planned, before: int, total: int) -> AbstractContextManager[Report]:
-        return nullcontext(lambda done, _: task.report("moving slots", before + done, total))
-
-    rebalance_slots(launcher, without, HOLD_MS, reporting)
+    scale_shards(task.launcher(), task.arguments["count"], HOLD_MS, task.on_progress, task.reporting_move)
 
 
 def balance(task: Task) -> None:
     """Balance the slots over all shards, except those listed in the task argument `without`."""
-    rebalance(task.launcher(), [ShardId(shard) for shard in task.arguments.get("without", ())], task)
+    without = [ShardId(shard) for shard in task.arguments.get("without", ())]
+    rebalance_slots(task.launcher(), without, HOLD_MS, task.reporting_move)
 
 
 def move(task: Task) -> None:
@@ -238,10 +224,7 @@ def replicas(task: Task) -> None:
     launcher, count = task.launcher(), task.arguments["count"]
     only = task.arguments.get("shard")
     for shard in [only] if only else [shard.id for shard in launcher.topology.shards]:
-        while (has := replica_count(launcher, shard)) != count:
-            change_replicas(
-                launcher, shard, 1 if has < count else -1, None, task.on_progress, replicas_before=has
-            )
+        scale_replicas(launcher, shard, count, task.on_progress)
 
 
 def replica_count(launcher: Launcher, shard_id: str) -> int:

@@ -43,7 +43,7 @@ class FakeNodes:
 
     def ask_each(self, admin, requests, *_):
         running = {f"{node.host}:{node.peer_port}": node.id for node in self.running}
-        reached = {node: running.get(admin._addresses[node]) for node in requests}
+        reached = {node: running.get(admin.addresses[node]) for node in requests}
         return {node: self.reply(it, requests[node]) for node, it in reached.items() if it}
 
     def reply(self, node, request):
@@ -65,7 +65,7 @@ class FakeNodes:
 @pytest.fixture
 def nodes(tmp_path, monkeypatch) -> FakeNodes:
     fake = FakeNodes(tmp_path)
-    monkeypatch.setattr(AdminClient, "_ask_each", lambda admin, *rest: fake.ask_each(admin, *rest))
+    monkeypatch.setattr(AdminClient, "call_each", lambda admin, *rest: fake.ask_each(admin, *rest))
     return fake
 
 
@@ -108,7 +108,7 @@ def test_command_is_refused_if_another_cluster_has_the_addresses(nodes) -> None:
 
 def test_stopped_cluster_may_share_its_ports_only_with_nodes_that_check_the_recipient(nodes) -> None:
     nodes.write_copy(replace(REAL, cluster_id="stopped"))
-    (nodes.directory / "nodes").mkdir()
+    (nodes.directory / "nodes" / "0001-001").mkdir(parents=True)
     with current_layout("parameters set", nodes.directory):
         nodes.is_old_release = True
     with (

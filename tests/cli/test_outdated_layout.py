@@ -60,10 +60,8 @@ class FakeCluster:
 @pytest.fixture
 def cluster(tmp_path, monkeypatch) -> FakeCluster:
     fake = FakeCluster(tmp_path)
-    monkeypatch.setattr(
-        "azimuth.cluster.control.local.layout_refresh.current_topology", fake.current_topology
-    )
-    monkeypatch.setattr(AdminClient, "_ask_each", lambda *_: {})
+    monkeypatch.setattr("azimuth.cluster.operations.topology_refresh.current_topology", fake.current_topology)
+    monkeypatch.setattr(AdminClient, "call_each", lambda *_: {})
     monkeypatch.setattr(AdminClient, "statuses", staticmethod(fake.statuses))
     return fake
 

@@ -16,7 +16,7 @@ from tests.cli.planned_cluster import plan
 def test_status_warns_only_if_a_multi_host_cluster_has_zones_on_one_host(
     tmp_path, monkeypatch, moved, warns
 ) -> None:
-    monkeypatch.setattr(AdminClient, "_ask_each", lambda *_: {})
+    monkeypatch.setattr(AdminClient, "call_each", lambda *_: {})
     launcher = plan(tmp_path / "demo", 1)
     text = launcher.config_path.read_text()
     for number, host in enumerate(moved):

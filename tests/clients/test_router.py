@@ -16,7 +16,7 @@ from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.operations.move_slots import move_slots
 from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
 from tests.clients import matrix
 from tests.e2e.plain_clients import plain_client
 from tests.support.cluster_fixtures import make_cluster
@@ -71,7 +71,7 @@ def move_slots_of(cluster: RunningCluster, keys: list[str], number: int) -> None
     kinds = "count", "jobs", "batch0", "batch1"
     slots = [key_slot(f"{kind}:{key}".encode()) for kind in kinds for key in keys[number % 2 :: 2]]
     target = shards[number % len(shards)].id
-    assert move_slots(cluster.launcher, cluster.admin, slots, target, 1000, lambda *_: None) > 0
+    assert move_slots(cluster.launcher, cluster.admin, ranges_of(slots), target, 1000, lambda *_: None) > 0
 
 
 @pytest.mark.parametrize("plain", [True, False], ids=["plain", "sharded"])

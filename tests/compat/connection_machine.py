@@ -31,7 +31,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.operations.move_slots import move_slots
 from azimuth.cluster.operations.users import change_access
-from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 from tests.cli.in_process import azimuth
 from tests.compat.servers import HOST, Address, Connection, free_ports
@@ -180,7 +180,7 @@ class Servers:
         return shards[pick % len(shards)].id
 
     def _move(self, slots, to: ShardId) -> None:
-        move_slots(self.cluster.launcher, self.cluster.admin, slots, to, 5000, lambda *_: None)
+        move_slots(self.cluster.launcher, self.cluster.admin, ranges_of(slots), to, 5000, lambda *_: None)
 
     def _move_tags(self, tags: Sequence[str], to: ShardId) -> None:
         self._move([key_slot(tag.encode()) for tag in tags], to)

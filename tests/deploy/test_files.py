@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
-from azimuth.cluster.operations import placement
+from azimuth.cluster.control.local import host_probe
 from tests.deploy.kubernetes.tools import needs, program
 from tests.deploy.tools import DEPLOY, TOOLS, check
 
@@ -26,7 +26,7 @@ def test_compose_file_matches_its_schema() -> None:
 
 @needs("kubernetes", "kubectl")
 def test_kubernetes_manifests_pass_strict_validation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(placement, "resolve", lambda name: [])
+    monkeypatch.setattr(host_probe, "resolve", lambda name: [])
     directory = Path(shutil.copytree(DEPLOY / "kubernetes", tmp_path / "kubernetes"))
     places = [f"az-{zone}=azimuth-{n}.azimuth.azimuth.svc.cluster.local" for n, zone in enumerate("abc")]
     planned = CliRunner().invoke(cli, ["node", "plan", *places])

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.control.local import host_probe
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts, write_out
-from azimuth.cluster.operations import placement
 from azimuth.cluster.runtime.security.tls import caller
 from azimuth.cluster.types import Az
 from tests.support.certificates import names_in
@@ -13,7 +13,7 @@ from tests.support.certificates import names_in
 
 @pytest.fixture(autouse=True)
 def no_dns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(placement, "resolve", lambda name: [])
+    monkeypatch.setattr(host_probe, "resolve", lambda name: [])
 
 
 def planned(directory: Path, domain: str):

@@ -20,7 +20,7 @@ from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.operations.move_slots import move_slots
 from azimuth.cluster.operations.replace_node import replace_node
 from azimuth.cluster.operations.users import change_access
-from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
 from tests.cli.in_process import azimuth as azimuth_in_process
 from tests.e2e.plain_clients import plain_client
 from tests.e2e.router_metrics import fetch, metric
@@ -93,7 +93,9 @@ def test_client_without_retries_sees_no_error_when_the_primarys_zone_is_killed(
         wait_until(lambda: "primary_lost" in router.program.output, "the router notices")
         write()
         if not plain:
-            move_slots(cluster.launcher, cluster.admin, [key_slot(b"b")], "0002", 1000, lambda *_: None)
+            move_slots(
+                cluster.launcher, cluster.admin, ranges_of([key_slot(b"b")]), "0002", 1000, lambda *_: None
+            )
             write()
         assert (client.dbsize(), set(client.scan_iter(count=1))) == (4, {b"a", b"b", b"c", b"d"})
         assert client.info("keyspace")["db0"]["keys"] == 4

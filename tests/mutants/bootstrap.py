@@ -43,7 +43,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a command starts a second copy of a supervised node that is down",
-        file="cluster/control/local/launcher.py",
+        file="cluster/operations/platform.py",
         old="self._refuse([node for node in missing if self.is_supervised(node)])",
         new="pass",
         test="tests/control/local/test_supervised_directory.py::test_no_command_starts_a_supervised_node_that_is_down",

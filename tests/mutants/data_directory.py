@@ -106,7 +106,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a loss is accepted while a node has a log that was set aside",
-        file="cluster/control/local/bootstrap.py",
+        file="cluster/operations/bootstrap.py",
         old="if advice := _describe_set_aside_logs(shard, answers):",
         new='if advice := "":',
         test="tests/control/local/test_lost_shard.py",

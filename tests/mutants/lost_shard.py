@@ -104,14 +104,14 @@ MUTANTS = (
     ),
     Mutant(
         why="a loss is accepted while another shard is down",
-        file="cluster/control/operations/accept_loss.py",
+        file="cluster/operations/accept_loss.py",
         old="if it.id not in able)",
         new="if False)",
         test=COMMAND_TESTS + "test_loss_is_not_accepted_until_the_other_shard_can_give_its_state",
     ),
     Mutant(
         why="a suspended command accepts a later loss",
-        file="cluster/control/operations/accept_loss.py",
+        file="cluster/operations/accept_loss.py",
         old="accept_loss(node, status.incarnation)",
         new="accept_loss(node, 0)",
         test=E2E_TESTS + "test_suspended_command_does_not_accept_a_later_loss",

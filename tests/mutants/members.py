@@ -4,7 +4,7 @@ from tests.mutants import Mutant
 
 RULES = "cluster/shard/routing/member_change.py"
 LEADER = "tests/shard/routing/test_member_change.py::"
-COMMANDS = "tests/control/operations/test_change_members.py::"
+COMMANDS = "tests/operations/test_change_members.py::"
 MUTANTS = (
     Mutant(
         why="the leader ignores the expected voters",
@@ -113,28 +113,28 @@ MUTANTS = (
     ),
     Mutant(
         why="nodes are deleted before their removal commits",
-        file="cluster/control/operations/change_members.py",
+        file="cluster/operations/change_members.py",
         old="return leader.members_committed",
         new="return True",
         test=COMMANDS + "test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit",
     ),
     Mutant(
         why="nodes are deleted before an older leader commits their removal",
-        file="cluster/control/operations/change_members.py",
+        file="cluster/operations/change_members.py",
         old=" and not reply.waits_for:",
         new=":",
         test=COMMANDS + "test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit",
     ),
     Mutant(
         why="a node starts before its id is reserved",
-        file="cluster/control/operations/change_members.py",
-        old="_repeat_request(launcher, shard, change, on_progress, until_logged=True)",
+        file="cluster/operations/change_members.py",
+        old="_repeat_request(platform, shard, change, on_progress, until_logged=True)",
         new="pass",
         test=COMMANDS + "test_command_that_loses_the_race_for_an_id_leaves_its_directory_unchanged",
     ),
     Mutant(
         why="a resumed command ignores a changed number of replicas",
-        file="cluster/control/operations/replicas.py",
+        file="cluster/operations/replicas.py",
         old="if replicas_before is not None and",
         new="if False and",
         test=COMMANDS + "test_resumed_command_is_refused_if_the_number_of_replicas_has_changed_otherwise",

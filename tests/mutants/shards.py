@@ -75,9 +75,9 @@ MUTANTS = (
     ),
     Mutant(
         why="a shard is deleted before every owner has closed it",
-        file="cluster/control/operations/shards.py",
+        file="cluster/operations/shards.py",
         old="if not unseen:",
         new="if True:",
-        test="tests/control/operations/test_removals.py",
+        test="tests/operations/test_removals.py",
     ),
 )

@@ -25,7 +25,7 @@ def test_failure_is_shown_until_the_same_kind_of_update_succeeds(
             idle_service.jobs._run(job)
         return client.describe_clusters(ClusterName="shop")["Clusters"][0]["Status"]
 
-    monkeypatch.setattr(AdminClient, "_ask_each", lambda *_: {})
+    monkeypatch.setattr(AdminClient, "call_each", lambda *_: {})
     monkeypatch.setattr(CachedStatus, "runs", lambda _: True)
     idle_service.adopt(lay(root / "shop"))
     idle_service.records.set_details("shop", ACLName="open-access")

@@ -1,7 +1,9 @@
-"""A clock for code that polls with `control.waiting`."""
+"""A clock for code that polls with `operations.waiting`."""
+
+from azimuth.cluster.operations.waiting import CommandClock
 
 
-class SleepClock:
+class SleepClock(CommandClock):
     """A clock that advances only by sleeping, and sleeps without delay."""
 
     def __init__(self) -> None:
@@ -9,6 +11,9 @@ class SleepClock:
 
     def monotonic(self) -> float:
         return self.now
+
+    def unix_ms(self) -> int:
+        return round(1000 * self.now)
 
     def sleep(self, seconds: float) -> None:
         self.now += seconds

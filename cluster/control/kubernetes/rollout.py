@@ -2,20 +2,15 @@
 
 A StatefulSet's own rolling update cannot guarantee that. With `podManagementPolicy: Parallel` it ignores pods
 with a lower ordinal, and with `OrderedReady` a new shard never forms. So the StatefulSets have the strategy
-`OnDelete`, and this module chooses the pod to replace. Rules:
+`OnDelete`, and this module replaces the pods by the rules of cluster/operations/rolling_restart.py:
 
-1. An outdated pod whose container is not running is deleted at once, because it serves nobody. This lets a
-   rollback repair the pods that a bad image has broken.
-2. A running pod is replaced only while all other pods of its shard are ready, according to both Kubernetes
-   and the nodes themselves. It is evicted, so the PodDisruptionBudget also counts a concurrent `kubectl
-   drain`.
-3. Replicas are replaced before their primary, which then hands over to an updated node.
-4. A shard is updated only when all earlier shards are updated and ready. A bad image therefore stops one pod.
+* Each shard is a group, so a bad image stops one pod. A rollback deletes that pod at once.
+* A pod is ready only if both Kubernetes and the node itself report that.
+* A running pod is evicted, so the PodDisruptionBudget also counts a concurrent `kubectl drain`.
 
 Nothing is remembered between steps, so an interrupted rollout can be run again.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 from azimuth.cluster.az.topology import NodeSpec
@@ -24,21 +19,17 @@ from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import LaunchError
 from azimuth.cluster.operations.admin import ask
-from azimuth.cluster.operations.drain import RECONNECT_S, await_clients, stands_without
+from azimuth.cluster.operations.drain import RECONNECT_S
 from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.rolling_restart import RestartState, choose_next, prepare_restart
 from azimuth.cluster.runtime.readiness import why_not_ready
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
-    """A node and the state of its pod."""
+class Member(RestartState):
+    """A node and the state of its pod, which is outdated if its StatefulSet has a newer template."""
 
-    node: NodeSpec
     uid: str = ""  # "" if the pod does not exist
-    is_outdated: bool = False  # the pod can be replaced, and its StatefulSet has a newer template
-    is_running: bool = False
-    is_primary: bool = False
-    problem: str = ""  # why the member is not ready; "" if it is
 
     @property
     def pod(self) -> str:
@@ -48,19 +39,6 @@ class Member:
 def pod_name(node: NodeSpec) -> str:
     """Return the name of the node's pod, which is the first label of its host name."""
     return node.host.partition(".")[0]
-
-
-def choose_pod(shards: Sequence[Sequence[Member]]) -> Member | None:
-    """Return the member whose pod may be replaced now, or None if there is none."""
-    for member in (member for shard in shards for member in shard):
-        if member.is_outdated and not member.is_running:
-            return member
-    for shard in shards:
-        if unready := [member for member in shard if member.problem]:
-            return unready[0] if len(unready) == 1 and unready[0].is_outdated else None
-        if outdated := [member for member in shard if member.is_outdated]:
-            return min(outdated, key=lambda member: member.is_primary)
-    return None
 
 
 def describe_member(
@@ -117,7 +95,7 @@ class Rollout:
     def _step(self) -> str:
         """Replace one pod if that is allowed. Returns what the rollout waits for, or "" after progress."""
         shards = self._observe()
-        member = choose_pod(shards)
+        member = choose_next(shards)
         if member is None:
             problems = [f"{it.pod} ({it.problem})" for shard in shards for it in shard if it.problem]
             self._is_complete = not problems
@@ -133,12 +111,10 @@ class Rollout:
     def _evict(self, member: Member) -> str:
         """Evict a running pod once the other nodes of its shard have caught up. Returns "", or what prevents
         the eviction."""
-        shard = self._launcher.topology.shard(member.node.shard)
+        away_s = dict.fromkeys(self._launcher.node_ids(), RECONNECT_S)  # the real downtimes are not recorded
         with self._launcher.admin() as admin:
-            if member.is_primary:
-                await_clients(admin, {node.id: RECONNECT_S for node in shard.nodes}, lambda text: None)
             try:
-                stands_without(self._launcher, admin, shard.id, [member.node.id], lambda text: None)
+                prepare_restart(self._launcher, admin, member, away_s, lambda text: None)
             except LaunchError as error:
                 return f"the other pods ({error})"
         if not self._api.evict(member.pod, member.uid):

@@ -344,5 +344,5 @@ def enable(launcher: Launcher, asked: str, on_progress: Progress) -> Upgraded:
                 launcher.change(replace(config, encryption=provider))
             keys = admin.keys(launcher.node_ids())
             due = [node for node in launcher.node_ids() if node not in keys or not keys[node].provider]
-            restart_each(launcher, admin, due, answers, done, on_progress)
+            restart_each(launcher, admin, due, done, on_progress)
     return done

@@ -7,17 +7,16 @@ changes. An operation that a fault interrupts is retried, as an operator would d
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import Final, Literal
+from typing import Final
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations.upgrade import upgrade
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import drain
 from azimuth.cluster.operations.progress import Part
-from azimuth.cluster.operations.replicas import change_replicas, undo_each
+from azimuth.cluster.operations.scaling import scale_replicas
 from azimuth.cluster.sim.scenario.effects import Progress
 from azimuth.cluster.types import ShardId
 
@@ -116,20 +115,20 @@ class Scaling(Work):
         self._begin(work)
 
     def _change(self) -> None:
-        while not self._ended.is_set():
-            with self._launcher.locked():  # taking the lock reloads the configuration
-                nodes = self._launcher.topology.shard(self._shard).nodes
-            more = self._replicas + 1 - sum(not (node.journal_only or node.joining) for node in nodes)
-            if not more:
-                self._is_finished = True
-                return
-            with suppress(ConfigError):  # an earlier task may have left the opposite change unfinished
-                if any(node.joining for node in nodes):
-                    undo_each(self._launcher, [self._shard], -1 if more > 0 else 1, lambda text: None)
-            by: Literal[1, -1] = 1 if more > 0 else -1
-            before = self._replicas - more
-            change_replicas(self._launcher, self._shard, by, None, lambda text: None, replicas_before=before)
-            self._has_effect = True
+        scale_replicas(
+            self._launcher,
+            self._shard,
+            self._replicas,
+            lambda text: None,
+            cancel_opposite=True,
+            on_changed=self._on_changed,
+        )
+        self._is_finished = True
+
+    def _on_changed(self) -> None:
+        self._has_effect = True
+        if self._ended.is_set():
+            raise AzimuthError("the task was stopped")
 
 
 def retry(launcher: Launcher, do: Callable[[], object], until: threading.Event) -> bool:

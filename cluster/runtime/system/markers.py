@@ -4,7 +4,7 @@ Those in a node's data directory are explained in node/data_directory/files.py. 
 `markers/` beside cluster.toml, and are named `CLUSTER_ID.SUBJECT.KIND`:
 
     SHARD.formed       the shard has had a leader (runtime/storage/shard_history.py)
-    SHARD.founders     what `azimuth status` has seen of the shard (cluster/control/local/bootstrap.py)
+    SHARD.founders     what `azimuth status` has seen of the shard (cluster/operations/founders.py)
     NODE.supervised    a supervisor runs the node (cluster/control/local/cluster_directory.py)
 """
 

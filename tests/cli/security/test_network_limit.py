@@ -12,8 +12,8 @@ from tests.cli.planned_cluster import plan
 
 
 def test_network_rules_cannot_grow_past_the_limit_but_can_shrink(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(AdminClient, "_ask_each", lambda *_: {})
-    monkeypatch.setattr("azimuth.cluster.control.settings._is_stopped", lambda launcher: True)
+    monkeypatch.setattr(AdminClient, "call_each", lambda *_: {})
+    monkeypatch.setattr("azimuth.cluster.control.settings.is_cluster_stopped", lambda launcher: True)
     launcher = plan(tmp_path / "demo", 1)
     rules = [f"10.{number // 256}.{number % 256}.0/30" for number in range(NETWORK_RULES_MAX + 2)]
 
@@ -33,8 +33,8 @@ def test_network_rules_cannot_grow_past_the_limit_but_can_shrink(tmp_path, monke
 
 
 def test_address_with_a_short_prefix_is_reported_as_a_whole_network(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(AdminClient, "_ask_each", lambda *_: {})
-    monkeypatch.setattr("azimuth.cluster.control.settings._is_stopped", lambda launcher: True)
+    monkeypatch.setattr(AdminClient, "call_each", lambda *_: {})
+    monkeypatch.setattr("azimuth.cluster.control.settings.is_cluster_stopped", lambda launcher: True)
     directory = plan(tmp_path / "demo", 1).directory
     networks = ["10.0.0.5/16", "10.2.0.0/16", "12.0.0.1", "2001:db8::/32"]
     done = CliRunner().invoke(cli, ["network", "allow", *networks, "--dir", str(directory)])

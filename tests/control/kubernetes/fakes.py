@@ -16,6 +16,7 @@ from azimuth.cluster.control.kubernetes import hooks, preflight
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.state import STATE_KEY
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
+from azimuth.cluster.operations import move_slots
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.shard import acl
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -58,14 +59,14 @@ class FakeKubernetes:
         for name in (
             "add_shard",
             "remove_shard",
-            "move_slots",
-            "read_owners",
             "change_settings",
             "change_access",
         ):
             monkeypatch.setattr(hooks, name, getattr(self, name))
         monkeypatch.setattr(hooks, "read_access", lambda launcher: self.access)
-        monkeypatch.setattr(hooks, "recorded_rebalance", lambda *_: nullcontext())
+        monkeypatch.setattr(move_slots, "move_slots", self.move_slots)
+        monkeypatch.setattr(move_slots, "read_owners", self.read_owners)
+        monkeypatch.setattr(move_slots, "recorded_rebalance", lambda *_: nullcontext())
         monkeypatch.setattr(hooks, "Rollout", lambda *_: SimpleNamespace(run=self.step))
         monkeypatch.setattr(hooks, "ask", self.ask)
         monkeypatch.setattr(preflight, "ask", self.ask)
@@ -168,7 +169,8 @@ class FakeKubernetes:
         owners.learn_slots(self.ownership)
         return owners
 
-    def move_slots(self, launcher: Any, admin: Any, slots: Any, to: str, *_: Any) -> None:
+    def move_slots(self, launcher: Any, admin: Any, ranges: Any, to: str, *_: Any) -> None:
+        slots = [slot for first, last in ranges for slot in range(first, last + 1)]
         self.step()
         assert self._runs(to) and self._runs(self.read_owners(launcher, admin).owner(slots[0]))
         self.ownership = self.ownership.given(slots, to)

@@ -1,12 +1,18 @@
 """The choice of the next pod to replace, for every state that a shard's pods can be in."""
 
 import itertools
+from contextlib import nullcontext
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
-from azimuth.cluster.control.kubernetes.rollout import Member, choose_pod, describe_member
+from azimuth.cluster.control.kubernetes.rollout import Member, Rollout, describe_member
+from azimuth.cluster.errors import LaunchError
+from azimuth.cluster.operations import drain
+from azimuth.cluster.operations.rolling_restart import choose_next
 from tests.control.kubernetes.fakes import make_release
+from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 
 FIRST, SECOND = (shard.nodes for shard in make_release(shards=2).new_topology("id").shards)
@@ -28,7 +34,7 @@ def shard(nodes, *states: str) -> list[Member]:
 def test_running_pod_is_chosen_only_while_the_others_of_its_shard_are_ready() -> None:
     for states in itertools.product(STATES, repeat=3):
         members = shard(FIRST, *states)
-        chosen = choose_pod([members])
+        chosen = choose_next([members])
         allowed = [
             it
             for it in members
@@ -39,13 +45,13 @@ def test_running_pod_is_chosen_only_while_the_others_of_its_shard_are_ready() ->
 
 
 def test_primary_is_replaced_last() -> None:
-    assert choose_pod([shard(FIRST, "old primary", "new", "old")]).node == FIRST[2]
+    assert choose_next([shard(FIRST, "old primary", "new", "old")]).node == FIRST[2]
 
 
 def test_shard_that_is_not_ready_stops_the_rollout_but_not_a_repair() -> None:
     stuck = shard(FIRST, "new unready", "new", "new")
-    assert choose_pod([stuck, shard(SECOND, "old", "old", "old")]) is None
-    assert choose_pod([stuck, shard(SECOND, "new", "old crashed", "new")]).node == SECOND[1]
+    assert choose_next([stuck, shard(SECOND, "old", "old", "old")]) is None
+    assert choose_next([stuck, shard(SECOND, "new", "old crashed", "new")]).node == SECOND[1]
 
 
 def observed(metadata=None, status=None, generation=2, **answer) -> Member:
@@ -85,3 +91,19 @@ def test_member_is_ready_only_if_both_kubernetes_and_the_node_report_that(change
 
 def test_node_that_answers_counts_as_running_although_its_pod_status_is_stale() -> None:
     assert observed(status={"containerStatuses": []}).is_running
+
+
+@pytest.mark.parametrize("refusal", [None, LaunchError("it could not hand over")])
+def test_primary_is_evicted_only_after_its_failover(monkeypatch, refusal) -> None:
+    topology, api, clock = make_release(shards=1).new_topology("id"), Mock(), SleepClock()
+    answers = {
+        node.id: node_status(cluster_id="id", node=node.id, shard=node.shard, serving=serving)
+        for node, serving in zip(FIRST, ["primary", "replica", "replica"], strict=True)
+    }
+    admin = Mock(clock=clock, statuses=lambda nodes: {node: answers[node] for node in nodes})
+    launcher = Mock(topology=topology, clock=clock, node_ids=answers.keys, admin=lambda: nullcontext(admin))
+    monkeypatch.setattr(drain, "fail_over", api.fail_over)
+    api.fail_over.side_effect = refusal
+    obstacle = Rollout(api, launcher, "", Mock())._evict(shard(FIRST, "old primary", "new", "new")[0])
+    assert [call[0] for call in api.method_calls] == (["fail_over"] if refusal else ["fail_over", "evict"])
+    assert bool(obstacle) == bool(refusal)

@@ -10,6 +10,7 @@ from azimuth.cluster.operations import accept_loss
 from azimuth.cluster.operations.bootstrap import check_all_lost, why_not_formed
 from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.shard.routing.members import members_of
+from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 
@@ -64,7 +65,7 @@ def test_loss_is_not_accepted_until_the_other_shard_can_give_its_state(
     if other is not None:
         found["0002-001"] = node_status(shard="0002", serving="primary", confirmed=True, counters=other)
     admin = Mock(["statuses"], statuses=lambda nodes: {node: found[node] for node in nodes if node in found})
-    launcher = Mock(directory=tmp_path, topology=topology)
+    launcher = Mock(directory=tmp_path, topology=topology, clock=SleepClock())
     with pytest.raises(ConfigError, match=message):
         accept_loss._Acceptance(launcher, admin, topology.shards, topology.shards[0], print).run()
 

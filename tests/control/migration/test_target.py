@@ -1,6 +1,5 @@
 """Requests to the primary of a shard whose host stops answering."""
 
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -19,7 +18,9 @@ def change(monkeypatch, *primaries):
     """Send a request while `primaries` take turns. A request to the node `lost` outlasts the timeout."""
     elapsed, statuses = [], iter(primaries)
     clock = SimpleNamespace(monotonic=lambda: sum(elapsed), sleep=elapsed.append)
-    monkeypatch.setattr(target_module, "Waiter", partial(Waiter, clock=clock))
+    monkeypatch.setattr(
+        target_module, "Waiter", lambda *args, **options: Waiter(*args, **options | {"clock": clock})
+    )
 
     def replication(node, request):
         if node == "lost":

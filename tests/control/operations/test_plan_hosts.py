@@ -7,9 +7,9 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
+from azimuth.cluster.control.local import host_probe
 from azimuth.cluster.control.local.ports import node_here
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.operations import placement
 from azimuth.cluster.runtime.config import check_exposure, check_survives_a_zone, load
 
 PLACES = ["az-a=10.0.1.5", "az-b=10.0.2.5", "az-c=10.0.3.5"]
@@ -17,7 +17,7 @@ PLACES = ["az-a=10.0.1.5", "az-b=10.0.2.5", "az-c=10.0.3.5"]
 
 @pytest.fixture(autouse=True)
 def no_dns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(placement, "resolve", lambda name: [])
+    monkeypatch.setattr(host_probe, "resolve", lambda name: [])
 
 
 def plan(*words: str) -> str:

@@ -19,7 +19,7 @@ def seed_two_files(tmp_path, monkeypatch):
     """Return a function that seeds a plain cluster from two files with keys in databases 0 and 2."""
     monkeypatch.setattr(up, "check_ports_free", lambda config: None)
     monkeypatch.setattr(up, "try_engine", lambda *args, **options: None)
-    monkeypatch.setattr(Launcher, "config", up.plan(up.UpOptions(plain=True)))
+    monkeypatch.setattr(Launcher, "saved_config", up.plan(up.UpOptions(plain=True)))
     launcher, sources = Launcher(tmp_path), []
     if not new_cluster.can_seed(launcher):
         pytest.skip("needs Valkey 9")

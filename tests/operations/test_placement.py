@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.az.regions import Region, Regions
+from azimuth.cluster.control.local import host_probe
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.operations import placement
 from azimuth.cluster.operations.change_members import newcomer
 from azimuth.cluster.operations.placement import Host, check_new_nodes, choose_host, hosts_by_zone, parse_host
 from azimuth.cluster.runtime.config import check_exposure
@@ -19,6 +19,7 @@ DNS = {
     "alias.example": ["10.0.9.9", "::ffff:10.0.1.5"],
     "db4.example": ["10.0.4.5"],
 }
+PROBE = host_probe.SystemHostProbe()
 USUAL = ("10.0.1.5", "10.0.2.5", "10.0.3.5")
 
 
@@ -29,8 +30,8 @@ def fake_dns(monkeypatch: pytest.MonkeyPatch) -> None:
             raise socket.gaierror("unknown")
         return DNS[name]
 
-    monkeypatch.setattr(placement, "resolve", resolve)
-    monkeypatch.setattr(placement, "is_here", lambda host: False)
+    monkeypatch.setattr(host_probe, "resolve", resolve)
+    monkeypatch.setattr(host_probe, "is_here", lambda host: False)
 
 
 def plan(*hosts: str, **options):
@@ -60,7 +61,7 @@ def test_two_spellings_of_one_host_cannot_be_two_zones(one: str, other: str) -> 
     config = plan(one, *USUAL[1:])
     nodes = config.topology.nodes
     with pytest.raises(ConfigError, match="cannot be in both az-a and az-b"):
-        check_new_nodes(config, nodes, [newcomer(nodes, nodes[1], 3, parse_host(other))])
+        check_new_nodes(PROBE, config, nodes, [newcomer(PROBE, nodes, nodes[1], 3, parse_host(other))])
 
 
 def test_different_hosts_and_a_cluster_on_one_host_are_accepted() -> None:
@@ -77,13 +78,13 @@ def test_host_of_another_shards_zone_is_refused() -> None:
     config = plan_hosts({"az-a": ["10.0.1.5", "10.0.1.6"], "az-b": ["10.0.2.5"], "az-c": ["10.0.3.5"]})
     nodes = config.topology.nodes
     with pytest.raises(ConfigError, match=r"10\.0\.1\.6 cannot be in both az-a and az-b"):
-        check_new_nodes(config, nodes, [newcomer(nodes, nodes[1], 3, Host("10.0.1.6"))])
+        check_new_nodes(PROBE, config, nodes, [newcomer(PROBE, nodes, nodes[1], 3, Host("10.0.1.6"))])
 
 
 def test_other_spelling_in_the_same_zone_gets_other_ports() -> None:
     nodes = plan(*USUAL).topology.nodes
-    assert newcomer(nodes, nodes[0], 3, Host("db1.example")).port == 7002
-    assert newcomer(nodes, nodes[0], 3, Host("db4.example")).port == 7001
+    assert newcomer(PROBE, nodes, nodes[0], 3, Host("db1.example")).port == 7002
+    assert newcomer(PROBE, nodes, nodes[0], 3, Host("db4.example")).port == 7001
 
 
 def test_zone_without_a_host_is_not_given_one_of_another_zone() -> None:
@@ -110,7 +111,7 @@ def test_all_ports_count_up_on_a_host(keys: str, second: tuple[int, ...]) -> Non
     assert ports(plan(*hosts, shards=2).topology.nodes_in("az-a")[1]) == second
     nodes = plan(*hosts).topology.nodes
     for given in (USUAL[0], hosts[0]):
-        assert ports(newcomer(nodes, nodes[0], 3, parse_host(given))) == second
+        assert ports(newcomer(PROBE, nodes, nodes[0], 3, parse_host(given))) == second
 
 
 def test_new_host_does_not_inherit_or_lack_an_announced_address() -> None:
@@ -118,10 +119,10 @@ def test_new_host_does_not_inherit_or_lack_an_announced_address() -> None:
         *(f"{host},announce_host=public{n}.example,bind_host={host}" for n, host in enumerate(USUAL))
     )
     nodes = config.topology.nodes
-    comes = newcomer(nodes, nodes[0], 3, Host("10.0.1.6"))
+    comes = newcomer(PROBE, nodes, nodes[0], 3, Host("10.0.1.6"))
     assert comes.client_address == comes.client_listener == ("10.0.1.6", 7001)
     with pytest.raises(ConfigError, match=r"write 10\.0\.1\.6,announce_host=ADDRESS"):
-        check_new_nodes(config, nodes, [comes])
+        check_new_nodes(PROBE, config, nodes, [comes])
 
 
 def test_only_plain_nodes_may_announce_the_same_address() -> None:

@@ -18,6 +18,7 @@ from azimuth.cluster.control.local.status import PolledStatus, describe
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.replace_node import replace_node, undo_replacement
 from azimuth.cluster.operations.replicas import change_each, plan_change, undo_each
+from azimuth.cluster.operations.scaling import scale_replicas
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.raft.messages import RecoveryRequest
 from azimuth.cluster.runtime.admin import AdminService
@@ -369,3 +370,20 @@ def test_new_node_does_not_start_at_an_address_that_another_shard_has_logged(clu
     assert members(world) == first.node_ids() and (FOUR in members(world)) != is_concurrent
     assert other.port not in {node.port for node in world.topology.nodes}
     assert not first.status()["unfinished"]
+
+
+def test_scaling_cancels_an_opposite_change_only_on_request(cluster):
+    _, first, second = cluster()
+    first.run_until_goal_is_logged("replica add 0001")
+    with pytest.raises(ConfigError, match="replica add"):
+        scale_replicas(second, SHARD, 1, print)
+    scale_replicas(second, SHARD, 1, print, cancel_opposite=True)
+    assert sum(not node.journal_only for node in second.saved_topology.nodes) == 2
+
+
+def test_scaling_counts_the_committed_members_and_not_those_in_an_outdated_file(cluster):
+    world, first, second = cluster()
+    scale_replicas(first, SHARD, 3, print)
+    assert len(members(world)) == 5
+    scale_replicas(second, SHARD, 2, print)
+    assert len(members(world)) == 3

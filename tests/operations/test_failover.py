@@ -8,6 +8,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_p
 from azimuth.cluster.errors import LaunchError
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.runtime.pb import admin_pb2
+from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 
 pytestmark = pytest.mark.process
@@ -20,6 +21,7 @@ class TargetDiesAtTransfer:
 
     def __init__(self, cluster_id):
         self.cluster_id, self.transfers = cluster_id, 0
+        self.clock = SleepClock()
 
     def statuses(self, nodes):
         return {
@@ -41,7 +43,7 @@ class TargetDiesAtTransfer:
 
 def test_transfer_to_a_target_that_has_died_is_not_repeated():
     topology = plan(UpOptions(shards=1, port=free_base_port(1, 2, DEFAULT_AZS))).topology
-    launcher = SimpleNamespace(topology=topology, node=topology.node)
+    launcher = SimpleNamespace(topology=topology, node=topology.node, clock=SleepClock())
     admin = TargetDiesAtTransfer(topology.cluster_id)
     with pytest.raises(LaunchError, match=f"{OLD} still leads .* {NEW} does not answer"):
         fail_over(launcher, admin, "0001", lambda text: None, to=NEW)

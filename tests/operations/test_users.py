@@ -7,6 +7,7 @@ import pytest
 
 from azimuth.cluster.operations import users
 from azimuth.cluster.shard.acl import Access
+from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 
 WAITING, EXPIRED, OLD_RELEASE = {"awaits_router_leases": 1}, {"awaits_router_leases": 0}, {}
@@ -31,6 +32,7 @@ def test_change_waits_until_a_node_of_each_shard_reports_expired_leases(monkeypa
     polls = [statuses_with(nodes), statuses_with((shard, EXPIRED) for shard, _ in nodes)]
     launcher = SimpleNamespace(
         config=SimpleNamespace(durability="sync"),
+        clock=SleepClock(),
         node_ids=lambda: ["node-0", "node-1"],
         admin=lambda: nullcontext(SimpleNamespace(statuses=lambda _: polls.pop(0))),
     )

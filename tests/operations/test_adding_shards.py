@@ -8,6 +8,8 @@ import pytest
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import move_slots, shards
 from azimuth.cluster.shard.routing.members import members_of
+from azimuth.cluster.shard.routing.slots import ranges_of
+from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 
@@ -19,7 +21,7 @@ def admin_with(**of_first_primary):
         "0001-001": node_status(shard="0001", serving="primary", **of_first_primary),
         "0002-001": node_status(shard="0002", serving="primary"),
     }
-    return SimpleNamespace(statuses=lambda nodes: statuses)
+    return SimpleNamespace(statuses=lambda nodes: statuses, clock=SleepClock())
 
 
 def test_addition_fails_with_the_reason_why_the_functions_do_not_arrive(monkeypatch):
@@ -33,9 +35,11 @@ def test_addition_fails_with_the_reason_why_the_functions_do_not_arrive(monkeypa
 def test_slots_do_not_move_to_a_shard_whose_addition_is_unfinished():
     admin = admin_with(shard_changes={"reserved": "0002"})
     admin.slots = lambda nodes: {"0001-001": SimpleNamespace(record=b"", ownership=b"\x90")}
-    launcher = SimpleNamespace(topology=TOPOLOGY, config=SimpleNamespace(durability="sync"), node_ids=list)
+    launcher = SimpleNamespace(
+        topology=TOPOLOGY, config=SimpleNamespace(durability="sync"), node_ids=list, clock=admin.clock
+    )
     with pytest.raises(AzimuthError, match="being added, so it takes no slots"):
-        move_slots.move_slots(launcher, admin, [0], "0002", 0, print)
+        move_slots.move_slots(launcher, admin, ranges_of([0]), "0002", 0, print)
 
 
 def test_addition_is_cancelled_if_another_shard_has_logged_one_of_its_addresses(monkeypatch):

@@ -7,12 +7,14 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.shard_changes import ShardStep, take_step
 from azimuth.cluster.operations import shards, waiting
 from azimuth.cluster.shard.slot_moves import manager, source
 from azimuth.cluster.types import SLOT_COUNT
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, stop, with_shards
+from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 
@@ -71,6 +73,7 @@ class WorldAdmin:
 def control(world, monkeypatch):
     """Return a launcher and an admin client for `world`, which runs while a command waits."""
     admin, launcher = WorldAdmin(world), MagicMock(topology=world.topology)
+    launcher.clock = admin.clock = SleepClock()
     launcher.config.plain = False
     launcher.electable_shards = lambda answers: {it.shard for it in answers.values()}
     launcher.admin, launcher.locked = lambda: nullcontext(admin), lambda *_: nullcontext()
@@ -200,6 +203,7 @@ def test_repeated_removal_deletes_the_local_nodes_of_a_shard_that_has_left_the_f
     for name in world.members:
         (tmp_path / "nodes" / name).mkdir(parents=True)
     launcher.directory, launcher.topology = tmp_path, world.primary().node.topology
+    launcher.nodes_with_files = Launcher(tmp_path).nodes_with_files
     launcher.is_supervised = lambda name: name == "0002-003"
     launcher.stop, launcher.delete_node = (stopped := []).extend, (deleted := []).append
     shards.remove_shard(launcher, SECOND_SHARD, print)

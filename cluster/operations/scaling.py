@@ -1,0 +1,59 @@
+"""Brings the number of shards, or of a shard's replicas, to a goal. A repeated call resumes the work."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Literal
+
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.change_members import save_members
+from azimuth.cluster.operations.move_slots import Reporting, rebalance_slots
+from azimuth.cluster.operations.platform import Platform
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.replicas import change_replicas, read_after_failover, undo_each
+from azimuth.cluster.operations.shard_steps import shards_being_removed
+from azimuth.cluster.operations.shards import add_shard, is_half_added, remove_shard
+
+
+def scale_shards(
+    platform: Platform, count: int, hold_ms: int, on_progress: Progress, reporting: Reporting | None = None
+) -> None:
+    """Add shards, or remove the newest ones, until there are `count`, and balance the slots over them.
+    `hold_ms` and `reporting` are as for `rebalance_slots`. Raises AzimuthError."""
+    with platform.admin() as admin:
+        closed = shards_being_removed(platform.topology, admin.statuses(platform.node_ids()).values())
+    for shard in closed:  # an earlier removal was interrupted, and these shards can never take slots again
+        remove_shard(platform, shard, on_progress)
+    while len(platform.topology.shards) < count or is_half_added(platform):
+        add_shard(platform, on_progress)
+    surplus = [shard.id for shard in platform.topology.shards[count:]]
+    rebalance_slots(platform, surplus, hold_ms, reporting)
+    for shard in reversed(surplus):
+        remove_shard(platform, shard, on_progress)
+
+
+def scale_replicas(
+    platform: Platform,
+    shard: str,
+    count: int,
+    on_progress: Progress,
+    *,
+    cancel_opposite: bool = False,
+    on_changed: Callable[[], None] = lambda: None,
+) -> None:
+    """Add or remove one replica at a time, until the committed members of `shard` have `count` replicas.
+
+    `on_changed` is called after each change. An unfinished change in the other direction is cancelled with
+    `cancel_opposite`, and is otherwise an error. Raises AzimuthError.
+    """
+    while True:
+        with platform.locked(on_progress):
+            members = read_after_failover(platform, shard)
+            if members.replicas == count:
+                save_members(platform, members)  # an interrupted call may not have saved its last change
+                return
+        by: Literal[1, -1] = 1 if members.replicas < count else -1
+        if cancel_opposite and members.joining:
+            with suppress(ConfigError):  # the unfinished change may have the right direction
+                undo_each(platform, [shard], -1 if by > 0 else 1, on_progress)
+        change_replicas(platform, shard, by, None, on_progress, replicas_before=members.replicas)
+        on_changed()

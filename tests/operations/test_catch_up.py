@@ -1,0 +1,54 @@
+"""`upgrade` and `az undrain` do not wait for ever for a supervised node, even while clients write."""
+
+from itertools import count
+from unittest.mock import Mock
+
+import pytest
+
+from azimuth.cluster.errors import LaunchError
+from azimuth.cluster.operations import drain
+from tests.support.sleep_clock import SleepClock
+from tests.support.statuses import node_status
+from tests.support.topologies import make_topology
+
+TOPOLOGY = make_topology(shards=1)
+
+
+def await_second_node(fields_at, running=list):
+    """Wait for node 0001-002 while the primary's offset grows. `fields_at(offset)` returns that node's
+    status fields, or None if it does not answer. Returns the primary's last offset."""
+    offsets, clock = count(100), SleepClock()
+
+    def statuses(nodes):
+        offset = next(offsets)
+        assert offset < 200, "it keeps waiting"
+        clock.sleep(10)
+        primary = {"serving": "primary", "commit_offset": offset, "applied_offset": offset}
+        fields = {"0001-001": primary, "0001-002": fields_at(offset)}
+        return {
+            node: node_status(cluster_id=TOPOLOGY.cluster_id, node=node, shard="0001", **it)
+            for node, it in fields.items()
+            if it
+        }
+
+    platform = Mock(topology=TOPOLOGY, clock=clock, running=running, paused=set)
+    drain.await_caught_up(platform, Mock(statuses=statuses), ["0001-002"], lambda text: None)
+    return next(offsets) - 1
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [(None, "no answer from 0001-002"), ({"serving": "rebuilding"}, "0001-002 to catch up")],
+)
+def test_writes_on_the_primary_are_not_progress_of_the_awaited_node(fields, message):
+    with pytest.raises(LaunchError, match=message):
+        await_second_node(lambda offset: fields)
+
+
+def test_wait_ends_at_the_offset_that_was_committed_when_it_began():
+    assert await_second_node(lambda offset: {"serving": "replica", "applied_offset": offset - 80}) == 180
+
+
+def test_exit_of_the_awaited_node_ends_the_wait():
+    with pytest.raises(LaunchError, match="node 0001-002 ended"):
+        await_second_node(lambda offset: None, running=Mock(side_effect=[["0001-002"], []]))
