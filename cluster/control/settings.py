@@ -6,7 +6,7 @@ and takes no lock, with two exceptions on this machine: a stopped cluster, and n
 """
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -29,7 +29,6 @@ from azimuth.cluster.operations.settings import (
     settings_when_stopped,
 )
 from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.security.allowlist import checked_network, sorted_networks
 from azimuth.cluster.runtime.settings.schema import (
     NETWORK_ALLOW,
     PARAMETER,
@@ -158,12 +157,6 @@ def set_parameters(
 def parameters_in(values: Values) -> dict[str, str]:
     """Return the engine parameters among the settings `values`, by the parameter's name."""
     return {name.removeprefix(PARAMETER): it for name, it in values.items() if name.startswith(PARAMETER)}
-
-
-def set_networks(launcher: Launcher, networks: Sequence[str] | None) -> Settings:
-    """Replace the networks from which clients may connect. None removes all rules."""
-    value = None if networks is None else " ".join(sorted_networks(map(checked_network, networks)))
-    return change_settings(launcher, lambda values: {NETWORK_ALLOW: value})
 
 
 def set_schedule(

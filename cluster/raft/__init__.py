@@ -70,7 +70,7 @@ from azimuth.cluster.raft.node import Contradiction, RaftNode
 from azimuth.cluster.raft.quorum import Quorum, VoteResult
 from azimuth.cluster.raft.ready import PersistToken, Ready
 from azimuth.cluster.raft.roles import TRANSITIONS, Role, RoleEvent
-from azimuth.cluster.raft.storage import LogStorage, MemoryStorage
+from azimuth.cluster.raft.storage import LogStorage
 
 __all__ = [
     "TRANSITIONS",
@@ -82,7 +82,6 @@ __all__ = [
     "HardState",
     "LogStorage",
     "Membership",
-    "MemoryStorage",
     "Message",
     "PersistToken",
     "ProgressState",

@@ -31,12 +31,6 @@ PIECE_BYTES: Final = 2 << 20  # a larger block is processed in pieces, which sav
 ENCRYPTION_OVERHEAD_BYTES: Final = _SALT_BYTES + _TAG_BYTES  # added to each block by encryption
 
 
-def with_overhead(block: bytes) -> bytes:
-    """Pad `block` with zeros to its encrypted size: room for the salt before it, and for the AES-GCM tag
-    after it."""
-    return bytes(_SALT_BYTES) + block + bytes(_TAG_BYTES)
-
-
 def without_overhead(block: bytes) -> bytes:
     """Strip the room for the encryption salt and the AES-GCM tag from the two ends of `block`."""
     return block[_SALT_BYTES:-_TAG_BYTES]

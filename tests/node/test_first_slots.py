@@ -5,11 +5,11 @@ import pytest
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.shard_changes import ShardStep
-from azimuth.cluster.raft import MemoryStorage
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import GONE_VERSION, Members
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, commit, key_of, move, stop
+from tests.support.memory_storage import MemoryStorage
 from tests.support.node_world import Member, World, text_code
 from tests.support.topologies import make_topology
 

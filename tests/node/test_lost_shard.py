@@ -11,7 +11,6 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node import SnapshotSetup
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.raft.messages import BootstrapPhase, EntryKind
-from azimuth.cluster.raft.storage import MemoryStorage
 from azimuth.cluster.runtime import admin
 from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.gossip import MembersRecord
@@ -19,6 +18,7 @@ from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
 from azimuth.cluster.shard.snapshot.store import Opened
 from azimuth.cluster.sim.faults.first_start import NoHistoryFiles
+from tests.support.memory_storage import MemoryStorage
 from tests.support.node_world import Member, World
 
 SECOND = 1_000_000

@@ -11,17 +11,10 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from azimuth.cluster.errors import NotLeader
-from azimuth.cluster.raft import (
-    AppendEntries,
-    AppendResponse,
-    EntryKind,
-    Membership,
-    MemoryStorage,
-    RaftConfig,
-    RaftNode,
-)
+from azimuth.cluster.raft import AppendEntries, AppendResponse, EntryKind, Membership, RaftConfig, RaftNode
 from azimuth.cluster.types import Index, NodeId
 from tests.raft.harness import Cluster, Member, Packet
+from tests.support.memory_storage import MemoryStorage
 
 PACKETS_MAX = 300  # older ones are lost
 RECOVERY_MS = 3000

@@ -18,7 +18,6 @@ from azimuth.cluster.raft import (
     EntryKind,
     HardState,
     Membership,
-    MemoryStorage,
     Message,
     Quorum,
     RaftConfig,
@@ -32,6 +31,7 @@ from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.types import Index, NodeId, Term
 from tests.raft.safety import Safety
+from tests.support.memory_storage import MemoryStorage
 
 MS = 1000
 

@@ -7,7 +7,6 @@ from azimuth.cluster.raft import (
     AppendEntries,
     AppendResponse,
     Membership,
-    MemoryStorage,
     Message,
     RaftConfig,
     RaftNode,
@@ -16,6 +15,7 @@ from azimuth.cluster.raft import (
 )
 from azimuth.cluster.types import Index, Log, NodeId, NullLog, Term
 from tests.raft.harness import FixedRng
+from tests.support.memory_storage import MemoryStorage
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 TRIO = Membership(frozenset({A, B, C}))

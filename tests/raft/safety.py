@@ -16,8 +16,9 @@ and commits.
 from collections.abc import MutableMapping
 from dataclasses import dataclass, field
 
-from azimuth.cluster.raft import Entry, EntryKind, HardState, MemoryStorage, Quorum, RaftNode, Role
+from azimuth.cluster.raft import Entry, EntryKind, HardState, Quorum, RaftNode, Role
 from azimuth.cluster.types import Index, NodeId, Term
+from tests.support.memory_storage import MemoryStorage
 
 NO_INDEX, NO_TERM = Index(0), Term(0)
 Content = tuple[Term, EntryKind, bytes]

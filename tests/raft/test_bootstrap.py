@@ -5,13 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.raft import EntryKind, Membership, MemoryStorage, RaftConfig, RaftNode, RecoveryResponse
+from azimuth.cluster.raft import EntryKind, Membership, RaftConfig, RaftNode, RecoveryResponse
 from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.messages import BootstrapPhase, RecoveryRequest
 from azimuth.cluster.raft.recovery import DiskLossRecovery
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from tests.raft.harness import Cluster, Member, Packet
+from tests.support.memory_storage import MemoryStorage
 from tests.support.seeds import first_quick
 
 pytestmark = pytest.mark.nightly

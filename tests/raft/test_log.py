@@ -5,10 +5,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from azimuth.cluster.raft import Entry, EntryKind, HardState, MemoryStorage, PersistToken
+from azimuth.cluster.raft import Entry, EntryKind, HardState, PersistToken
 from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX, RaftLog
 from azimuth.cluster.raft.ready import PersistQueue
 from azimuth.cluster.types import Index, Term
+from tests.support.memory_storage import MemoryStorage
 
 LOTS = 1 << 40
 

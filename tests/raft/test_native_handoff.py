@@ -5,8 +5,8 @@ import pytest
 from azimuth.cluster.raft import native_handoff
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.raft.storage import MemoryStorage
 from tests.raft.harness import Cluster, FixedRng, Member
+from tests.support.memory_storage import MemoryStorage
 
 
 def led_by_1() -> Cluster:

@@ -13,7 +13,6 @@ from azimuth.cluster.raft import (
     EntryKind,
     HardState,
     Membership,
-    MemoryStorage,
     Message,
     RaftConfig,
     RaftNode,
@@ -27,6 +26,7 @@ from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, Term
 from tests.raft.harness import Cluster, FixedRng, Member, preset_storage
 from tests.raft.peer import MS, A, B, C, Peer
+from tests.support.memory_storage import MemoryStorage
 
 
 def appends(sent: Sequence[tuple[NodeId, Message]], to: NodeId) -> list[AppendEntries]:

@@ -8,7 +8,6 @@ import pytest
 from azimuth.cluster.raft import (
     HardState,
     Membership,
-    MemoryStorage,
     RaftConfig,
     RaftNode,
     RecoveryRequest,
@@ -29,6 +28,7 @@ from tests.raft.wiped_members import (
     make_cluster,
     propose,
 )
+from tests.support.memory_storage import MemoryStorage
 
 
 def test_wiped_member_catches_up_and_votes_again() -> None:

@@ -1,8 +1,9 @@
 """A Raft group whose members lose their disks, for the Raft tests and a regression scenario."""
 
-from azimuth.cluster.raft import EntryKind, MemoryStorage, RaftConfig
+from azimuth.cluster.raft import EntryKind, RaftConfig
 from azimuth.cluster.types import NodeId
 from tests.raft.harness import Cluster, FixedRng, Member
+from tests.support.memory_storage import MemoryStorage
 
 A, B, C, D, E = (NodeId(str(number)) for number in range(1, 6))
 

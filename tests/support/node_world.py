@@ -20,13 +20,14 @@ from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup, legacy
 from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
 from azimuth.cluster.node.setting_names import FEATURES_PREFIX
-from azimuth.cluster.raft import MemoryStorage, RaftConfig, invariants
+from azimuth.cluster.raft import RaftConfig, invariants
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import NodeId, NullLog
+from tests.support.memory_storage import MemoryStorage
 from tests.support.topologies import make_topology
 
 

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.raft.storage import MemoryStorage
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.cache import RecentEntries
 from azimuth.cluster.wal.encryption import PIECE_BYTES, Altered, Cipher, FileKeys
@@ -29,6 +28,7 @@ from azimuth.cluster.wal.reader import WalReader
 from azimuth.cluster.wal.writer import WalWriter
 from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk, MemoryFile, PowerCut
+from tests.support.memory_storage import MemoryStorage
 from tests.support.seeds import seeds
 
 IDENTITY = "c/0001-001"

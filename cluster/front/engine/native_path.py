@@ -254,11 +254,6 @@ class NativePath:
             self.sessionless is not None and self.serves and (is_router or self.route is NativeRoute.PRIMARY)
         )
 
-    @property
-    def has_engine_lanes(self) -> bool:
-        """Whether commands go to this node's engine, and are not forwarded."""
-        return self.route in (NativeRoute.PRIMARY, NativeRoute.REPLICA)
-
     def lose(self, why: str, undone: tuple[Offset, bytes] | None = None) -> None:
         """Close all lanes, fail their commands in flight, and handle all clients in Python again.
 

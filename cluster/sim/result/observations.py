@@ -140,9 +140,6 @@ class Observations:
         """The repetitions of steps that had an effect, without those that repair."""
         return [done for done in self.steps if done.is_fault]
 
-    def first_fault_us(self) -> int | None:
-        return min((done.began_us for done in self.faults), default=None)
-
     def fault_lasts(self) -> bool:
         return any(done.lasts and done.until_us is None for done in self.faults)
 

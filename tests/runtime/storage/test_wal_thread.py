@@ -17,7 +17,6 @@ import pytest
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt, WalFailed
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.raft.storage import MemoryStorage
 from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
@@ -26,6 +25,7 @@ from azimuth.cluster.wal.cache import RecentEntries
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import segment_name
 from tests.support.memory_disk import MemoryDisk, MemoryFile
+from tests.support.memory_storage import MemoryStorage
 
 IDENTITY = "c/0001-001"
 

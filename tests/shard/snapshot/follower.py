@@ -9,7 +9,7 @@ from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.messages import AppendEntries, Entry, HardState
-from azimuth.cluster.raft.storage import MemoryStorage, SnapshotMark
+from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot import store
@@ -18,6 +18,7 @@ from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Az, Index, NodeId, Term
 from tests.shard.snapshot.fakes import Marks
 from tests.shard.snapshot.harness import CLUSTER, Files, effects_log, new_disk, point_of
+from tests.support.memory_storage import MemoryStorage
 
 LEADER, FOLLOWER = NodeId("0001-001"), NodeId("0001-002")
 ENTRIES = effects_log(2000)

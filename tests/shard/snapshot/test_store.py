@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster.errors import SnapshotInvalid, WalCorrupt
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.raft.storage import MemoryStorage, SnapshotMark
+from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.snapshot import store
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.sim.kernel.disk import SimFile
@@ -26,6 +26,7 @@ from tests.shard.snapshot.harness import (
     settle,
     snapshot_of,
 )
+from tests.support.memory_storage import MemoryStorage
 
 OLD, NEW = snapshot_of(10), snapshot_of(20)
 
