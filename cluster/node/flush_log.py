@@ -20,13 +20,12 @@ from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.archive.marks import MarkFormat, next_second_mark_ms
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.stream import HEADER_BYTES, decode_header
+from azimuth.cluster.shard.stream import HEADER_BYTES, commands_in, decode_header
 
 CALLER_WAIT_US: Final = 50_000  # effects can commit before the engine's reply to their caller is read
 CALLERS_MAX: Final = 10_000
 REPEAT_MS: Final = 1_000  # a user's repetitions within this time are not logged
 _FLUSH: Final = re.compile(rb"\*[12]\r\n\$[78]\r\n(?i:flush)")  # a quick filter; values can match too
-_FEED_BYTES: Final = 16 << 10  # feed hiredis small pieces, because it repeatedly moves the rest of its buffer
 
 
 class _Caller(NamedTuple):
@@ -128,10 +127,8 @@ def _flushes_in(payload: bytes) -> Iterator[tuple[str, int]]:
     """Yield the name of each FLUSHALL and FLUSHDB in a log entry's payload, and the position after it."""
     if _FLUSH.search(payload) is None:
         return
-    reader, position = hiredis.Reader(), HEADER_BYTES
-    for begin in range(HEADER_BYTES, len(payload), _FEED_BYTES):
-        reader.feed(payload[begin : begin + _FEED_BYTES])
-        while (effect := reader.gets()) is not False:
-            position += len(hiredis.pack_command(tuple(effect)))  # effects are encoded in the strict form
-            if (name := effect[0].upper()) in (b"FLUSHALL", b"FLUSHDB"):
-                yield name.decode(), position
+    position = HEADER_BYTES
+    for effect in commands_in(payload):
+        position += len(hiredis.pack_command(tuple(effect)))  # effects are encoded in the strict form
+        if (name := effect[0].upper()) in (b"FLUSHALL", b"FLUSHDB"):
+            yield name.decode(), position

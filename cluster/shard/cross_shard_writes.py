@@ -22,18 +22,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
-import hiredis
-
 from azimuth.cluster.errors import InDoubt
-from azimuth.cluster.shard.stream import HEADER_BYTES, decode_header
+from azimuth.cluster.shard.stream import HEADER_BYTES, commands_in, decode_header
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Offset
 
 PARSE_BYTES_MAX: Final = 256 << 10  # takes about 6 ms to parse
 _ERROR_TEXT: Final = "attempted to access a non local key in a cluster node. Other writes were kept"
 _CHANNELS_OF_NODES: Final = b"azimuth."  # of marks in the log, which may lie beside a script's effects
-# Feed hiredis small pieces, because it repeatedly moves the rest of its buffer
-_PIECE_BYTES: Final = 16 << 10
 
 
 class WaitingScript(Protocol):
@@ -117,12 +113,9 @@ class CrossShardWrites:
         self._recent.clear()
 
     def _strays_in(self, effects: bytes) -> Iterator[bytes]:
-        reader = hiredis.Reader()
-        for begin in range(0, min(len(effects), PARSE_BYTES_MAX), _PIECE_BYTES):
-            reader.feed(effects[begin : begin + _PIECE_BYTES])
-            while (effect := reader.gets()) is not False:
-                if effect[0].upper() == b"SPUBLISH" and effect[1].startswith(_CHANNELS_OF_NODES):
-                    continue
-                for key in self._keys_of(effect) or ():
-                    if not self._is_ours(key, effect[0].upper()):
-                        yield key
+        for effect in commands_in(effects, 0, PARSE_BYTES_MAX):
+            if effect[0].upper() == b"SPUBLISH" and effect[1].startswith(_CHANNELS_OF_NODES):
+                continue
+            for key in self._keys_of(effect) or ():
+                if not self._is_ours(key, effect[0].upper()):
+                    yield key

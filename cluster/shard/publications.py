@@ -14,15 +14,11 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-import hiredis
-
-from azimuth.cluster.shard.stream import HEADER_BYTES, decode_header
+from azimuth.cluster.shard.stream import commands_in, decode_header
 from azimuth.cluster.types import Offset
 
 COPY: Final = b"PUBLIsH"
 LOSS_CHANNEL: Final = b"azimuth.lost-message"  # a shard channel; see node/messages/confirmations.py
-# Feed hiredis small pieces, because it repeatedly moves the rest of its buffer
-_PIECE_BYTES: Final = 16 << 10
 # Quick filters; values can match too
 _PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?i:publish)\r\n")
 _OWN_PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?!%b)(?i:publish)\r\n" % COPY)
@@ -60,12 +56,3 @@ def messages_in(payload: bytes) -> Iterator[LoggedMessage]:
         end += len(b"*%d\r\n" % len(command)) + sum(len(str(len(word))) + len(word) + 5 for word in command)
         if len(command) == 3 and (name := command[0].upper()) in (b"PUBLISH", b"SPUBLISH"):
             yield LoggedMessage(command[1], command[2], name == b"SPUBLISH", Offset(end))
-
-
-def commands_in(payload: bytes) -> Iterator[list[bytes]]:
-    """Yield the replicated commands in a log entry's payload."""
-    reader = hiredis.Reader()
-    for begin in range(HEADER_BYTES, len(payload), _PIECE_BYTES):
-        reader.feed(payload[begin : begin + _PIECE_BYTES])
-        while (command := reader.gets()) is not False:
-            yield command

@@ -17,8 +17,10 @@ and already batched) and encryption at rest (the WAL does that).
 import struct
 from array import array
 from bisect import bisect_right
+from collections.abc import Iterator
 
 import google_crc32c
+import hiredis
 
 from azimuth.cluster.errors import WalFailed
 from azimuth.cluster.raft.messages import Entry, EntryKind
@@ -30,6 +32,7 @@ FORMAT_VERSION = 1
 _HEADER = struct.Struct("<B3sIQ")
 HEADER_BYTES = _HEADER.size
 _CRC_PIECE_BYTES = 256 << 10
+_PARSE_PIECE_BYTES = 16 << 10  # small, because hiredis repeatedly moves the rest of its buffer
 
 
 class StreamDiverged(AssertionError):
@@ -74,6 +77,19 @@ def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
     if version != FORMAT_VERSION:
         raise StreamDiverged(f"effects of format {version}; this version reads format {FORMAT_VERSION}")
     return Offset(start), crc, Offset(start + len(payload) - HEADER_BYTES)
+
+
+def commands_in(
+    payload: bytes, start: int = HEADER_BYTES, end: int | None = None, reader: "hiredis.Reader | None" = None
+) -> Iterator[list[bytes]]:
+    """Yield the complete commands in `payload[start:end]`, by default all those of an EFFECTS payload.
+    A `reader` keeps an incomplete last command for the next call."""
+    reader = reader or hiredis.Reader()
+    end = len(payload) if end is None else min(end, len(payload))
+    for begin in range(start, end, _PARSE_PIECE_BYTES):
+        reader.feed(payload[begin : min(begin + _PARSE_PIECE_BYTES, end)])
+        while (command := reader.gets()) is not False:
+            yield command
 
 
 def check_passable(entry: Entry) -> None:

@@ -23,7 +23,7 @@ from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.search.permissions import covers, readable_patterns
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft.messages import EntryKind
-from azimuth.cluster.shard.publications import commands_in
+from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Index
 

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import hiredis
 
+from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.types import MARK_PREFIX, Index, Offset
 
 MARK_SCRIPT: Final = (
@@ -23,7 +24,6 @@ MARK_SCRIPT: Final = (
 # Marks are due this long before each whole second, so that the last one before that second is close to it.
 LEAD_MS: Final = 15
 SELECT_0: Final = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"  # may precede a mark
-_FEED_BYTES: Final = 16 << 10  # feed hiredis small pieces, because it repeatedly moves the rest of its buffer
 # The digits of the times are limited so that every time is a valid date.
 _MESSAGE: Final = rb"\$\d{2,3}\r\n(\d{1,11}) (\d{1,6}) ([012]) (\d{1,19}) (\d{1,19}) (\d{1,14})\r\n"
 
@@ -85,11 +85,9 @@ class MarkFormat:
         value or inside a transaction is not a mark, because the stream cannot be cut there."""
         reader, position, in_transaction = hiredis.Reader(), start, False
         for mark in self.candidates(effects):
-            for begin in range(position, mark.start, _FEED_BYTES):
-                reader.feed(effects[begin : min(begin + _FEED_BYTES, mark.start)])
-                while (command := reader.gets()) is not False:
-                    if len(command) == 1 and (name := command[0].upper()) in (b"MULTI", b"EXEC"):
-                        in_transaction = name == b"MULTI"
+            for command in commands_in(effects, position, mark.start, reader):
+                if len(command) == 1 and (name := command[0].upper()) in (b"MULTI", b"EXEC"):
+                    in_transaction = name == b"MULTI"
             position = mark.end
             reader.feed(effects[mark.start : mark.end])
             command = reader.gets()

@@ -45,7 +45,7 @@ from azimuth.cluster.shard.slot_moves.messages import (
     MovePiece,
     MoveRequest,
 )
-from azimuth.cluster.shard.stream import HEADER_BYTES
+from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.types import ShardId, Slot
 
 RESEND_US: Final = 100_000  # interval for resending a request
@@ -64,7 +64,6 @@ PIECE_BYTES: Final = 1 << 20
 VALUE_BYTES_MAX: Final = 64 << 20  # must fit into one entry of the target's log, with a margin
 # Also caused by expiry, which happens on both sides
 DELETING: Final = frozenset({b"DEL", b"UNLINK", b"HDEL"})
-_FEED_BYTES: Final = 16 << 10  # feed hiredis small pieces, because it repeatedly moves the rest of its buffer
 
 
 class Phase(Enum):
@@ -267,15 +266,12 @@ class Export:
         """
         if self.phase is Phase.OFFER:
             return
-        reader = hiredis.Reader()
-        for begin in range(HEADER_BYTES, len(payload), _FEED_BYTES):
-            reader.feed(payload[begin : begin + _FEED_BYTES])
-            while (effect := reader.gets()) is not False:
-                keys = self._host.keys_of(effect)
-                self._missed = self._missed or keys is None
-                self._note(keys or ())
-                if self.phase in (Phase.COPY, Phase.DECIDE) and self.can_stop:
-                    self._abort_if_held_key_written(effect[0].upper(), keys or ())
+        for effect in commands_in(payload):
+            keys = self._host.keys_of(effect)
+            self._missed = self._missed or keys is None
+            self._note(keys or ())
+            if self.phase in (Phase.COPY, Phase.DECIDE) and self.can_stop:
+                self._abort_if_held_key_written(effect[0].upper(), keys or ())
 
     def _abort_if_held_key_written(self, command: bytes, keys: Sequence[bytes]) -> None:
         """Abort the slot move if a replicated command wrote a key in a slot that is being copied. Client
