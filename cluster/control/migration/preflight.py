@@ -7,6 +7,7 @@ from typing import Final
 
 from azimuth.cluster.control.migration.target import Target
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.front.commands.rule_table import replicates_expiring_fields_wrongly
 from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES
 from azimuth.cluster.runtime.migration.config import Address, SourceConfig, parse_address
 from azimuth.cluster.runtime.migration.server_info import ServerInfo
@@ -113,8 +114,8 @@ def check_databases(servers: Sequence[ServerInfo], *, plain: bool) -> None:
 
 
 def source_warnings(inspection: Inspection, engines: Sequence[ServerInfo]) -> list[str]:
-    """Return a warning, with its remedy, for each property of the source that may make the migration fail or
-    repeat its copy."""
+    """Return a warning, with its remedy, for each property of the source that may make the migration fail,
+    repeat its copy or get wrong data."""
     servers = inspection.servers
     warnings = [*inspection.warnings]
     available = set.intersection(*(engine.modules for engine in engines)) | BUILT_IN_MODULES
@@ -138,6 +139,12 @@ def source_warnings(inspection: Inspection, engines: Sequence[ServerInfo]) -> li
     for server in inspection.reply.servers:
         if server.primary_problem:
             warnings.append(f"{server.primary_problem}; `azimuth replication promote` needs the primary")
+    if faulty := sorted({it.version for it in servers if replicates_expiring_fields_wrongly(it.version)}):
+        warnings.append(
+            f"{', '.join(faulty)} can replicate a wrong value or expiry time if HINCRBYFLOAT (on Valkey also "
+            "HINCRBY or HSETEX) changes a hash field that expires: if your clients do that, upgrade the "
+            "source first, or use `azimuth snapshot import`"
+        )
     warnings += _backlog_warnings(servers)
     return warnings + _output_buffer_warnings(inspection)
 

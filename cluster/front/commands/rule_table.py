@@ -63,7 +63,11 @@ def _has_field_expiry(table: CommandTable) -> bool:
 
 def _version(table: CommandTable, product: str) -> tuple[int, ...]:
     """Return the numbers of the engine's version, or () if the engine is not `product`."""
-    name, _, number = table.engine_version.partition(" ")
+    return _numbers(table.engine_version, product)
+
+
+def _numbers(engine_version: str, product: str) -> tuple[int, ...]:
+    name, _, number = engine_version.partition(" ")
     return tuple(map(int, re.findall(r"[0-9]+", number))) if name == product else ()
 
 
@@ -96,9 +100,14 @@ def _logs_overwritten_fields(table: CommandTable) -> bool:
 def _logs_float_increment_as_hset(table: CommandTable) -> bool:
     """Return whether the effect of HINCRBYFLOAT removes the field's expiry time (redis#14218,
     valkey#3060)."""
-    redis = _version(table, "Redis")
-    is_affected_redis = () < redis < (7, 4, 6) or (7, 5) < redis < (8, 2)
-    return _has_field_expiry(table) and (is_affected_redis or _overwrites_expired_fields_silently(table))
+    return _has_field_expiry(table) and replicates_expiring_fields_wrongly(table.engine_version)
+
+
+def replicates_expiring_fields_wrongly(engine_version: str) -> bool:
+    """Return whether an engine such as "Redis 8.0.2" can give its replicas a wrong value or expiry time for
+    a hash field that expires. All these versions do so for HINCRBYFLOAT."""
+    redis, valkey = _numbers(engine_version, "Redis"), _numbers(engine_version, "Valkey")
+    return (7, 3) < redis < (7, 4, 6) or (7, 5) < redis < (8, 2) or (8, 2) < valkey < (9, 0, 2)
 
 
 def _stays_in_destination_database(table: CommandTable) -> bool:
