@@ -241,9 +241,9 @@ $(VENV)/coredns/bin/coredns: | $(VENV)/.installed
 
 # Regenerates cluster/runtime/pb from proto/*.proto.
 proto: $(VENV)/.installed-dev
-	$(BIN)/python -m grpc_tools.protoc -I proto --python_out=cluster/runtime/pb --pyi_out=cluster/runtime/pb \
-		--grpc_python_out=cluster/runtime/pb proto/*.proto
-	$(BIN)/python proto/fix_imports.py cluster/runtime/pb
+	$(BIN)/python -m grpc_tools.protoc -I proto --python_out=cluster/runtime/pb --pyi_out=cluster/runtime/pb proto/*.proto
+	$(BIN)/python -m grpc_tools.protoc -I proto --grpc_python_out=cluster/runtime/pb proto/admin.proto
+	$(BIN)/python proto/postprocess.py cluster/runtime/pb
 
 # For installations without a compiler, into dist/: one for this Python and Linux, one without the native path.
 wheels: $(VENV)/.installed-dev
