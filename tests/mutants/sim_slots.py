@@ -41,8 +41,8 @@ MUTANTS = (
     Mutant(
         why="a key whose effect does not name it stays behind when its slot moves",
         file="cluster/shard/slot_moves/source.py",
-        old="                self._missed = self._missed or keys is None",
-        new="                self._missed = False",
+        old="            self._missed = self._missed or keys is None",
+        new="            self._missed = False",
         test=regression(36),
         not_swept="it takes engines of two versions and a write in the moment before the copy: one seed in thousands",
     ),
