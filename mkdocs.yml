@@ -21,7 +21,7 @@ validation:
   anchors: warn
 nav:
   - Index: README.md
-  - Get started: [install.md, tutorial.md, glossary.md]
+  - Get started: [install.md, tutorial.md, guarantees.md, glossary.md]
   - Use:
       - use/connect.md
       - use/failovers.md

@@ -106,10 +106,11 @@ def test_links_resolve(document: Path) -> None:
             assert anchor in anchors_of(found), f"{target}: no such heading"
 
 
-def test_every_excuse_of_the_simulator_cites_a_section_that_exists() -> None:
+def test_every_excuse_of_the_simulator_is_a_limit_on_the_page_of_guarantees() -> None:
+    limits = re.findall(r"\]\(([^)]+#[^)]+)\)", text_of("docs/guarantees.md"))
+    limits += [f"guarantees.md#{anchor}" for anchor in anchors_of(ROOT / "docs/guarantees.md")]
     for excuse in Excuse:
-        page, anchor = excuse.section.split("#")
-        assert anchor in anchors_of(ROOT / "docs" / page), f"{excuse.name}: no section {excuse.section}"
+        assert excuse.section in limits, f"{excuse.name}: guarantees.md must state and link {excuse.section}"
 
 
 def test_every_page_is_in_the_index_and_in_the_site_navigation() -> None:

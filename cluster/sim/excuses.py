@@ -1,9 +1,11 @@
 """The list of all excuses. An excuse is a case in which a check sees a bad outcome, or cannot look for one,
 and reports nothing.
 
-Each excuse names the section of the manual that allows it, and is no wider than that section. A check counts
-each use as a mark of the run, and `azimuth sim sweep` reports the totals. An excuse that no run uses hides
-bugs for no reason, and fails tests/sim/test_excuse_uses.py.
+Each excuse must be a limit in docs/guarantees.md. It names the section to which that limit links, and is no
+wider than that section. A sentence elsewhere in the manual is not enough (tests/test_docs.py).
+
+A check counts each use as a mark of the run, and `azimuth sim sweep` reports the totals. An excuse that no
+run uses hides bugs for no reason, and fails tests/sim/test_excuse_uses.py.
 """
 
 from collections import Counter
