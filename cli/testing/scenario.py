@@ -21,7 +21,7 @@ from rich.text import Text
 from azimuth.cli.options import json_option
 from azimuth.cli.output import make_console, print_json, two_columns
 from azimuth.cli.testing.run_options import placement_problem
-from azimuth.cluster.errors import ConfigError, one_line, shown
+from azimuth.cluster.errors import ConfigError, counted, one_line, shown
 from azimuth.cluster.runtime.system.text_files import read_text
 from azimuth.cluster.sim.scenario.parser import parse_scenario
 from azimuth.cluster.sim.scenario.schema import (
@@ -219,10 +219,6 @@ def end_with_errors(context: click.Context, found: Sequence[Found]) -> None:
 
 def seconds(ms: int) -> str:
     return f"{ms / 1000:g} s" if ms >= 1000 else f"{ms} ms"
-
-
-def counted(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def in_short(scenario: Scenario) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, cast
 
+from azimuth.cluster.errors import counted
 from azimuth.cluster.sim.checkers import NOT_JUDGED
 from azimuth.cluster.sim.checkers.common.findings import bounded
 from azimuth.cluster.sim.checkers.coverage import Coverage, coverage_of, keeps_every_write
@@ -135,11 +136,11 @@ def _guarantees(
 
     if expect.check_loss or result.lost or LOST_WRITE in kinds:
         found = loss_text(result.lost, result.checked_writes, result.acked_writes)
-        what = f"at most {_counted(expect.lost, 'acknowledged write')} lost"
+        what = f"at most {counted(expect.lost, 'acknowledged write')} lost"
         yield check("lost", what, {LOST_WRITE}, found, _missing_evidence(run, coverage))
     unchecked = "" if result.checked_ops else run.why_unverifiable or "no checker covers any operation"
     if not unchecked or expect.check_loss or run.why_unverifiable or kinds & _OF_HISTORY:
-        what = f"at most {_counted(expect.stale_reads, 'stale read')}"
+        what = f"at most {counted(expect.stale_reads, 'stale read')}"
         yield check("stale_reads", what, {STALE_READ}, f"{result.stale_reads:,}", unchecked)
         if expect.linearizable:
             yield check("linearizable", "what clients saw is linearizable", _OF_HISTORY, missing=unchecked)
@@ -183,7 +184,7 @@ def _limits(run: Observations, result: RunResult) -> Iterator[Check]:
     if expect.acked_min:
         acked = result.acked_since_first_fault
         what = (
-            f"at least {_counted(expect.acked_min, 'operation')} acknowledged from the first fault to the end"
+            f"at least {counted(expect.acked_min, 'operation')} acknowledged from the first fault to the end"
         )
         yield Check(
             "acked_min",
@@ -211,15 +212,15 @@ def _limits(run: Observations, result: RunResult) -> Iterator[Check]:
         check = _time_check("throughput_recovery_ms_max", what, found_ms, limit_ms, run.timeouts_scaled_by)
         yield replace(check, found="not while the fault lasted") if found_ms == float("inf") else check
     if (most := expect.failovers_max) is not None:
-        yield _count_check("failovers_max", f"at most {_counted(most, 'failover')}", result.failovers, most)
+        yield _count_check("failovers_max", f"at most {counted(most, 'failover')}", result.failovers, most)
     if (least := expect.failovers_min) is not None:
         yield _evidence_check(
-            "failovers_min", f"at least {_counted(least, 'failover')}", result.failovers, least
+            "failovers_min", f"at least {counted(least, 'failover')}", result.failovers, least
         )
     if (least := expect.ops_per_second_min) is not None:
         name, what = (
             "ops_per_second_min",
-            f"at least {_counted(least, 'operation')} a second while a fault is active",
+            f"at least {counted(least, 'operation')} a second while a fault is active",
         )
         if (rate := result.ops_per_second_during_faults) is None:
             yield Check(name, what, Verdict.NOT_VERIFIED, "no fault lasted long enough to measure it")
@@ -227,7 +228,7 @@ def _limits(run: Observations, result: RunResult) -> Iterator[Check]:
             yield Check(name, what, _held_if(rate >= least), f"{rate:,g}")
     if (most := expect.in_doubt_max) is not None:
         check = _count_check(
-            "in_doubt_max", f"at most {_counted(most, 'operation')} in doubt", result.in_doubt, most
+            "in_doubt_max", f"at most {counted(most, 'operation')} in doubt", result.in_doubt, most
         )
         if check.verdict is Verdict.BROKEN and run.is_real_time and run.elected_itself:
             found = f"{check.found}, after an unplanned election, which a busy machine can cause"
@@ -253,14 +254,14 @@ def _app_limits(run: Observations) -> list[Check]:
     if (most := expect.app_errors_max) is not None:
         checks.append(
             _count_check(
-                "app_errors_max", f"the program gets at most {_counted(most, 'error')}", app.errors, most
+                "app_errors_max", f"the program gets at most {counted(most, 'error')}", app.errors, most
             )
         )
     if (least := expect.app_failovers_min) is not None:
-        what = f"the program sees at least {_counted(least, 'failover')}"
+        what = f"the program sees at least {counted(least, 'failover')}"
         checks.append(_evidence_check("app_failovers_min", what, app.failovers, least))
     if (most := expect.app_failovers_max) is not None:
-        what = f"the program sees at most {_counted(most, 'failover')}"
+        what = f"the program sees at most {counted(most, 'failover')}"
         checks.append(_count_check("app_failovers_max", what, app.failovers, most))
     if run.app_figures is None:
         found = "no program ran; give one to `azimuth scenario run --app`"
@@ -299,10 +300,6 @@ def _evidence_check(name: str, what: str, count: int, least: int) -> Check:
     return Check(name, what, Verdict.HELD if count >= least else Verdict.NOT_VERIFIED, f"{count:,}")
 
 
-def _counted(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
-
-
 def _held_if(is_met: bool) -> Verdict:
     return Verdict.HELD if is_met else Verdict.BROKEN
 
@@ -330,9 +327,9 @@ def _comparison_checks(run: Observations, result: RunResult) -> Iterator[Check]:
     """Yield what the file expects of a subject other than Azimuth, which may lose writes, and may have to."""
     expect = run.scenario.expect.of(cast(Subject, run.subject))
     if expect is not None:
-        what = f"loses at least {_counted(expect.lost_min, 'acknowledged write')}"
+        what = f"loses at least {counted(expect.lost_min, 'acknowledged write')}"
         yield Check("lost_min", what, _held_if(result.lost >= expect.lost_min), f"{result.lost:,}")
-        what, stale = f"at least {_counted(expect.stale_reads_min, 'stale read')}", result.stale_reads
+        what, stale = f"at least {counted(expect.stale_reads_min, 'stale read')}", result.stale_reads
         yield Check("stale_reads_min", what, _held_if(stale >= expect.stale_reads_min), f"{stale:,}")
     down = [each.text for each in run.violations if each.kind == LIVENESS]
     yield Check("serves", "every shard serves after the faults", _held_if(not down), "; ".join(down))
