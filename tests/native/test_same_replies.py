@@ -10,6 +10,7 @@ import pytest
 
 from azimuth.cluster import native
 from tests.support.node_world import Client, World
+from tests.support.seeds import first_quick
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
@@ -94,7 +95,7 @@ def taken_in_c(world: World) -> int:
     return native_path.core.counters()[0]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", first_quick(range(12), 3))
 def test_both_paths_give_the_same_replies(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     worlds = both_worlds(seed, monkeypatch)
@@ -122,7 +123,7 @@ def test_both_paths_give_the_same_replies(seed: int, monkeypatch: pytest.MonkeyP
     assert taken_in_c(worlds[0]) > 50, "most commands should have gone that way"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", first_quick(range(4)))
 @pytest.mark.usefixtures("without_bulk_lane")  # reads that wait to change lanes are not lost
 def test_both_paths_give_the_same_errors_when_the_engine_dies(
     seed: int, monkeypatch: pytest.MonkeyPatch

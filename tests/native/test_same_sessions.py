@@ -236,7 +236,7 @@ def test_sessions_get_the_same_replies(place, seed):
     assert comparison.clusters[0].native_commands() > 20
 
 
-@pytest.mark.parametrize("seed", seeds(1, 30))
+@pytest.mark.parametrize("seed", seeds(0, 30))
 @pytest.mark.parametrize("place", PLACES)
 def test_sessions_get_the_same_replies_across_failovers_and_lost_connections(place, seed):
     comparison = Comparison(seed, place)
@@ -247,7 +247,7 @@ def test_sessions_get_the_same_replies_across_failovers_and_lost_connections(pla
     comparison.run(events)
 
 
-@pytest.mark.parametrize("seed", seeds(1, 30))
+@pytest.mark.parametrize("seed", seeds(0, 30))
 def test_sessions_get_the_same_replies_across_restarts_of_the_primarys_engine(seed):
     comparison = Comparison(seed, "primary", replicas=0)  # so that no other node can become primary
     comparison.run([comparison.crash_engine] * 2)

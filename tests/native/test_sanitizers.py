@@ -16,6 +16,7 @@ SANITIZE = (
     "-O1",
 )
 OWN_BUILD = ["--ignore", "tests/native/test_random_events.py"]  # has a sanitized run of its own
+RANDOM_TESTS = [f"tests/native/test_{name}.py" for name in ("same_replies", "same_sessions", "thread")]
 
 
 def library(name: str) -> str:
@@ -26,11 +27,16 @@ def library(name: str) -> str:
 @pytest.mark.extended
 @pytest.mark.timeout(1_000)
 @pytest.mark.skipif(native.core is None, reason="the native path is not built")
-def test_sanitizers_report_no_errors(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "tests",
+    [["tests/native", *OWN_BUILD], [*RANDOM_TESTS, "-m", "nightly and not extended"]],
+    ids=["short", "long"],
+)
+def test_sanitizers_report_no_errors(tmp_path: Path, tests: list[str]) -> None:
     environment = {
         "LD_PRELOAD": f"{library('libasan.so')} {library('libubsan.so')}",
         "ASAN_OPTIONS": "detect_leaks=0",  # Python does not free everything at exit
         "PYTHONMALLOC": "malloc",
     }
-    done = run_built(tmp_path, "tests/native", *OWN_BUILD, flags=SANITIZE, environment=environment)
+    done = run_built(tmp_path, *tests, flags=SANITIZE, environment=environment)
     assert done.returncode == 0, (done.stdout + done.stderr)[-10_000:]

@@ -24,6 +24,7 @@ from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.types import SLOT_COUNT
 from tests.runtime.security.planned_nodes import planned
+from tests.support.seeds import first_quick
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [
@@ -298,7 +299,7 @@ def answer_handed_off(middle: Middle) -> None:
             middle.core.resume(number)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", first_quick(range(3)))
 def test_replies_keep_their_order_whichever_part_answers(seed: int, middle: Middle) -> None:
     """Many clients send randomly split input, commits are delayed, and the lease lapses at times."""
     rng = random.Random(seed)

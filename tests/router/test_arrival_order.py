@@ -14,6 +14,8 @@ from tests.router.forwarders import FOLLOWERS, PATHS, Forwarding, with_one_quick
 from tests.router.multiplexed_world import MultiplexingRouter
 from tests.router.router_world import RouterClient, WorldRouter
 
+pytestmark = pytest.mark.nightly
+
 FORWARDED_CASES = {
     **{name: steps for name, steps in CASES.items() if "XREAD" not in name},  # the model has no streams
     "first write": [Step("SET k v", [b"OK"]), Step("GET k", [b"v"])],

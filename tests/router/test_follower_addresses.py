@@ -13,6 +13,8 @@ from tests.router.router_world import SECOND
 from tests.support import node_world
 from tests.support.node_world import FrontLane, Member, World
 
+pytestmark = pytest.mark.nightly
+
 RELEASES = {"current": ALL_FEATURES, "0.4.0": ALL_FEATURES - {Feature.IDENTITY}}
 STEP_US = 500
 

@@ -17,6 +17,8 @@ from tests.router.forwarders import PATHS, Forwarding, every_forwarder, every_ro
 from tests.router.router_world import MOMENT, SECOND, RouterClient, WorldRouter
 from tests.support.node_world import FrontLane, World, text_code, transport_of
 
+pytestmark = pytest.mark.nightly
+
 FULL = Err("max number of clients reached")
 
 

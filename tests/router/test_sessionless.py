@@ -18,7 +18,10 @@ from tests.router.multiplexed_world import MultiplexingRouter
 from tests.router.router_world import SECOND, RouterClient, fail_primary, propose_passwords, set_passwords
 from tests.support.node_world import Member, text_code
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.nightly,
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 LOGIN = ("AUTH", "app", "secret")
 NAMES = ("CLIENT", "SETINFO", "LIB-NAME", "lib"), ("CLIENT", "SETINFO", "LIB-VER", "1.0")
@@ -34,9 +37,7 @@ HANDSHAKES = {
         *NAMES,
     ),
 }
-both_modes = pytest.mark.parametrize(
-    "is_plain", [True, pytest.param(False, marks=pytest.mark.nightly)], ids=["plain", "shards"]
-)
+both_modes = pytest.mark.parametrize("is_plain", [True, False], ids=["plain", "shards"])
 
 
 class Routed:
@@ -196,7 +197,6 @@ def test_blocking_first_command_gets_its_element():
 @both_modes
 @pytest.mark.parametrize("fault", ["crash", "pause"])
 @pytest.mark.parametrize("is_committed", [False, True], ids=["unsent", "committed"])
-@pytest.mark.nightly
 def test_first_write_in_flight_during_a_failover_runs_once(is_plain, fault, is_committed):
     routed = Routed(is_plain=is_plain)
     client, world = routed.client(), routed.world
@@ -213,7 +213,6 @@ def test_first_write_in_flight_during_a_failover_runs_once(is_plain, fault, is_c
 
 @both_modes
 @pytest.mark.parametrize("fault", ["crash", "pause", "isolate"])
-@pytest.mark.nightly
 def test_idle_client_needs_no_session_for_a_failover(is_plain, fault):
     routed = Routed(is_plain=is_plain)
     client = routed.client()

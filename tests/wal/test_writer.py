@@ -281,7 +281,7 @@ def random_batch(rng: random.Random, reference: MemoryStorage) -> list[Append]:
     return batch
 
 
-@pytest.mark.parametrize("seed", seeds(20, 60))
+@pytest.mark.parametrize("seed", seeds(5, 60))
 def test_power_cuts_never_lose_acknowledged_writes(seed: int) -> None:
     """Cut the power at a random operation during writes, sync markers, idle work or recovery. Every write
     that returned must survive."""
