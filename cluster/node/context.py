@@ -117,13 +117,14 @@ class NodeContext(ABC):
     def may_write_new_format(self) -> bool:
         """Return whether this shard may log records of storage format 5 without a command asking for them.
 
-        A shard with data waits for all nodes of the cluster, so that an unfinished upgrade can be undone.
-        One without data may be new, and must not depend on nodes that have not started yet.
+        `SlotLedger.why_old_format` decides whether its members can read them. A shard with data also waits
+        for all other nodes, so that an unfinished upgrade can be undone. One without data may be new, and
+        must not depend on nodes that have not started yet.
         """
         features, needed = self.features, Feature.OPERATIONS
         if self.moves.record.has_new_format or self.moves.awaits_owners:
             return True
-        if not features.all_have(self.raft.membership.members, needed):
+        if self.moves.why_old_format():
             return False
         if self.replica.commit_offset:
             return features.all_have(self.peers, needed)

@@ -149,7 +149,7 @@ class SlotLedger:
         return self.record.ownership.merged(self.shard_map.ownership.without(self.unclaimed))
 
     def why_old_format(self) -> str:
-        """Return why the log cannot take a slot record of format 2 yet, or "" if it can."""
+        """Return why the log cannot take records of storage format 5 yet, or "" if it can."""
         old = "" if self.record.has_new_format else ", ".join(self.host.members_not_upgraded())
         return old and f"the upgrade must finish first: upgrade {old}, or replace what cannot start"
 
