@@ -7,7 +7,7 @@
    The leader then commits a higher epoch, and its members again, so that its own lists supersede that one.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -83,12 +83,13 @@ class HistoryLog(Part):
     def version(self, subject: str) -> Version:
         return self.record.version(subject)
 
-    def maybe_store(self, subject: str, version: Version, retry: Callable[[], None]) -> bool:
-        if not self.is_enabled or version <= self.version(subject):
+    def maybe_store(self, versions: Mapping[str, Version], retry: Callable[[], None]) -> bool:
+        higher = {subject: it for subject, it in versions.items() if it > self.version(subject)}
+        if not (self.is_enabled and higher):
             return True
-        self._waiting[subject] = retry
+        self._waiting[min(versions)] = retry
         if self._may_propose():
-            self._propose(HistoryRecord(versions={subject: version}))
+            self._propose(HistoryRecord(versions=higher))
         return False
 
     def runs_older_release(self, node: NodeId) -> bool:

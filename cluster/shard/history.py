@@ -22,7 +22,7 @@ class HistoryRecord:
 
     history_id: int = 0  # 0 until one is committed
     members_epoch: int = 0  # see routing/member_directory.py
-    versions: Mapping[str, Version] = field(default_factory=dict)  # by `Sequencer.subject`
+    versions: Mapping[str, Version] = field(default_factory=dict)  # of each sequencer, and its bases
 
     def version(self, subject: str) -> Version:
         return self.versions.get(subject, NO_VERSION)

@@ -12,16 +12,20 @@ Any node accepts a command that changes the state, and it is applied on all shar
    not apply a change in time, the client gets an INDOUBT error that names the shard, and the sequencer keeps
    retrying in the background. A new sequencer does not know which shards are up to date, so it sends its
    state to all of them.
-4. A shard without a stored version may have lost its log, so it asks for the state. If it is the first shard
-   and its state is empty, it *collects* the states of all others, and takes the newest that is not empty.
-   Until then it executes and sends nothing.
+4. A shard may have lost its log or the end of it, so a primary that has received no change asks for the
+   state. If the first shard has no stored version and its state is empty, it *collects* the states of all
+   others, and takes the newest that is not empty. Until then it executes and sends nothing.
+5. The first shard may have started from older copies of all its disks. So it stores a *base* for each shard:
+   the last version that it has sent there. A new sequencer first sends a shard only that base. A shard with a
+   higher version replies with its state, which replaces the sequencer's. That drops no acknowledged change,
+   because a change is acknowledged only after all shards have it.
 
 A subclass defines how its state is changed, read and replaced. The messages are named after functions.
 """
 
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -77,9 +81,9 @@ class VersionStore(Protocol):
 
     def version(self, subject: str) -> Version: ...
     def runs_older_release(self, node: NodeId) -> bool: ...
-    def maybe_store(self, subject: str, version: Version, retry: Callable[[], None]) -> bool:
-        """Return True if at least `version` is committed, or the store is not enabled. Otherwise try to
-        propose the version, and call `retry` after the next commit of one."""
+    def maybe_store(self, versions: Mapping[str, Version], retry: Callable[[], None]) -> bool:
+        """Return True if at least these `versions` of their subjects are committed, or the store is not
+        enabled. Otherwise try to propose them, and call `retry` after the next commit of a version."""
         ...
 
 
@@ -139,6 +143,8 @@ class Sequencer(ABC):
         self._highest_seen = NO_VERSION  # that another shard has reported
         self._collection: _Collection | None = None
         self._has_collected = False
+        self._adopted = NO_VERSION  # of the last state that this sequencer took from another shard
+        self._checked: set[ShardId] = set()  # the shards that have no newer state than this sequencer
         self._number = first_number
         self._asked: dict[int, _PendingRequest] = {}
         self._tasks: deque[Task] = deque()  # the first task is running
@@ -210,13 +216,14 @@ class Sequencer(ABC):
         self._tasks.clear()
         self._missing = self._collection = None
         self._has_collected = False
+        self._checked.clear()
         self._follows_until_us = 0
 
     def on_message(self, sender: NodeId, shard: ShardId, message: FunctionsMessage) -> None:
         """Handle a message from `sender`, a node of `shard`."""
         match message:
             case FunctionsChanged() if self._own != self._shards[0]:
-                self._report_state(sender)
+                self._report_state(sender, _version_of(message))
             case FunctionsChange() if self._own == self._shards[0]:
                 self._on_state_reported(shard, message)
             case FunctionsRequest():
@@ -320,7 +327,7 @@ class Sequencer(ABC):
 
     def _take_dump(self, dump: bytes) -> bool:
         term = self._host.served_term()
-        if term is None or dump[:1] != b"$":
+        if term is None or dump[:1] != b"$" or self._collection is not None:
             return False
         words = self._words_of(bulk_content(dump))
         self._has_collected = True
@@ -354,13 +361,62 @@ class Sequencer(ABC):
             why = f"it cannot receive more than {STATE_BYTES_MAX >> 20} MB of them, so delete some"
             self._missing = dict.fromkeys(self._missing, why)
             return
-        version = _version_of(self._change)
-        if not self._missing or not self._versions.maybe_store(self.subject, version, self._send_to_missing):
+        for shard in self._missing or ():
+            if shard in self._checked or (primary := self._host.primary_of(shard)) is None:
+                continue
+            if self._versions.is_enabled and not self._versions.runs_older_release(primary):
+                term, number = self._base(shard)
+                self._host.send_functions(primary, FunctionsChanged(Term(term), number, b""))
+            else:
+                self._checked.add(shard)
+        self._send_to_checked()
+
+    def _send_to_checked(self) -> None:
+        """Store the version of the change, and then send it to the checked shards that lack it."""
+        version, receivers = (
+            _version_of(self._change),
+            [it for it in self._missing or () if it in self._checked],
+        )
+        versions = {
+            self._base_name(it): version if it in receivers else self._base(it) for it in self._shards[1:]
+        }
+        versions[self.subject] = version
+        if not self._missing or not self._versions.maybe_store(versions, self._send_to_checked):
             return
-        for shard in self._missing:
+        for shard in receivers if self._state_bytes <= STATE_BYTES_MAX else ():
             primary = self._host.primary_of(shard)
             if primary is not None:
                 self._host.send_functions(primary, self._change)
+
+    def _base(self, shard: ShardId) -> Version:
+        """Return the highest version of `shard` on which this sequencer's state is based."""
+        return max(self._adopted, self._versions.version(self._base_name(shard)))
+
+    def _base_name(self, shard: ShardId) -> str:
+        return f"{self.subject} {shard}"
+
+    def _on_base_answered(self, shard: ShardId, state: FunctionsChange) -> None:
+        """Take the `state` of `shard` if it is newer than its base, or else let the shard receive changes."""
+        if shard in self._checked or not self._missing:
+            return
+        base = self._base(shard)
+        # A new shard stores its first version before it applies that change, so its emptiness is no deletion.
+        if (
+            _version_of(state) <= base
+            or not state.words
+            or (base == NO_VERSION and self._is_empty(state.words))
+        ):
+            self._checked.add(shard)
+            if self._checked.issuperset(self._missing):  # otherwise the next retry stores all bases at once
+                self._send_to_checked()
+            return
+        self._collection, self._missing = _Collection(set(self._shards), state), None
+        self._follows_until_us = self._next_attempt_us = 0
+        if self._tasks:
+            self._on_timeout()
+            reason = f"Shard {shard} has newer {self.subject}, which replace those of shard {self._own}"
+            self._end(self._tasks[0], InDoubt(reason).resp())
+        self._collect()
 
     @property
     def _state_bytes(self) -> int:
@@ -395,7 +451,7 @@ class Sequencer(ABC):
         if self._own == self._shards[0]:
             self._collect()
             self._propagate_in_background()
-        elif self._lacks_version and self._host.served_term() is not None and sequencer is not None:
+        elif self._may_be_outdated and self._host.served_term() is not None and sequencer is not None:
             self._host.send_functions(sequencer, _STATE_REQUEST)
 
     def shards_behind(self) -> list[ShardId]:
@@ -440,7 +496,7 @@ class Sequencer(ABC):
             # Deferred, because thousands of queued tasks would overflow the stack.
             self._host.call_later(0, lambda: self._begin(following))
 
-    # -- without a stored version
+    # -- after the loss of a log, or of its end
 
     @property
     def _last_version(self) -> Version:
@@ -452,8 +508,13 @@ class Sequencer(ABC):
         return self._is_shared and versions.is_enabled and versions.version(self.subject) == NO_VERSION
 
     @property
+    def _may_be_outdated(self) -> bool:
+        is_new = self._is_shared and self._versions.is_enabled and _version_of(self._change) == NO_VERSION
+        return is_new or self._lacks_version
+
+    @property
     def _must_collect(self) -> bool:
-        return self._lacks_version and not self._has_collected
+        return self._collection is not None or (self._lacks_version and not self._has_collected)
 
     def _collect(self) -> None:
         """Take the next step of collecting the other shards' states, if this sequencer must do so."""
@@ -487,27 +548,37 @@ class Sequencer(ABC):
 
     def _on_state_reported(self, shard: ShardId, state: FunctionsChange) -> None:
         collection, version = self._collection, _version_of(state)
+        self._highest_seen = max(self._highest_seen, version)
         if collection is None:
+            self._on_base_answered(shard, state)
+            return
+        if shard in collection.answered:
             return
         collection.answered.add(shard)
-        self._highest_seen = max(self._highest_seen, version)
+        self._checked.add(shard)
         is_newest = collection.newest is None or version > _version_of(collection.newest)
-        if is_newest and not self._is_empty(state.words):
+        if is_newest and state.words and not self._is_empty(state.words):
             collection.newest = state
         if not self._awaited_primaries(collection):
             self._collect()
 
     def _end_collection(self, reply: bytes) -> None:
         if reply[:1] != b"-":  # otherwise the replacement is retried
+            if self._collection is not None and self._collection.newest is not None:
+                self._adopted = max(self._adopted, _version_of(self._collection.newest))
             self._collection, self._has_collected = None, True
             self.on_tick()
 
-    def _report_state(self, sequencer: NodeId) -> None:
-        """Send this shard's state to a `sequencer` that collects the states."""
+    def _report_state(self, sequencer: NodeId, base: Version) -> None:
+        """Send this shard's version to the `sequencer`, and its state unless the sequencer's `base` for this
+        shard shows that it is not needed."""
 
         def on_dumped(dump: bytes) -> None:
-            if dump[:1] == b"$" and len(dump) <= STATE_BYTES_MAX:
-                (term, number), words = self._last_version, self._words_of(bulk_content(dump))
+            term, number = self._last_version
+            if base != NO_VERSION and (term, number) <= base:
+                self._host.send_functions(sequencer, FunctionsChange(Term(term), number, ()))
+            elif dump[:1] == b"$" and len(dump) <= STATE_BYTES_MAX:
+                words = self._words_of(bulk_content(dump))
                 self._host.send_functions(sequencer, FunctionsChange(Term(term), number, words))
 
         if self._host.served_term() is not None:
@@ -528,7 +599,7 @@ class Sequencer(ABC):
                 sequencer, FunctionsChanged(Term(term), number, b"it has a newer version")
             )
             return
-        if not self._versions.maybe_store(self.subject, version, lambda: self.on_change(sequencer, change)):
+        if not self._versions.maybe_store({self.subject: version}, lambda: self.on_change(sequencer, change)):
             return
         if change == self._change and self._followed:
             self._host.send_functions(sequencer, FunctionsChanged(change.term, change.number, b""))

@@ -14,8 +14,8 @@ MUTANTS = (
     Mutant(
         why="an empty first shard deletes the other shards' functions",
         file=SEQUENCER,
-        old="return self._lacks_version and not self._has_collected",
-        new="return False",
+        old="self._lacks_version and not self._has_collected",
+        new="False",
         test=FUNCTION_TESTS + "test_shard_that_lost_its_log_gets_the_libraries_of_the_others",
     ),
     Mutant(
@@ -42,9 +42,16 @@ MUTANTS = (
     Mutant(
         why="the sequencer sends a version that it has not stored",
         file=SEQUENCER,
-        old=" or not self._versions.maybe_store(self.subject, version, self._send_to_missing)",
+        old=" or not self._versions.maybe_store(versions, self._send_to_checked)",
         new="",
         test=FUNCTION_TESTS + "test_deletion_that_a_shard_has_missed_is_not_undone_by_the_next_sequencer",
+    ),
+    Mutant(
+        why="a first shard on older disks imposes its functions",
+        file=SEQUENCER,
+        old="version if it in receivers else self._base(it)",
+        new="version",
+        test=FUNCTION_TESTS + "test_older_libraries_lose_also_after_changes_and_failovers_without_the_others",
     ),
     Mutant(
         why="a later leader replaces the history id",

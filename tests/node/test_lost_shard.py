@@ -73,7 +73,7 @@ def test_history_id_changes_only_with_the_loss_of_all_disks(world) -> None:
     first = world.history_id()
     world.restart()
     history = world.primary().node.history
-    world.run_until(lambda: history.maybe_store("functions", (1, 1), lambda: None))
+    world.run_until(lambda: history.maybe_store({"functions": (1, 1)}, lambda: None))
     assert world.history_id() == first and history.version("functions") == (1, 1)
     world.lose_and_accept()
     assert world.history_id() != first
@@ -148,7 +148,7 @@ def test_no_version_is_logged_between_the_pieces_of_an_upload(world) -> None:
     index = node.raft.propose(EntryKind.PIECE, b"piece")
     world.run_until(lambda: node.replica.stream.index >= index)
     last_index = node.raft.last_index
-    assert not node.history.maybe_store("functions", (1, 1), lambda: None)
+    assert not node.history.maybe_store({"functions": (1, 1)}, lambda: None)
     assert node.raft.last_index == last_index
 
 

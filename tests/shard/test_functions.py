@@ -59,7 +59,7 @@ class Place:
         self.world, self.name = world, name
         self.library: bytes | None = None
         self.term: Term | None = Term(1)
-        self.stored = (0, 0)
+        self.stored: dict[str, tuple[int, int]] = {}
         self.error = b""
         self.executed = self.restored = 0
         self.editor: Callable[[bytes], bytes] | None = None
@@ -70,7 +70,7 @@ class Place:
         """Simulate a failover to another node that has the committed data."""
         self.term = Term(term)
         self.functions.forget()
-        self.functions = ClusterFunctions(self, SHARDS, self.name, 0, self)
+        self.functions = ClusterFunctions(self, SHARDS, self.name, 100 * term, self)
 
     def call(self, *words: bytes) -> list[bytes]:
         """Send a FUNCTION command and return a list that will receive the reply."""
@@ -101,17 +101,17 @@ class Place:
                 return NOT_FOUND if before is None else OK
 
     def version(self, subject: str) -> tuple[int, int]:
-        return self.stored
+        return self.stored.get(subject, (0, 0))
 
     def runs_older_release(self, node: NodeId) -> bool:
         return False
 
-    def maybe_store(self, subject: str, version: tuple[int, int], retry: Callable[[], None]) -> bool:
+    def maybe_store(self, versions: dict[str, tuple[int, int]], retry: Callable[[], None]) -> bool:
         def commit() -> None:
-            self.stored = max(self.stored, version)
+            self.stored = self.stored | {name: max(it, self.version(name)) for name, it in versions.items()}
             retry()
 
-        if not self.is_enabled or version <= self.stored:
+        if not self.is_enabled or all(it <= self.version(name) for name, it in versions.items()):
             return True
         self.call_later(1_000, commit)
         return False
@@ -465,7 +465,7 @@ def stored(monkeypatch: pytest.MonkeyPatch) -> World:
 
 
 def lose_log(place: Place) -> None:
-    place.library, place.stored = None, (0, 0)
+    place.library, place.stored = None, {}
     place.fail_over(1)
 
 
@@ -473,7 +473,7 @@ def lose_log(place: Place) -> None:
 @pytest.mark.parametrize("was_upgraded", [True, False])
 def test_shard_that_lost_its_log_gets_the_libraries_of_the_others(stored, lost, was_upgraded) -> None:
     for place in () if was_upgraded else stored.nodes.values():
-        place.stored = (0, 0)
+        place.stored = {}
         place.fail_over(8)
     for shard in lost:
         lose_log(stored.nodes[shard])
@@ -511,7 +511,7 @@ def test_deletion_that_a_shard_has_missed_is_not_undone_by_the_next_sequencer(st
 
 def test_new_primary_refuses_the_delayed_change_of_a_deposed_sequencer(stored) -> None:
     first, second, _ = stored.nodes.values()
-    delayed = FunctionsChange(*first.stored, (b"FUNCTION", b"RESTORE", OLD, b"FLUSH"))
+    delayed = FunctionsChange(*first.version("functions"), (b"FUNCTION", b"RESTORE", OLD, b"FLUSH"))
     first.fail_over(8)
     first.call(b"LOAD", b"REPLACE", NEW)
     stored.run()
@@ -521,11 +521,37 @@ def test_new_primary_refuses_the_delayed_change_of_a_deposed_sequencer(stored) -
     assert stored.libraries() == [NEW] * 3
 
 
-def test_sequencer_on_older_copies_of_its_disks_can_still_change_the_libraries(stored) -> None:
-    first = stored.nodes["1"]
-    first.stored = (2, 1)
-    first.fail_over(3)
+def restore_disks_after(world: World, shard: str, *command: bytes) -> None:
+    """Run `command`, and then restart `shard` from copies of its disks that were made before it."""
+    place = world.nodes[shard]
+    copy = place.library, place.stored
+    place.call(*command)
+    world.run()
+    place.library, place.stored = copy
+    place.fail_over(8)
+
+
+@pytest.mark.parametrize("shard", ["1", "2"])
+@pytest.mark.parametrize(("command", "newest"), [((b"LOAD", b"REPLACE", NEW), NEW), ((b"FLUSH",), None)])
+def test_shard_on_older_copies_of_its_disks_takes_the_newest_libraries(
+    stored, shard, command, newest
+) -> None:
+    restore_disks_after(stored, shard, *command)
     stored.run_idle(5_000_000)
-    received = first.call(b"LOAD", b"REPLACE", NEW)
+    assert stored.libraries() == [newest] * 3
+    received = stored.nodes[shard].call(b"LOAD", b"REPLACE", OLD)
     stored.run()
-    assert received == [NAME] and stored.libraries() == [NEW] * 3
+    assert received == [NAME] and stored.libraries() == [OLD] * 3
+
+
+def test_older_libraries_lose_also_after_changes_and_failovers_without_the_others(stored) -> None:
+    first, second, third = stored.nodes.values()
+    restore_disks_after(stored, "1", b"LOAD", b"REPLACE", NEW)
+    second.term = third.term = None
+    for term in (9, 10):
+        first.fail_over(term)
+        received = first.call(b"LOAD", b"REPLACE", b"based on the old library")
+        stored.run_idle(3_000_000)
+    second.term = third.term = Term(2)
+    stored.run_idle(5_000_000)
+    assert received[0].startswith(b"-INDOUBT Shard 2 has newer") and stored.libraries() == [NEW] * 3
