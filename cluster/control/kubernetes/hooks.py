@@ -13,6 +13,7 @@ Either may be killed at any point, and may be followed by a Job with other value
    position then gets a new shard with a new id and new volumes.
 5. Before a shard gets data, its StatefulSet is marked to be kept, and cluster.toml records that it has
    formed. So an upgrade without the Jobs does not delete its pods, and it never starts again empty by itself.
+6. A tool that ignores that mark deletes no volume. No shard is removed until the StatefulSet is back.
 """
 
 import secrets
@@ -117,7 +118,7 @@ class Hooks:
 
     def _with_values(self, old: ClusterConfig) -> ClusterConfig:
         """Return `old` with the release's values. Raft's timeouts are kept even if a newer image has other
-        defaults, because nodes with different timeouts can return stale data."""
+        defaults, because the pods that it replaces may run a release that does not announce its timeouts."""
         return replace(self._release.config(old.topology), raft=old.raft, formed_shards=old.formed_shards)
 
     def _store(self, config: ClusterConfig) -> None:

@@ -82,7 +82,7 @@ def check_no_old_volumes(api: KubernetesApi, release: Release, positions: Iterab
 
 def check_shards_are_intact(api: KubernetesApi, release: Release, stored: StoredCluster) -> None:
     """Refuse if a shard that has served has lost all its volumes, and so would start empty. Also refuse to
-    remove such a shard while its StatefulSet is missing, because its keys could not be moved."""
+    remove any shard while the StatefulSet of such a shard is missing, because keys could not be moved."""
     shards, state = stored.launcher().topology.shards, stored.state
     for position, shard in enumerate(shards, start=1):
         name = release.statefulset(position)
@@ -93,7 +93,7 @@ def check_shards_are_intact(api: KubernetesApi, release: Release, stored: Stored
                 f"ConfigMap {stored.name} lists shard {shard.id}, but the volumes of {name} are gone: "
                 "restore them, or delete that ConfigMap and all the release's volumes to start empty"
             )
-        if position > release.shards:
+        if len(shards) > release.shards:
             raise ConfigError(
                 f"shard {shard.id} may hold keys, and its StatefulSet {name} does not exist: "
                 f"run Helm with shards={len(shards)} first, then with shards={release.shards}"

@@ -118,6 +118,17 @@ def test_reinstall_needs_all_shards_and_their_volumes(kubernetes) -> None:
     check_refused(kubernetes, "volumes of db-shard-2 are gone", shards=2)
 
 
+@pytest.mark.parametrize("position", [2, 3])
+def test_shard_whose_statefulset_was_pruned_returns_with_its_volumes_and_slots(kubernetes, position) -> None:
+    kubernetes.helm(shards=1)
+    kubernetes.helm(shards=3)
+    before = kubernetes.config_shards(), dict(kubernetes.volumes)
+    del kubernetes.objects["statefulsets", f"db-shard-{position}"]
+    check_refused(kubernetes, f"db-shard-{position} does not exist: run Helm with shards=3 first", shards=2)
+    kubernetes.helm(shards=3)
+    assert (kubernetes.config_shards(), kubernetes.volumes) == before
+
+
 def test_upgrade_of_a_cluster_that_has_started_again_empty_fails(kubernetes) -> None:
     kubernetes.helm()
     data = kubernetes.objects["configmaps", "db-cluster"]["data"]
