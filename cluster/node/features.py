@@ -60,7 +60,7 @@ class Handshake:
 
     features: tuple[str, ...] = ()
     node_token: bytes = field(default=b"", repr=False)
-    timing: LeaseTiming | None = None  # None before 0.7.0; the receiver then assumes its own
+    timing: LeaseTiming | None = None  # None before 0.7.0
 
 
 class PeerFeatures:

@@ -78,6 +78,11 @@ class RaftConfig:
         return LeaseTiming(self.lease_ms, self.heartbeat_ms)
 
     @property
+    def unannounced_timing(self) -> LeaseTiming:
+        """The timing for a member that announces none. No longer lease is safe for every timeout."""
+        return LeaseTiming(1, self.heartbeat_ms)
+
+    @property
     def round_trip_us(self) -> int:
         return self.round_trip_ms * 1000
 

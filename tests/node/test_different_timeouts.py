@@ -1,5 +1,7 @@
 """Members with different timeouts return no stale data, and keep their primary."""
 
+from dataclasses import replace
+
 import pytest
 
 from azimuth.cluster.raft import RaftConfig, native_handoff
@@ -37,8 +39,11 @@ def mixed():
     return world, primary, followers
 
 
-def test_isolated_primary_with_longer_timeouts_returns_no_stale_value(mixed) -> None:
-    world, primary, _ = mixed
+@pytest.mark.parametrize("are_announced", [True, False])
+def test_isolated_primary_with_longer_timeouts_returns_no_stale_value(mixed, are_announced) -> None:
+    world, primary, followers = mixed
+    for member in () if are_announced else followers:
+        primary.node.on_handshake(member.id, replace(member.handshake, timing=None))
     reader = Client(world, primary)
     assert reader.call("SET", "other", "1") == b"OK"
     world.isolate(primary.id)
