@@ -164,6 +164,15 @@ class HistoryStore(Protocol):
         until the id is on disk."""
         ...
 
+    @property
+    def is_new_cluster(self) -> bool:
+        """Whether the cluster was created in a directory that would also show that the shard has formed."""
+        ...
+
+    def record_accepted_loss(self) -> None:
+        """Record that an operator has given up the data that the shard had before its last bootstrap."""
+        ...
+
     def record_founder(self, member: NodeId, founder_id: int) -> None:
         """Store the random id that `member` generated when it bootstrapped the shard. If the shard is ever
         bootstrapped twice, the ids show that the members' logs have different origins."""

@@ -13,6 +13,7 @@ from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.setting_names import FEATURES_PREFIX
 from azimuth.cluster.node.settings import ClusterSettings
+from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import ShardId
 
 LOG_FEATURES: Final = (Feature.COMPLETIONS, Feature.OPERATIONS)
@@ -48,6 +49,11 @@ class MemberFeatures(Part):
                 changes[name] = value
         if changes:  # `set` would send all settings to every node of the cluster at once
             settings.merge(settings.record.successors(changes, context.wall_ms()))
+
+
+def has_had_leader(shard: ShardId, values: Values) -> bool:
+    """Return whether the settings `values` include one that only a leader of `shard` writes."""
+    return any(_setting(shard, feature) in values for feature in LOG_FEATURES)
 
 
 def _setting(shard: ShardId, feature: str) -> str:

@@ -76,6 +76,7 @@ class ClusterSettings(Part):
         self.observers: list[Callable[[], None]] = []  # called after each change of the record
         self.commit_observers: list[Callable[[], None]] = []  # called after each change of `committed`
         self.save_failure = ""  # why the last attempt to save the record failed
+        self.peers_ahead: set[NodeId] = set()  # those that may have changes that this node lacks
         self._context = context
         self._files = files
         self._send = send
@@ -221,8 +222,11 @@ class ClusterSettings(Part):
         if changes is not None:
             self.merge(changes)
         differs = update.digest != self.record.digest
-        if update.is_current and (changes is not None or not differs):
-            self._is_current = True
+        if changes is None and differs:
+            self.peers_ahead.add(sender)
+        else:
+            self.peers_ahead.discard(sender)
+            self._is_current |= update.is_current
         if differs or update.wants_reply:
             self._send(sender, self.update(with_record=True))
 

@@ -23,7 +23,7 @@ class FormationProblem:
     cannot recover from the loss of theirs."""
 
     text: str
-    is_loss: bool  # the shard's data are gone, and only the operator can resolve that
+    is_loss: bool  # the shard's data are or may be gone, and only the operator can resolve that
 
 
 def why_majority_lost(shard: ShardSpec, answers: Answers) -> FormationProblem | None:
@@ -90,6 +90,12 @@ def why_not_formed(shard: ShardSpec, answers: Answers) -> FormationProblem | Non
         return FormationProblem(text, is_loss=True)
     if all(answers[node].bootstrap_lacks_seed for node in voters):
         return FormationProblem(f"no node of shard {shard.id} has the restored data: {way_out}", is_loss=True)
+    if phases <= NOT_STARTED and any(answers[node].bootstrap_archive_failed for node in voters):
+        return FormationProblem(
+            f"shard {shard.id} has no log, and cannot read its log archive to see whether it had data: "
+            f"repair the store, and a new shard forms by itself; else mount its volumes, {way_out}",
+            is_loss=True,
+        )
     if cut_off := ", ".join(node for node in voters if answers[node].bootstrap_unanswered):
         return FormationProblem(
             f"shard {shard.id} is forming: {cut_off} cannot reach every voter yet", is_loss=False

@@ -40,14 +40,17 @@ def has_formed_again(platform: Platform, shard: ShardSpec, answers: Answers) -> 
     A node gets a new id at every bootstrap. This function saves each node's first id in the cluster's
     directory, and reports a loss if the status replies `answers` show a different id. Later calls keep
     reporting the loss until a majority of the nodes has its first id again, which means that the original
-    disks are back.
+    disks are back, or until the nodes with new ids report that an operator has accepted the loss.
     """
     recorded = platform.load_founders(shard.id)
     now = {str(node.id): it for node in shard.nodes if (it := _founder_id(answers.get(node.id))) is not None}
     founders = {**now, **recorded[0]}  # the first id of each node stays recorded
-    has_other_id = any(founder_id not in (0, founders[node]) for node, founder_id in now.items())
+    changed = [node.id for node in shard.nodes if now.get(node.id, 0) not in (0, founders.get(node.id))]
+    if any(answers[node].loss_accepted for node in changed):
+        platform.store_founders(shard.id, now, lost=False)
+        return False
     originals = sum(recorded[0].get(node) == founder_id for node, founder_id in now.items())
-    lost = has_other_id or (recorded[1] and 2 * originals <= len(shard.nodes))
+    lost = bool(changed) or (recorded[1] and 2 * originals <= len(shard.nodes))
     if (founders, lost) != recorded:
         platform.store_founders(shard.id, founders, lost=lost)
     return lost

@@ -34,6 +34,7 @@ DAY_MS: Final = 86_400_000
 REQUEST_S: Final = 120.0
 EXIT_S: Final = 5.0
 LAST_FLUSH_S: Final = 2.0
+RETRY_S: Final = 1.0
 POLL_S: Final = 0.05
 PAUSE_US: Final = 10_000_000  # how long one request to complete the archive holds the clients' writes
 _T = TypeVar("_T")
@@ -137,9 +138,24 @@ class ProcessArchive:
             open_worker = partial(WorkerProcess, partial(self._worker_config, store), self._loop)
             self._node.archiver.configure(ArchiveSetup(open_worker, days * DAY_MS) if days else None)
             if days and self._node.bootstrap.maybe_await_archive():
-                worker = open_worker()
-                worker.run(ShardWriter.has_data, self._node.bootstrap.on_archive_answer)
+                self._check_for_data(open_worker(), self._applied)
+            elif self._node.bootstrap.awaits_archive:  # the archive was turned off
+                self._node.bootstrap.on_archive_answer(False)
+
+    def _check_for_data(self, worker: WorkerProcess, applied: tuple[int, str]) -> None:
+        """Read whether the archive has data of the shard, and retry while the bootstrap waits for that and
+        the settings are still `applied`."""
+        bootstrap = self._node.bootstrap
+
+        def on_answer(has_data: bool | Exception) -> None:
+            if applied is self._applied:
+                bootstrap.on_archive_answer(has_data)
+            if applied is self._applied and bootstrap.awaits_archive:
+                self._loop.call_later(RETRY_S, self._check_for_data, worker, applied)
+            else:
                 worker.close()
+
+        worker.run(ShardWriter.has_data, on_answer)
 
     def _worker_config(self, store: str) -> WorkerConfig:
         config = self._settings.config
@@ -150,7 +166,7 @@ class ProcessArchive:
 
     def problems(self) -> list[str]:
         archiver, shard = self._node.archiver, self._node.shard.id
-        found = [archiver.problem()]
+        found = [archiver.problem(), *self._node.bootstrap.problems()]
         if lost_ms := self._unaccepted_loss_ms():
             until = datetime.fromtimestamp(lost_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             found.append(

@@ -122,10 +122,36 @@ def test_status_detects_a_shard_that_formed_again_where_no_node_could_know(super
     shutil.rmtree(supervisor.etc / "markers")
     supervisor.start(*NODES)
     assert not supervisor.wait_for("lost all its disks and has started again empty").startswith("ok")
-    done = run_azimuth(supervisor.directory, "shard", "accept-loss", "0001", "--json")
+    copy = shutil.copytree(supervisor.directory, supervisor.root / "copy")
+    done = run_azimuth(copy, "shard", "accept-loss", "0001", "--json")
     accepted = json.loads(done.stdout)
     assert (accepted["shard"], accepted["formed"]) == ("0001", False)
     assert "clients now connect without a login" in " ".join(accepted["lost"])
+    supervisor.wait_for("ok:")
+
+
+@pytest.mark.nightly
+def test_shard_without_a_log_forms_only_once_it_can_read_its_archive(supervisor: Supervisor) -> None:
+    path, store = supervisor.etc / "cluster.toml", supervisor.root / "store"
+    config = load(path)
+    save(replace(config, snapshots=replace(config.snapshots, archive_days=1, store=str(store))), path)
+    store.symlink_to(store)  # every access fails
+    supervisor.start(*NODES)
+    assert supervisor.wait_for("repair the store").startswith("down")
+    store.unlink()
+    supervisor.wait_for("ok:")
+
+    wait_until(lambda: all((supervisor.root / node / "formed").exists() for node in NODES), "markers exist")
+    supervisor.wait_for("ok:")
+    supervisor.lose_disks(*NODES)
+    shutil.rmtree(supervisor.etc / "markers")
+    shutil.rmtree(store, ignore_errors=True)
+    store.symlink_to(store)
+    supervisor.start(*NODES)
+    supervisor.wait_for("repair the store")
+    copy = shutil.copytree(supervisor.directory, supervisor.root / "copy")
+    assert accept_loss(Launcher(copy), "0001", print).formed
+    store.unlink()
     supervisor.wait_for("ok:")
 
 

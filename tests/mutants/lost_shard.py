@@ -105,8 +105,8 @@ MUTANTS = (
     Mutant(
         why="a shard forms before its archive has answered",
         file="cluster/node/bootstrap.py",
-        old=" and now_us >= self._archive_deadline_us",
-        new="",
+        old="has_witnesses and not self._archive_deadline_us",
+        new="has_witnesses",
         test=NODE_TESTS + "test_shard_forms_only_after_its_archive_has_shown_no_data",
     ),
     Mutant(

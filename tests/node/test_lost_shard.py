@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.node import SnapshotSetup
+from azimuth.cluster.node import SnapshotSetup, bootstrap
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.raft.messages import BootstrapPhase, EntryKind
 from azimuth.cluster.runtime import admin
@@ -121,7 +121,7 @@ def test_lost_shard_forms_with_its_last_members_and_supersedes_their_record(worl
     assert leader.raft.last_index < 20, "the members are committed once"
 
 
-@pytest.mark.parametrize("answer", [True, False, OSError("unreachable")])
+@pytest.mark.parametrize("answer", [True, False])
 def test_shard_forms_only_after_its_archive_has_shown_no_data(answer) -> None:
     world = FormingWorld()
     node = world.nodes()[0]
@@ -130,6 +130,40 @@ def test_shard_forms_only_after_its_archive_has_shown_no_data(answer) -> None:
     node.bootstrap.on_archive_answer(answer)
     world.run(SECOND)
     assert node.bootstrap.phase is (BootstrapPhase.LOST if answer is True else BootstrapPhase.NONE)
+
+
+@pytest.mark.parametrize("is_silent", [True, False])
+@pytest.mark.parametrize("way_out", ["repair", "accept", "new cluster"])
+def test_shard_waits_for_an_archive_that_it_cannot_read(monkeypatch, is_silent, way_out) -> None:
+    monkeypatch.setattr(bootstrap, "ARCHIVE_TIMEOUT_US", SECOND // 4 if is_silent else 100 * SECOND)
+    monkeypatch.setattr(NoHistoryFiles, "is_new_cluster", way_out == "new cluster")
+    world = FormingWorld()
+    forming = world.nodes()[0].bootstrap
+    assert forming.maybe_await_archive()
+    if not is_silent:
+        forming.on_archive_answer(OSError("unreachable"))
+    if way_out != "new cluster":
+        world.run(SECOND)
+        assert forming.awaits_archive and forming.problems()
+        forming.accept_loss() if way_out == "accept" else forming.on_archive_answer(False)
+    assert world.primary() and not forming.problems()
+
+
+def test_restarted_shard_still_knows_that_the_lost_one_has_served(world) -> None:
+    world.run(3 * SECOND)
+    others = [node.node_id for node in world.nodes("0002")]
+    for name in world.members:
+        world.crash(name)
+    world.run(SECOND)
+    for name in others:
+        world.start(name)
+    world.run(SECOND)
+    for name in sorted(world.members.keys() - others):
+        world.members[name].storage = MemoryStorage()
+        world.start(name)
+    world.run(SECOND)
+    for node in world.nodes():
+        assert not node.bootstrap.history.term and node.bootstrap.phase is BootstrapPhase.LOST
 
 
 def test_no_change_of_users_gets_the_version_of_one_that_may_still_commit(world, monkeypatch) -> None:

@@ -50,6 +50,7 @@ from azimuth.cluster.runtime.system.directory import (
     save_atomically,
 )
 from azimuth.cluster.runtime.system.markers import (
+    CREATED,
     FORMED,
     FOUNDERS,
     SUPERVISED,
@@ -413,6 +414,8 @@ class ClusterDirectory(Platform):
                 marker = self.directory / RESTORING_NAME
                 marker.touch(mode=0o600) if restoring else marker.unlink(missing_ok=True)
                 save(config, self.config_path)
+                for shard in config.topology.shards if config.snapshots.archive_days else ():
+                    mark_shared(shared_marker(self.directory, config.topology.cluster_id, shard.id, CREATED))
         except BaseException:
             if not self.exists():
                 (self.directory / RESTORING_NAME).unlink(missing_ok=True)

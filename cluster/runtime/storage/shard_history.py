@@ -3,9 +3,10 @@
     DATA/formed                          survives the loss of `wal/` and `snapshots/`. If this node took part
                                          in forming the shard, the file holds a random number, its founder id
     DATA/founders.json                   the founder ids of the other members
+    DATA/loss-accepted                   an operator has given up the data from before that founder id
     CONFIG/markers/CLUSTER.SHARD.formed  beside cluster.toml: survives the loss of the data directory
 
-The second file is skipped where the directory of cluster.toml is read-only. Losing either is harmless as long
+The last file is skipped where the directory of cluster.toml is read-only. Losing either is harmless as long
 as one voter keeps its log (cluster/raft/bootstrap.py).
 
 If a shard forms twice, for example while its volumes are not mounted, both logs use the same terms and
@@ -26,10 +27,11 @@ from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.storage.data_directory import RealDataFiles
 from azimuth.cluster.runtime.system.directory import save_atomically
-from azimuth.cluster.runtime.system.markers import FORMED, mark_shared, shared_marker
+from azimuth.cluster.runtime.system.markers import CREATED, FORMED, mark_shared, shared_marker
 from azimuth.cluster.types import Log, NodeId, ShardId
 
 FOUNDERS_NAME = "founders.json"
+ACCEPTED_NAME = "loss-accepted"
 
 
 class HistoryFiles:
@@ -56,6 +58,10 @@ class HistoryFiles:
         self._files = RealDataFiles(data)
         self._own = data / FORMED
         self._shared = shared_marker(config_directory, config.topology.cluster_id, shard, FORMED)
+        created = shared_marker(config_directory, config.topology.cluster_id, shard, CREATED)
+        self.is_new_cluster = os.path.exists(created) and os.access(created.parent, os.W_OK)
+        self._accepted = data / ACCEPTED_NAME
+        self._is_loss_accepted = os.path.exists(self._accepted)
         self._log = log
         self._run_blocking = run_blocking
         formed_before = any(map(os.path.exists, (self._own, self._shared, data / BAD_NAME)))
@@ -114,7 +120,13 @@ class HistoryFiles:
         ]
 
     def record_formed(self, *, as_founder: bool) -> None:
+        if as_founder and self.history.loss_accepted:
+            self.record_accepted_loss()
         self._run_blocking(lambda: self._write(secrets.randbits(52) + 1 if as_founder else 0))
+
+    def record_accepted_loss(self) -> None:
+        self._is_loss_accepted = True
+        self._run_blocking(lambda: self._mark(self._accepted))
 
     def counters(self) -> dict[str, int]:
         """Return this node's bootstrap id as the status counter `founder_id`, and whether it has a `wal.bad`.
@@ -125,13 +137,20 @@ class HistoryFiles:
         founder = {} if self._founder_id is None else {"founder_id": self._founder_id}
         # The operator may move the log away while the node runs, but only a start can create one.
         self._has_set_aside_log = self._has_set_aside_log and has_set_aside_log(self._files)
-        return {**founder, "has_set_aside_log": int(self._has_set_aside_log)}
+        return {
+            **founder,
+            "has_set_aside_log": int(self._has_set_aside_log),
+            "loss_accepted": int(self._is_loss_accepted),
+        }
+
+    def _mark(self, path: Path) -> None:
+        try:
+            mark_shared(path)
+        except OSError as error:
+            self._log.info("marker_not_written", path=str(path), reason=error.strerror)
 
     def _write(self, founder_id: int) -> None:
-        try:
-            mark_shared(self._shared)
-        except OSError as error:
-            self._log.info("marker_not_written", path=str(self._shared), reason=error.strerror)
+        self._mark(self._shared)
         try:
             if self._founder_id is None:
                 save_atomically(self._own, b"%d\n" % founder_id)

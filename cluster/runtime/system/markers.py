@@ -3,6 +3,7 @@
 Those in a node's data directory are explained in node/data_directory/files.py. Shared markers are in
 `markers/` beside cluster.toml, and are named `CLUSTER_ID.SUBJECT.KIND`:
 
+    SHARD.created      the shard was created in this directory, with a log archive (node/bootstrap.py)
     SHARD.formed       the shard has had a leader (runtime/storage/shard_history.py)
     SHARD.founders     what `azimuth status` has seen of the shard (cluster/operations/founders.py)
     NODE.supervised    a supervisor runs the node (cluster/control/local/cluster_directory.py)
@@ -16,7 +17,7 @@ from azimuth.cluster.node.data_directory.files import FORMED_NAME
 from azimuth.cluster.runtime.system.directory import make_directories, sync_directory
 
 MARKERS_NAME = "markers"
-FORMED, FOUNDERS, SUPERVISED = FORMED_NAME, "founders", "supervised"
+CREATED, FORMED, FOUNDERS, SUPERVISED = "created", FORMED_NAME, "founders", "supervised"
 
 
 def is_marked(data: Path, name: str) -> bool:

@@ -33,6 +33,9 @@ class NoHistoryFiles:
         return ShardHistory()
 
     founder_id = 0
+    is_new_cluster = False
+
+    def record_accepted_loss(self) -> None: ...
 
     def record_founder(self, member: NodeId, founder_id: int) -> None: ...
 
