@@ -553,7 +553,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             return before
         for name, user in wanted.users.items():
             if user != before.users.get(name):
-                reason: str = await _answer(partial(node.users.engine.probe, user.access), CHANGE_TIMEOUT_S)
+                reason = await _answer(partial(node.users.engine.probe, user.access), CHANGE_TIMEOUT_S)
                 if reason:
                     raise ConfigError(f"access string: {reason}")
         if node.users.access is not before or node.why_users_cannot_change():
