@@ -56,15 +56,19 @@ class Upgraded:
     modules: Versions | None = None  # None: their files are not on this machine, so they are not compared
 
 
-def check_can_upgrade(
-    platform: Platform, answers: Mapping[NodeId, NodeStatus], wanted: Upgraded, restart: Restart | None
-) -> None:
-    """Raise AzimuthError if the nodes with the statuses `answers` cannot be upgraded to `wanted` now."""
+def check_can_restart(platform: Platform, restart: Restart | None) -> None:
+    """Raise ConfigError if a supervisor runs a node, and there is no `restart` for such nodes."""
     if not restart and (supervised := platform.supervised()):
         raise ConfigError(
             f"a supervisor runs {', '.join(supervised)}: say how it restarts a node, as in "
             "--restart 'ssh root@{host} systemctl restart azimuth-{node}'"
         )
+
+
+def check_can_upgrade(
+    platform: Platform, answers: Mapping[NodeId, NodeStatus], wanted: Upgraded, restart: Restart | None
+) -> None:
+    """Raise AzimuthError if the nodes with the statuses `answers` cannot be upgraded to `wanted` now."""
     begun = platform.load_notes().get(UPGRADE, {})
     if missing := [node for node in platform.node_ids() if node not in answers and node not in begun]:
         how = "start it on its host" if restart else "`azimuth up` starts what is missing"
@@ -90,6 +94,7 @@ def upgrade_nodes(
     resumes the upgrade.
     """
     with platform.locked(on_progress), platform.admin() as admin:
+        check_can_restart(platform, restart)
         now_ms = platform.clock.unix_ms()
         answers = ask(platform.topology, admin, platform.node_ids())
         check_can_upgrade(platform, answers, done, restart)

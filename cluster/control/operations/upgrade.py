@@ -13,7 +13,7 @@ from azimuth.cluster.control.modules import with_added_modules
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.progress import Progress
-from azimuth.cluster.operations.upgrade import Upgraded, check_can_upgrade, upgrade_nodes
+from azimuth.cluster.operations.upgrade import Upgraded, check_can_restart, check_can_upgrade, upgrade_nodes
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules, locate_modules, versions_of
 from azimuth.cluster.runtime.valkey.trial import try_engine
@@ -37,9 +37,10 @@ def upgrade(
     if launcher.config.durability == "async":
         raise ConfigError("an asynchronous cluster cannot be upgraded while it runs: use `down` and `up`")
     with launcher.locked(on_progress):
+        restart_node = partial(_run_restart_command, restart) if restart else None
+        check_can_restart(launcher, restart_node)
         path = find_engine(launcher.config.engine_path if engine is None else engine)
         done = Upgraded(__version__, check_engine(path))
-        restart_node = partial(_run_restart_command, restart) if restart else None
         with launcher.admin() as admin:  # before the slower trial of the engine
             check_can_upgrade(
                 launcher, ask(launcher.topology, admin, launcher.node_ids()), done, restart_node
