@@ -34,7 +34,7 @@ from azimuth.cli.testing.run_options import (
 from azimuth.cli.testing.scenario import EXIT_FAILED, find, known_files, load, reference_to, scenario_group
 from azimuth.cluster.errors import AzimuthError, ConfigError, one_line
 from azimuth.cluster.sim.result.verdict import loss_text, stale_text
-from azimuth.cluster.sim.scenario.schema import Scenario, SizeOverride
+from azimuth.cluster.sim.scenario.schema import PRELOAD_KEYS_MAX, Scenario, SizeOverride
 
 if TYPE_CHECKING:
     from azimuth.cluster.live.scenario_run import LiveRun, View
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from azimuth.cluster.sim.result.observations import Observations
 
 CHAOS_MINUTES_MAX: Final = 15  # maximum per cluster and checked history
+CHAOS_KEYS: Final = 200_000
 # Time series and details go into the report only. `--json` prints the verdict.
 LEFT_TO_REPORT: Final = frozenset(
     {
@@ -72,6 +73,7 @@ class RunSettings:
     history: Path | None = None
     no_scaling: bool = False
     app: AppSettings = field(default_factory=AppSettings)
+    operations: bool = False  # `azimuth chaos --operations`
 
 
 def parse_ports(context: click.Context, option: click.Parameter, value: str | None) -> range | None:
@@ -396,6 +398,7 @@ def write_history(path: Path | None, run: "Observations") -> None:
 
 def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSettings) -> dict[str, Any]:
     from azimuth.cluster.live.app.application import UserApplication
+    from azimuth.cluster.live.operations_chaos.run import OperationsRun
     from azimuth.cluster.live.scenario_run import LiveRun
 
     subject = "" if durability == "journal" else f"-{durability}"
@@ -408,7 +411,7 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
     application = (
         None if app.app is None else UserApplication(app.app, app.check, app.timeout_s, router=app.router)
     )
-    live = LiveRun(
+    live = (OperationsRun if how.operations else LiveRun)(
         scenario, seed=seed, durability=durability, netns=how.netns, keep=keep, ports=how.ports or (),
         application=application,
     )  # fmt: skip
@@ -548,13 +551,20 @@ def show(row: dict[str, Any]) -> None:
 @click.option(
     "--seed", type=seed_type, default=SCENARIO_SEED, show_default=True, help="Decides faults and targets."
 )
+@click.option("--operations", is_flag=True, help="Also run operators' commands, on a cluster with data.")
+@click.option(
+    "--keys",
+    type=click.IntRange(1, PRELOAD_KEYS_MAX),
+    help=f"With --operations: how many keys are loaded and compared.  [default: {CHAOS_KEYS}]",
+)
 @report_option
 @netns_option
 @json_option
 @click.pass_context
 def chaos(
-    context: click.Context, minutes: float, seed: int, report: Path | None, netns: bool, as_json: bool
-) -> None:
+    context: click.Context, minutes: float, seed: int, report: Path | None, netns: bool, as_json: bool,
+    operations: bool, keys: int | None,
+) -> None:  # fmt: skip
     """Break a real cluster at random, then check that nothing was lost.
 
     The seed decides the faults: killed and paused processes, cut, slow and lossy links, full, slow and lost
@@ -563,19 +573,35 @@ def chaos(
     repaired, every key is read, and all operations of all clients are checked. More than 15 minutes are split
     over several clusters.
 
+    With --operations, the commands that change slots, shards, replicas, nodes, users and functions run during
+    the faults. Some are killed, run at once, or use an outdated directory. Each must reach its goal, at the
+    latest when it is repeated after the faults, and all keys are compared after each step.
+
     \b
     Examples:
         azimuth chaos --minutes 10 --seed 7
         azimuth chaos --minutes 60 --seed 1 --report out/
+        azimuth chaos --operations --minutes 30
     """
     from azimuth.cluster.live.chaos import draw_chaos
+    from azimuth.cluster.live.operations_chaos.run import operations_scenario
 
+    if operations and netns:
+        raise click.UsageError("--operations adds nodes, which --netns does not support: leave one out")
+    if keys is not None and not operations:
+        raise click.UsageError("--keys needs --operations")
+    how = RunSettings(report=report, netns=netns, quiet=as_json, operations=operations)
+    options = ["--netns"] * netns + ["--operations"] * operations + (["--keys", str(keys)] if keys else [])
     make_report_directory(report)
     parts = ceil(minutes / CHAOS_MINUTES_MAX)
     rows = []
     for each in range(seed, seed + parts):
-        scenario = draw_chaos(each, round(minutes / parts * 60_000), netns=netns)
-        row = run_live(scenario, each, "journal", RunSettings(report=report, netns=netns, quiet=as_json))
+        duration_ms = round(minutes / parts * 60_000)
+        if operations:
+            scenario = operations_scenario(each, duration_ms, keys or CHAOS_KEYS)
+        else:
+            scenario = draw_chaos(each, duration_ms, netns=netns)
+        row = run_live(scenario, each, "journal", how)
         words = [
             "azimuth",
             "chaos",
@@ -584,7 +610,7 @@ def chaos(
             "--seed",
             str(each),
         ]
-        row["command"] = shlex.join([*words, *(["--netns"] if netns else [])])
+        row["command"] = shlex.join([*words, *options])
         if report is not None:
             write_reports(row, report, "chaos", each)
         if not as_json:

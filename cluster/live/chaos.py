@@ -11,7 +11,7 @@ No generated scenario may lose an acknowledged write, so disks are lost in one z
 """
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -61,13 +61,9 @@ def draw_chaos(seed: int, duration_ms: int, *, netns: bool = False) -> Scenario:
     steps: list[Step] = []
     at_ms = FIRST_MS
     while at_ms < duration_ms - LAST_MS:
-        action, target, options, for_ms = KINDS[chance.choice(kinds)](chance)
+        action, target, options, for_ms = draw_fault(chance, kinds, SHARDS[: cluster.shards], loses_disks)
         if netns and action == "isolate":
             target = Target("random_az")
-        elif action == "lose_disk":
-            target = loses_disks
-        elif setup.plain and target.name in SHARDS:
-            target = replace(target, name=SHARDS[0])
         steps.append(Step(len(steps) + 1, Trigger(at_ms), action, target, options, for_ms, optional=True))
         lasts_ms = for_ms or options.down_ms or options.stall_ms or 0
         pause_ms = chance.randint(*PAUSE_MS)
@@ -83,6 +79,18 @@ def draw_chaos(seed: int, duration_ms: int, *, netns: bool = False) -> Scenario:
         steps=tuple(steps),
         expect=Expect(acked_min=max(1, duration_ms // 1000 * ACKED_A_SECOND)),
     )
+
+
+def draw_fault(
+    chance: random.Random, kinds: Sequence[str], shards: Sequence[str], loses_disks: Target
+) -> Drawn:
+    """Draw a fault of one of `kinds` for a cluster with `shards`. Only the zone `loses_disks` loses disks."""
+    action, target, options, for_ms = KINDS[chance.choice(kinds)](chance)
+    if action == "lose_disk":
+        target = loses_disks
+    elif target.name in SHARDS:
+        target = replace(target, name=shards[SHARDS.index(target.name) % len(shards)])
+    return action, target, options, for_ms
 
 
 def _describe(setup: Setup) -> str:
@@ -157,7 +165,7 @@ def _disk_stall(c: random.Random) -> Drawn:
 
 
 def _lose_disk(c: random.Random) -> Drawn:
-    return "lose_disk", Target("az"), Options(), c.randint(300, 3_000)  # `draw_chaos` fills in the zone
+    return "lose_disk", Target("az"), Options(), c.randint(300, 3_000)  # `draw_fault` fills in the zone
 
 
 def _clock_jump(c: random.Random) -> Drawn:

@@ -32,13 +32,14 @@ from typing import Protocol, TypeVar
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.errors import LaunchError
+from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
 from azimuth.cluster.live.clients.oplog import answered_by, now_us, read_log
 from azimuth.cluster.live.clients.workers import FINAL_TIMEOUT_S, Workers
 from azimuth.cluster.live.faults.lost_disk import corrupt_log, erase_data
 from azimuth.cluster.live.harness.cluster import LINK_ACTIONS, FaultTools, LiveCluster, Undo, fault_tools_for
 from azimuth.cluster.live.harness.result import Record
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from azimuth.cluster.live.preload import PreloadedKeys
 from azimuth.cluster.live.timers import ConcurrentTimers, Timers
 from azimuth.cluster.operations.cluster_status import (
     commit_offsets,
@@ -51,6 +52,7 @@ from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import Durability
 from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.kernel.environment import BUG
+from azimuth.cluster.sim.result.evaluate import preload_check
 from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState
 from azimuth.cluster.sim.scenario.schema import Scenario, Step
 from azimuth.cluster.sim.scenario.steps import StepRunner
@@ -110,8 +112,9 @@ class Application(Protocol):
 class StatusWatch(threading.Thread):
     """A thread that polls the status of every node and keeps the latest replies."""
 
-    def __init__(self, cluster: LiveCluster) -> None:
+    def __init__(self, cluster: LiveCluster, poll_s: float = POLL_S) -> None:
         super().__init__(name="status", daemon=True)
+        self._poll_s = poll_s
         self._cluster = cluster
         self._over = threading.Event()
         self.poll: tuple[int, dict[NodeId, NodeStatus]] = 0, {}  # when the latest poll began, and its replies
@@ -126,7 +129,7 @@ class StatusWatch(threading.Thread):
             while not self._over.is_set():
                 self.poll = now_us(), self._cluster.statuses(admin)
                 self.last_primaries |= primaries_by_shard(self.answers.values())
-                self._over.wait(POLL_S)
+                self._over.wait(self._poll_s)
 
     def end(self) -> None:
         self._over.set()
@@ -189,7 +192,8 @@ class LiveScene:
             goals = self._goals if polled_us - self._goals_us <= GOALS_US_MAX * slowness() else {}
             self._goals_us, self._goals = polled_us, commit_offsets(answers.values())
             paused = self._cluster.launcher.paused()
-            alive = [node for node in self._cluster.launcher.running() if node not in paused]
+            members = {node.id for node in self.topology.nodes} - paused
+            alive = [node for node in self._cluster.launcher.running() if node in members]
             self._is_caught_up = len(goals) == len(self._goals) == len(self.topology.shards) and all(
                 has_reached_offset(answers.get(node), goals) for node in alive
             )
@@ -253,8 +257,6 @@ class LiveScene:
         match step.action:
             case "empty" if len(self.topology.shards) == 1:
                 return Applied(refusal="there is no other shard to take the slots")
-            case "isolate" | "slow" | "lossy" if added := self._nodes_without_proxy():
-                return Applied(refusal=f"the link proxy does not cover the added nodes {' '.join(added)}")
             case "lossy" if not step.options.drop_percent:
                 return Applied(refusal="TCP delivers no duplicates; only the simulator does")
             case _ if step.action in NEEDS_ENGINE and not self._has_engine(nodes):
@@ -268,17 +270,14 @@ class LiveScene:
             case "corrupt":
                 start = cluster.kill(nodes, lose_unsynced=False)
                 cluster.corrupted.update(nodes)
-                flipped = [corrupt_log(cluster.launcher.node_directory(node), chance) for node in nodes]
+                flipped = []
+                for node in nodes:
+                    with cluster.launcher.disk_locked(node) as directory:
+                        flipped.append(corrupt_log(directory, chance))
                 return Applied(start, refusal="" if any(flipped) else "its nodes had no log")
             case "engine_slow":
                 return Applied(self._slow_engines(nodes, step.options.delay_ms * 1000, chance))
         return Applied(cluster.act(step, nodes))
-
-    def _nodes_without_proxy(self) -> list[NodeId]:
-        """Return the nodes that were added during the run, and whose links the proxy therefore cannot
-        affect."""
-        first = {node.id for node in self._cluster.scenario.cluster.topology().nodes}
-        return [node.id for node in self.topology.nodes if self._cluster.tools.proxy and node.id not in first]
 
     def _has_engine(self, nodes: Sequence[NodeId]) -> bool:
         return any(node.id in nodes and not node.journal_only for node in self.topology.nodes)
@@ -286,7 +285,8 @@ class LiveScene:
     def _lose_disks(self, nodes: Sequence[NodeId]) -> Undo:
         start = self._cluster.kill(nodes, lose_unsynced=False)
         for node in nodes:
-            erase_data(self._cluster.launcher.node_directory(node))
+            with self._cluster.launcher.disk_locked(node) as directory:
+                erase_data(directory)
         return start
 
     def _slow_engines(self, nodes: Sequence[NodeId], stall_us_max: int, chance: random.Random) -> Undo:
@@ -334,6 +334,8 @@ class LiveRun:
     """One run of a fault scenario on a temporary cluster of real processes. `run` keeps the progress in
     `view` up to date."""
 
+    status_poll_s = POLL_S
+
     def __init__(
         self, scenario: Scenario, *, seed: int, durability: Durability = "journal", netns: bool = False,
         keep: Path | None = None, ports: Sequence[int] = (), application: Application | None = None,
@@ -347,7 +349,7 @@ class LiveRun:
         self._keep = keep
         self._ports = ports
         self._application = application
-        self.tools: FaultTools = fault_tools_for(scenario, durability=durability, netns=netns)
+        self.tools = self._fault_tools(netns)
         if application is not None:  # its data may be large, and its latencies are measured
             self.tools = replace(self.tools, frequent_snapshots=False)
         self.view = View()
@@ -355,6 +357,12 @@ class LiveRun:
         self._began = time.monotonic()
         self._restarted: dict[NodeId, float] = {}
         self._timers = ConcurrentTimers()
+        self._preloaded: PreloadedKeys | None = None
+        self._steps: StepRunner | None = None
+        self._events_lock = threading.Lock()
+
+    def _fault_tools(self, netns: bool) -> FaultTools:
+        return fault_tools_for(self.scenario, durability=self.durability, netns=netns)
 
     def run(self) -> Record:
         """Run the scenario, clean up, and return the recorded faults, operations and violations. Raises
@@ -390,7 +398,7 @@ class LiveRun:
                 client_timeout_us=workers.op_timeout_ms * 1000 + RETRY_US,
                 timeouts_scaled_by=cluster.timeouts.scaled_by,
             )
-            watch = StatusWatch(cluster)
+            watch = StatusWatch(cluster, self.status_poll_s)
             watch.start()
             self._run_phases(cluster, workers, watch, record)
             return record
@@ -423,6 +431,13 @@ class LiveRun:
 
     def _run_phases(self, cluster: LiveCluster, workers: Workers, watch: StatusWatch, record: Record) -> None:
         scenario = self.scenario
+        if scenario.preload_keys:
+            self._set_phase(f"loading {scenario.preload_keys:,} keys")
+            self._preloaded = PreloadedKeys(
+                scenario.preload_keys, cluster.primaries_by_slot, cluster.security
+            )
+            self._preloaded.load()
+            self._add_event(f"{scenario.preload_keys:,} keys are loaded")
         if self._application is not None:
             self._application.start(cluster, self._set_phase)
         workers.start()
@@ -430,28 +445,20 @@ class LiveRun:
         workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
         scene = LiveScene(cluster, watch, random.Random(f"live {scenario.name} {self.seed}"), self._timers)
         scene.on_step.add(self._add_step_event)
-        app_shard = (lambda: None) if self._application is None else self._application.busiest_shard
-        steps = StepRunner(scene, scenario.steps, scenario.cluster, app_shard)
-        record.steps = steps.done
         record.offset_us = int(time.time() * 1e6) - now_us()
         record.began_us = now_us()
         end_us = record.began_us + scenario.duration_ms * 1000
         scene.is_open = True
         scene.after(0, lambda: self._tick(scene, cluster, workers, end_us))
-        scene.after(0, lambda: self._poll_recovery(scene, steps, record))
-        steps.start()
-        self._set_phase("running")
-        scene.run_until(end_us)
+        self._run_steps(scene, cluster, record, end_us)
         late_us = int(LATE_US_MAX * slowness())
-        while (not steps.is_over() or cluster.works) and now_us() < end_us + late_us:
-            self._set_phase("waiting for the last steps")
-            scene.run_until(now_us() + int(POLL_S * 1e6))
         scene.is_open = False
         if not self._timers.close(late_us / 1e6):
             raise LaunchError(f"a step was still being applied {2 * late_us // 10**6} s after the run's end")
         self._timers.check()
         record.ended_us = now_us()
-        record.step_outcomes = steps.outcomes()
+        if self._steps is not None:
+            record.step_outcomes = self._steps.outcomes()
         self._set_phase("ending the clients")
         workers.stop()
         self._count(workers)
@@ -462,9 +469,12 @@ class LiveRun:
         nodes = {f"{node.host}:{node.port}": node.id for node in record.nodes()}
         record.answered_by = {op: nodes[by] for op, by in answered_by(workers.logs).items() if by in nodes}
         record.minority_acked = record.count_minority_acks()
-        record.read_node_logs({node: cluster.launcher.log_path(node) for node in cluster.known})
+        record.read_node_logs({node: cluster.launcher.readable_log(node) for node in [*cluster.known]})
+        changed_keys = self._compare_keys()
         if self._application is not None:
             self._application.finish(cluster, record, self._set_phase)
+        if scenario.preload_keys:
+            record.extra_checks.append(preload_check(record, changed_keys))
         if unread and not record.why_unverifiable:  # the program may have given a key another type
             text = f"{unread} keys could not be read back in {FINAL_TIMEOUT_S * slowness():.0f} s"
             record.violations.append(Violation(LIVENESS, "", text))
@@ -477,12 +487,34 @@ class LiveRun:
             record.violations += [Violation(BUG, "", f"the router {text}") for text in workers.router.bugs()]
         record.versions = versions(watch.answers)
 
+    def _run_steps(self, scene: LiveScene, cluster: LiveCluster, record: Record, end_us: int) -> None:
+        """Run the scenario's steps until `end_us`, and longer if they are not over by then."""
+        app_shard = (lambda: None) if self._application is None else self._application.busiest_shard
+        self._steps = steps = StepRunner(scene, self.scenario.steps, self.scenario.cluster, app_shard)
+        record.steps = steps.done
+        scene.after(0, lambda: self._poll_recovery(scene, steps, record))
+        steps.start()
+        self._set_phase("running")
+        scene.run_until(end_us)
+        while (not steps.is_over() or cluster.works) and now_us() < end_us + LATE_US_MAX * slowness():
+            self._set_phase("waiting for the last steps")
+            scene.run_until(now_us() + int(POLL_S * 1e6))
+
+    def _compare_keys(self) -> str:
+        """Describe the preloaded keys that have changed or cannot be read. Returns "" if there are none."""
+        try:
+            return "" if self._preloaded is None else self._preloaded.describe_differences()
+        except AzimuthError as error:
+            return str(error)
+
     def _tick(self, scene: LiveScene, cluster: LiveCluster, workers: Workers, end_us: int) -> None:
         """Update the progress display and restart nodes that have exited on their own. The call reschedules
         itself until the scenario's steps are over."""
         self._count(workers)
         self.view.fraction = min(1.0, 1 - (end_us - now_us()) / 1e3 / self.scenario.duration_ms)
         self.on_change.notify(self.view)
+        for node in cluster.topology.nodes:
+            cluster.launcher.keep_log(node.id)
         self._supervise(cluster, self._timers)
         if scene.is_open:
             scene.after(int(SUPERVISE_S * 1e6), lambda: self._tick(scene, cluster, workers, end_us))
@@ -516,7 +548,7 @@ class LiveRun:
                         is_restarted = cluster.restart(node)
                     if is_restarted:
                         self._add_event(f"{node} exited and was restarted")
-                except LaunchError as error:  # for example a full disk; retry later
+                except (LaunchError, ConfigError) as error:  # for example a full disk; retry later
                     if not cluster.works:
                         self._add_event(f"{node}: {error}")
 
@@ -563,8 +595,9 @@ class LiveRun:
         self.view.in_doubt = totals["in_doubt"]
 
     def _add_event(self, text: str) -> None:
-        self.view.events = [*self.view.events, (time.monotonic() - self._began, text)]
-        self.on_change.notify(self.view)
+        with self._events_lock:
+            self.view.events = [*self.view.events, (time.monotonic() - self._began, text)]
+            self.on_change.notify(self.view)
 
     def _add_step_event(self, step: Step, nodes: Sequence[NodeId]) -> None:
         self._add_event(f"{step.action} {' '.join(nodes)}".rstrip())

@@ -15,7 +15,6 @@ from azimuth.cluster.live.clients.client_processes import STOP_TIMEOUT_S, Client
 from azimuth.cluster.live.clients.worker import EXIT_UNREAD
 from azimuth.cluster.live.harness.cluster import LiveCluster, shard_ranges
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.sim.scenario.schema import Scenario, WorkloadKind
 from azimuth.cluster.types import ShardId
 
@@ -75,6 +74,7 @@ class Workers(ClientProcesses):
             client(FIRST_FINAL_CLIENT + number, kind, 1.0, keys[kind])
             for number, kind in enumerate(sorted(keys))
         ]
+        self._addresses = self._cluster.addresses()  # operations may have replaced the first nodes
         self._begin(WORKERS, clients, "final")
         self._wait(FINAL_TIMEOUT_S * slowness() + STOP_TIMEOUT_S)
         return self.totals()["unread"]
@@ -83,7 +83,6 @@ class Workers(ClientProcesses):
         # Each process starts with a different node, so no single node has to be alive.
         first = number % len(self._addresses)
         launcher = self._cluster.launcher
-        certificates = launcher.config.tls_in(launcher.directory)
         job = {
             "worker": number,
             "via": "cluster" if number % 2 else "raw",
@@ -97,7 +96,7 @@ class Workers(ClientProcesses):
             "final_timeout_s": FINAL_TIMEOUT_S * slowness(),
             "mode": mode,
             "setup": asdict(self._cluster.scenario.setup),
-            "authority": str(certificates / f"{AUTHORITY}.crt") if launcher.config.tls else None,
+            "authority": self._cluster.security.authority,
             # What passes the announced ports is counted as the traffic of the user's program.
             "direct_ports": [(n.announce_port, n.port) for n in launcher.topology.nodes if n.announce_port],
         }

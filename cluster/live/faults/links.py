@@ -78,6 +78,7 @@ class ProxyProcess:
         self._child: subprocess.Popen[bytes] | None = None
         self._stderr: IO[bytes] | None = None
         self._unread = b""
+        self.lookup_port = 0  # where nodes request listeners, if the proxy was started without any
 
     @property
     def pid(self) -> int | None:
@@ -98,7 +99,10 @@ class ProxyProcess:
                 start_new_session=True,  # only the parent gets Ctrl-C; the proxy exits when stdin closes
             )
             rows = [listener.as_json() for listener in listeners]
-            answer = self.ask({"listeners": rows, "avoid": sorted(avoid), "seed": seed})
+            answer = self.ask(
+                {"listeners": rows, "avoid": sorted(avoid), "seed": seed, "on_request": not rows}
+            )
+            self.lookup_port = answer.get("lookup_port", 0)
         except OSError as error:
             self.close()
             raise LinksError(f"the link proxy cannot be started: {error.strerror}") from None
@@ -169,6 +173,7 @@ class ProxyLinks:
 
     Pass `listeners` to replace the default listeners. The caller must then configure the nodes' addresses
     itself, without `configs`. `further_listeners` are added instead, for example for the nodes' clients.
+    With an empty list, the nodes request their listeners at `lookup_port` (node_wrapper.py).
     """
 
     def __init__(
@@ -202,6 +207,10 @@ class ProxyLinks:
     def pid(self) -> int | None:
         """The pid of the proxy process, or None if it is not running."""
         return self._process.pid
+
+    @property
+    def lookup_port(self) -> int:
+        return self._process.lookup_port
 
     def start(self) -> None:
         """Start the proxy and wait until it listens. Raises LinksError, after cleaning up, on failure."""

@@ -22,6 +22,10 @@ or looked up by the connection's source address (`from_by_source`). There "*" ma
 without "*" their connections are reset. The lookup is for systems in which all peers reach a member at the
 same address.
 
+**Listeners on request.** With `"on_request": true`, the reply also has a `"lookup_port"`. A node sends the
+line `[its id, the peer's id, host, port]` there, and receives the port of a listener for that link. So nodes
+may be added at any time, and faults may name any node.
+
 **Opening a connection** needs both directions, as TCP's handshake does. While either is cut, a new connection
 is accepted and held. If the dialer gives up before the link heals, the destination never sees the connection,
 as with a lost SYN. A slow link adds one round trip, and a lost SYN is retransmitted after a second. Unlike on
@@ -35,11 +39,13 @@ import resource
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, TextIO
 
 import uvloop
 
+from azimuth.cluster.live.faults.node_wrapper import PROXY_HOST
 from azimuth.cluster.live.faults.proxy_stream import TIMEOUT_MAX_S, Flow, Link, Side
 
 SYN_TIMEOUT_S = 1.0
@@ -105,6 +111,9 @@ class Proxy:
         self.listeners = tuple(listeners)
         names = sorted({name for listener in self.listeners for name in listener.names()})
         self.links = {(a, b): Link(rng) for a in names for b in names}
+        self._rng = rng
+        self._takes_requests = False
+        self._requested: dict[tuple[str, str, Address], int] = {}  # the ports of listeners on request
         self._tasks = tasks
         self._faults: dict[int, Fault] = {}
         self._distance_ms: dict[Pair, float] = {}
@@ -123,6 +132,25 @@ class Proxy:
         """Bind all listeners and return their addresses. A listener configured with port 0 gets a free port
         that is not in `avoid`. Raises OSError if binding fails."""
         return [await self._listen(listener, avoid) for listener in self.listeners]
+
+    async def listen_for_requests(self) -> int:
+        """Start creating listeners on request, and return the port that takes the requests."""
+        self._takes_requests = True
+        server = await asyncio.start_server(self._on_request, PROXY_HOST, 0, backlog=1024)
+        return int(server.sockets[0].getsockname()[1])
+
+    async def _on_request(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError, ValueError):  # the node may have been killed
+            dialer, peer, host, port = json.loads(await reader.readline())
+            if (link := (dialer, peer, (host, port))) not in self._requested:
+                self._add_links([(dialer, peer), (peer, dialer)])
+                listener = Listener((PROXY_HOST, 0), (host, port), peer, dialer)
+                _, self._requested[link] = await self._listen(listener, set())
+            if not writer.is_closing():
+                writer.write(b"%d\n" % self._requested[link])
+
+    def _add_links(self, pairs: Iterable[Pair]) -> None:
+        self.links |= {pair: Link(self._rng) for pair in pairs if pair not in self.links}
 
     async def _listen(self, listener: Listener, avoid: set[int]) -> Address:
         loop = asyncio.get_running_loop()
@@ -224,6 +252,8 @@ class Proxy:
 
     def _pairs_of(self, command: dict[str, Any]) -> frozenset[Pair]:
         pairs = frozenset((str(a), str(b)) for a, b in command["pairs"])
+        if self._takes_requests:
+            self._add_links(pairs)
         for a, b in sorted(pairs - set(self.links)):
             raise BadCommand(f"there is no link from {a} to {b}")
         return pairs
@@ -309,10 +339,11 @@ async def _serve_commands(readline: Callable[[], Awaitable[bytes]], stdout: Text
         proxy = Proxy(listeners, random.Random(config.get("seed", 0)), tasks)
         try:
             listening = await proxy.listen(set(config.get("avoid", ())))
+            lookup = {"lookup_port": await proxy.listen_for_requests()} if config.get("on_request") else {}
         except OSError as error:
             _answer(stdout, {"ok": False, "error": f"cannot listen: {error.strerror or error}"})
             return
-        _answer(stdout, {"ok": True, "listening": listening})
+        _answer(stdout, {"ok": True, "listening": listening, **lookup})
         while line := await readline():
             try:
                 answer = proxy.do(json.loads(line))

@@ -22,20 +22,20 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from copy import copy
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from azimuth.cluster.az.regions import NO_REGIONS
 from azimuth.cluster.az.topology import NodeSpec, Topology, links_between_regions, plan_topology
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.local.launcher import NODE_COMMAND, SPAWN_BATCH_MAX, Launcher
-from azimuth.cluster.control.local.processes import ProcessRef, identify, is_alive, kill_families, send_signal
+from azimuth.cluster.control.local.launcher import NODE_COMMAND
+from azimuth.cluster.control.local.processes import ProcessRef, identify, is_alive, send_signal
 from azimuth.cluster.control.local.up import HOST, free_base_port, without_journals
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.clients.raw_client import Address, Security
 from azimuth.cluster.live.faults.engine_clock import compile_library
 from azimuth.cluster.live.faults.links import Links, ProxyLinks
 from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, remove_leftovers
@@ -46,11 +46,13 @@ from azimuth.cluster.live.faults.shim_control import ShimControl
 from azimuth.cluster.live.faults.silence import Silence
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.live.harness.crashes import logged_bugs, unreported_crash
+from azimuth.cluster.live.harness.launcher import LiveLauncher
 from azimuth.cluster.live.harness.maintenance import Draining, Scaling, Upgrading, Work
 from azimuth.cluster.live.harness.resharding import Emptying
 from azimuth.cluster.live.harness.setup import configured, create_users, with_announced_ports
 from azimuth.cluster.live.harness.timeouts import Timeouts, timeouts_for
 from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.modules import await_modules
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.progress import Progress
@@ -58,12 +60,15 @@ from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import (
     RETURN_AFTER_S,
     SEGMENT_BYTES_MIN,
+    TLS_NAME,
     ClusterConfig,
     Durability,
     bus_port,
     load,
 )
+from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.sim.scenario.effects import REPAIRS, Applied
 from azimuth.cluster.sim.scenario.schema import ACTIONS, Action, Scenario, Step
 from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
@@ -80,10 +85,13 @@ SHIM_ACTIONS: frozenset[Action] = frozenset(
 DISK_MB = 256  # size of each node's tmpfs
 DISK_LOG_BYTES = 16 << 20  # with longer logs, such a disk would be short of space without any fault
 SNAPSHOT_AGE_S = 2  # with frequent snapshots
+SNAPSHOT_KEYS_PER_S = 10_000  # preloaded keys lengthen that interval
+LOG_BYTES_PER_KEY = 40  # so that loading the keys causes only a few snapshots
 NOT_ASYNC: frozenset[Action] = frozenset(
     {"disk_full", "disk_stall", "disk_slow", "corrupt", "disk_heal", "clock_jump", "clock_drift"}
 )
-SHIM_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.shim")
+SHIM_MODULE = "azimuth.cluster.live.faults.shim"
+WRAPPER_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.node_wrapper")
 ASYNC_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.async_node")
 STATUS_TIMEOUT_S = 0.4
 ANSWER_S = 5.0  # how long a step waits for a node to answer
@@ -109,6 +117,7 @@ class FaultTools:
     engine_clock: bool = False  # clock jumps also reach the engines, whose keys expire
     round_trip_ms: int = 0  # the proxy delays the links between regions by half of this
     frequent_snapshots: bool = False  # faults find snapshots, a compacted log and small segments
+    snapshot_age_s: int = SNAPSHOT_AGE_S
 
     def words(self) -> list[str]:
         """Return a one-line description of each enabled fault injection mechanism, to show to the user."""
@@ -126,7 +135,9 @@ class FaultTools:
         if self.engine_clock:
             found.append("a preloaded library makes clock jumps reach Valkey")
         if self.frequent_snapshots:
-            found.append(f"each node takes a snapshot about every {SNAPSHOT_AGE_S} s, and compacts its log")
+            found.append(
+                f"each node takes a snapshot about every {self.snapshot_age_s} s, and compacts its log"
+            )
         return found
 
 
@@ -165,6 +176,7 @@ def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) 
         engine_clock="clock_jump" in actions and any(work.kind == "session" for work in scenario.workloads),
         round_trip_ms=round_trip_ms,
         frequent_snapshots=journal and needs_frequent_snapshots(scenario),
+        snapshot_age_s=SNAPSHOT_AGE_S + scenario.preload_keys // SNAPSHOT_KEYS_PER_S,
     )
 
 
@@ -184,43 +196,6 @@ def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
         if kinds & {"node", "primary", "replica", "random_node"}:
             return "with --netns only whole AZs can be cut off"
     return None
-
-
-class LiveLauncher(Launcher):
-    reachable = True  # False if the nodes' ports are in other network namespaces and cannot be checked
-    killed: set[ProcessRef]  # by `strike`
-
-    def _check_ports(self, nodes: Sequence[NodeId]) -> None:
-        if self.reachable:
-            super()._check_ports(nodes)
-
-    def start_concurrently(self, nodes: Sequence[NodeId]) -> None:
-        """Start the stopped nodes among `nodes`. Unlike `start`, this may run in several threads. It releases
-        the directory's lock while the nodes' code is imported, which takes seconds on a busy machine."""
-        own = copy(self)
-        with own.locked():
-            own._adopt(own.state())
-            stopped = set(own.node_ids()) - own.running().keys()
-            missing = [node for node in nodes if node in stopped]
-            own._check_ports(missing)
-        for begin in range(0, len(missing), SPAWN_BATCH_MAX):
-            try:
-                started = dict(own._spawn(missing[begin : begin + SPAWN_BATCH_MAX]))
-            except OSError as error:
-                raise LaunchError(f"cannot start a node: {error.strerror}") from None
-            with own.locked():
-                state = own.state()
-                state.nodes.update({node: ref for node, ref in started.items() if is_alive(ref)})
-                own._write_state(state)
-
-    def strike(self, nodes: Sequence[NodeId]) -> None:
-        """Kill `nodes` immediately, even during a maintenance operation.
-
-        Such an operation holds the cluster directory's lock, so this method does not take that lock.
-        """
-        processes = [ref for node, ref in self.running().items() if node in nodes]
-        self.killed |= set(processes)
-        kill_families(processes)
 
 
 class LiveCluster:
@@ -244,25 +219,23 @@ class LiveCluster:
         self._links: Links | None = None
         self._disks: dict[NodeId, SmallDisk] = {}
         self._controls: dict[NodeId, ShimControl] = {}
-        self._configs: dict[NodeId, Path] = {}
         self._extra: list[str] = []
         self.seed = seed
         self._power_cuts = itertools.count(seed)  # every second one loses all unsynced data
         self._ports = ports
         self.launcher = LiveLauncher(directory, argv_of=self._argv)
-        self.launcher.killed = set()
+        self.has_operator = False  # commands in other processes start and stop nodes
         self._exits: dict[ProcessRef, tuple[NodeId, str]] = {}  # that no step caused; "" if it was no crash
         self.corrupted: set[NodeId] = set()  # nodes whose write-ahead log a fault has damaged
         self._filled: set[NodeId] = set()  # nodes whose log may lack lines, because their disk was full
-        self._supervisor = copy(self.launcher)
-        self._supervisor.lock_timeout_s = 0
         self.known: dict[NodeId, NodeSpec] = {}  # every node that has ever been a member
         self.admin: AdminClient
         self._admin_lock = threading.Lock()  # steps run in several threads
         self._works: list[Work] = []
         self._scalings: dict[ShardId, Scaling] = {}
         self._topology: Topology | None = None
-        self._read_ns = 0
+        self._topology_lock = threading.Lock()
+        self._config_bytes = b""
         self._announced_port_of: Callable[[NodeSpec], int] | None = None
 
     @property
@@ -270,18 +243,20 @@ class LiveCluster:
         """The cluster's current topology. It is reloaded whenever cluster.toml changes, because background
         maintenance tasks add and remove nodes."""
         path = self.launcher.config_path
-        changed_ns = path.stat().st_mtime_ns
-        if self._topology is None or changed_ns != self._read_ns:
-            # An asynchronous cluster's file has no regions, but the steps refer to them.
-            self._topology = replace(load(path).topology, regions=self.scenario.cluster.regions)
-            self._read_ns = changed_ns
-        return self._topology
+        with self._topology_lock:
+            contents = path.read_bytes()
+            if self._topology is None or contents != self._config_bytes:
+                # An asynchronous cluster's file has no regions, but the steps refer to them.
+                self._topology = replace(load(path).topology, regions=self.scenario.cluster.regions)
+                self._config_bytes = contents
+                self.known.update({node.id: node for node in self._topology.nodes})
+            return self._topology
 
     @property
     def works(self) -> bool:
         """Whether a maintenance task (drain, scaling or upgrade) is still running. Such tasks have no fixed
         duration."""
-        return any(work.is_alive() for work in self._works)
+        return self.has_operator or any(work.is_alive() for work in self._works)
 
     # -- startup and shutdown ------------------------------------------------------------------------------
 
@@ -329,17 +304,18 @@ class LiveCluster:
         )  # fmt: skip
         config = configured(config, self.scenario.setup, self._directory)
         if self.tools.frequent_snapshots:
-            frequent = replace(config.snapshots, age_s=SNAPSHOT_AGE_S, log_bytes=SEGMENT_BYTES_MIN)
+            log_bytes = max(SEGMENT_BYTES_MIN, self.scenario.preload_keys * LOG_BYTES_PER_KEY)
+            frequent = replace(config.snapshots, age_s=self.tools.snapshot_age_s, log_bytes=log_bytes)
             config = replace(config, snapshots=frequent)
         if self.tools.small_disks:
             log_bytes = min(config.snapshots.log_bytes, DISK_LOG_BYTES)
             config = replace(config, snapshots=replace(config.snapshots, log_bytes=log_bytes))
         self.launcher.create(config)
-        self.known.update((node.id, node) for node in self.topology.nodes)
         self._make_disks()
+        self._controls_of(self.known)
         if self.tools.engine_clock:
             self._extra += ["--engine-clock", str(compile_library(self._directory))]
-        self._make_links(config)
+        self._make_links()
         self.admin = self.launcher.admin()
         self.launcher.start(self.launcher.node_ids())
         self.launcher.wait_serving(on_progress=say)
@@ -355,37 +331,47 @@ class LiveCluster:
             if self.tools.small_disks:
                 self._disks[node.id] = disk = SmallDisk(directory, DISK_MB)
                 disk.mount()
-            if self.tools.shim:
-                self._controls[node.id] = ShimControl.create(directory / "shim")
 
-    def _make_links(self, config: ClusterConfig) -> None:
+    def _controls_of(self, nodes: Iterable[NodeId]) -> list[ShimControl]:
+        """Return the controls for the disks and clocks of those `nodes` that have a directory."""
+        found = []
+        for node in nodes if self.tools.shim else ():
+            if node not in self._controls:
+                with suppress(ConfigError):  # it has not been started yet, or has been deleted
+                    self._controls[node] = ShimControl.create(self.launcher.node_directory(node) / "shim")
+            found += [self._controls[node]] if node in self._controls else []
+        return found
+
+    def _make_links(self) -> None:
         if self._network is not None:
             self._links = NetnsLinks(self._network, self.topology)
             self._links.start()
         elif self.tools.proxy:
-            listeners = None if self.durability == "journal" else async_listeners(self.topology)
+            listeners = [] if self.durability == "journal" else async_listeners(self.topology)
             self._links = proxy = ProxyLinks(self.topology, listeners, seed=self.seed)
             proxy.start()
             if self.tools.round_trip_ms:
                 distant = links_between_regions(self.topology.regions, self.topology.nodes)
                 proxy.set_distance(distant, self.tools.round_trip_ms / 2)
             if self.durability == "journal":
-                self._configs = proxy.write_configs(config, self.launcher.directory / "nodes" / "seen")
+                self._extra += ["--link-proxy", str(proxy.lookup_port)]
             else:
                 path = self.launcher.directory / "nodes" / "links.json"
                 path.write_text(json.dumps(async_links(self.topology)))
                 self._extra = ["--links", str(path)]
 
-    def _argv(self, node: NodeId) -> list[str]:
-        command: Sequence[str] = NODE_COMMAND
+    @property
+    def node_command(self) -> list[str]:
+        """The part of the command line that all nodes share."""
         if self.durability == "async":
-            command = ASYNC_COMMAND
-        elif self.tools.shim:
-            command = SHIM_COMMAND
-        config = self._configs.get(node, self.launcher.config_path)
-        data = self.launcher.node_directory(node)
-        argv = [*command, "--config", str(config), "--node", node, "--data", str(data)]
-        argv += self._extra
+            return [*ASYNC_COMMAND, *self._extra]
+        if self.tools.shim or self.tools.proxy:
+            return [*WRAPPER_COMMAND, SHIM_MODULE if self.tools.shim else NODE_COMMAND[-1], *self._extra]
+        return [*NODE_COMMAND]
+
+    def _argv(self, node: NodeId) -> list[str]:
+        config, data = self.launcher.config_path, self.launcher.node_directory(node)
+        argv = [*self.node_command, "--config", str(config), "--node", node, "--data", str(data)]
         return argv if self._network is None else self._network.argv(self.topology.node(node).az, argv)
 
     def close(self) -> None:
@@ -401,7 +387,7 @@ class LiveCluster:
                 undo.callback(self._links.close)
             if self.launcher.exists():
                 undo.callback(self._read_logs)
-                undo.callback(lambda: self.launcher.kill(list(self.known)))
+                undo.callback(self._kill_all)
                 undo.callback(self._end_works)
             if hasattr(self, "admin"):
                 undo.callback(self.admin.close)
@@ -417,18 +403,37 @@ class LiveCluster:
         if self.works:
             self.launcher.strike(list(self.known))
 
+    def _kill_all(self) -> None:
+        nodes = sorted({*self.launcher.reloaded().node_ids(), *self.known})
+        self.launcher.strike(nodes)
+        self.launcher.kill(nodes)
+
     def _read_logs(self) -> None:
         for node in self.known:
             with suppress(OSError):
-                self.node_logs[node] = self.launcher.log_path(node).read_bytes()
+                self.node_logs[node] = self.launcher.readable_log(node).read_bytes()
 
     # -- cluster state -------------------------------------------------------------------------------------
 
-    def statuses(self, admin: AdminClient | None = None) -> dict[NodeId, NodeStatus]:
+    def statuses(
+        self, admin: AdminClient | None = None, timeout_s: float = STATUS_TIMEOUT_S
+    ) -> dict[NodeId, NodeStatus]:
         nodes, client = self.topology.nodes, admin or self.admin
-        self.known.update((node.id, node) for node in nodes)
         client.learn(nodes)
-        return client.statuses([node.id for node in nodes], timeout_s=STATUS_TIMEOUT_S)
+        return client.statuses([node.id for node in nodes], timeout_s=timeout_s)
+
+    def primaries_by_slot(self) -> dict[int, Address]:
+        """Return the address of the primary that claims each slot."""
+        with self._admin_lock:
+            primaries = primaries_by_shard(self.statuses(timeout_s=ANSWER_S).values()).values()
+        addresses = {it.node: (self.known[it.node].host, self.known[it.node].port) for it in primaries}
+        return {slot: addresses[it.node] for it in primaries for slot in slots_in(it.slots or ())}
+
+    @property
+    def security(self) -> Security:
+        """The login and TLS settings of a client."""
+        setup, certificates = self.scenario.setup, self._directory / TLS_NAME
+        return Security(setup.users, str(certificates / f"{AUTHORITY}.crt") if setup.tls else None)
 
     def client_argv(self, argv: Sequence[str]) -> list[str]:
         """Return the command line that runs `argv` in the clients' network namespace. If this run uses no
@@ -440,9 +445,10 @@ class LiveCluster:
         return [(node.host, node.port) for node in self.topology.nodes if not node.journal_only]
 
     def ended(self) -> list[NodeId]:
-        """Return the nodes that have exited on their own, and not because a scenario step stopped them."""
-        running = self.launcher.running()
-        return [node.id for node in self.topology.nodes if node.id not in {*running, *self.down}]
+        """Return the nodes that have exited although no step or command has stopped them."""
+        self.launcher.running()  # reaps the processes that have exited
+        dead = {node for node, ref in self.launcher.state().nodes.items() if not is_alive(ref)}
+        return [node.id for node in self.topology.nodes if node.id in dead - self.down]
 
     def record_exits(self) -> None:
         """Record why nodes have exited by themselves. Call this before they are started again."""
@@ -463,8 +469,8 @@ class LiveCluster:
 
     def _log_of(self, node: NodeId) -> str:
         try:
-            return self.launcher.log_path(node).read_text(encoding="utf-8", errors="replace")
-        except OSError:  # the node has been removed
+            return self.launcher.readable_log(node).read_text(encoding="utf-8", errors="replace")
+        except OSError:  # the node has never started
             return ""
 
     # -- processes -------------------------------------------------------------------------------------
@@ -475,7 +481,10 @@ class LiveCluster:
         Raises LaunchError if the node cannot be started now, for example because another command holds the
         cluster directory's lock. The caller should then retry later.
         """
-        return bool(self._supervisor.start([node]))
+        supervisor = self.launcher.reloaded()
+        supervisor.lock_timeout_s = 0
+        with supervisor.locked():  # a command may have stopped the node on purpose meanwhile
+            return node in supervisor.state().nodes and bool(supervisor.start([node]))
 
     def kill(self, nodes: Sequence[NodeId], *, lose_unsynced: bool) -> Undo:
         self.down.update(nodes)
@@ -483,9 +492,9 @@ class LiveCluster:
         if lose_unsynced:
             # A missing sync shows only if a cut loses all copies, which independent draws rarely do.
             chance = NothingSurvives() if next(self._power_cuts) % 2 else self.chance
-            for node in nodes:
-                if node in self._controls:
-                    lose_unsynced_of(self.launcher.node_directory(node), chance)
+            for node in nodes if self.tools.shim else ():
+                with self.launcher.disk_locked(node) as directory:
+                    lose_unsynced_of(directory, chance)
         return lambda: self.start(nodes)
 
     def start(self, nodes: Sequence[NodeId]) -> None:
@@ -495,18 +504,18 @@ class LiveCluster:
         self.silence.repair("start", nodes)
 
     def pause(self, nodes: Sequence[NodeId]) -> Undo:
-        stopped = copy(self.launcher).pause(nodes)  # a launcher's lock is for one thread
+        stopped = self.launcher.set_paused(nodes, True)
         return lambda: self.resume(stopped)
 
     def resume(self, nodes: Sequence[NodeId]) -> None:
-        copy(self.launcher).resume(nodes)
+        self.launcher.set_paused(nodes, False)
 
     def _engines(self, nodes: Sequence[NodeId]) -> list[ProcessRef]:
         """Return the Valkey (engine) processes of `nodes`, skipping nodes that are dead or paused. Each node
         is asked for its engine's pid, with retries for up to ANSWER_S in case it is busy."""
         launcher, found = self.launcher, dict[NodeId, ProcessRef | None]()
         awake = set(launcher.running()) - launcher.paused()
-        wanted = {node for node in nodes if node in awake and not self.topology.node(node).journal_only}
+        wanted = {node for node in nodes if node in awake and not self.known[node].journal_only}
         deadline = time.monotonic() + ANSWER_S * slowness()
         while wanted - found.keys() and time.monotonic() < deadline:
             with self._admin_lock:
@@ -600,9 +609,10 @@ class LiveCluster:
     # -- disks and clocks ------------------------------------------------------------------------------
 
     def disk_full(self, nodes: Sequence[NodeId]) -> Undo:
+        # Space that the WAL has preallocated stays writable on a full tmpfs, so use the shim as well.
+        for control in self._controls_of(nodes):
+            control.disk_full(True)
         for node in nodes:
-            # Space that the WAL has preallocated stays writable on a full tmpfs, so use the shim as well.
-            self._controls[node].disk_full(True)
             if node in self._disks:
                 self._filled.add(node)
                 self._disks[node].fill()
@@ -616,21 +626,21 @@ class LiveCluster:
                 self._controls[node].disk_free()
 
     def disk_stall(self, nodes: Sequence[NodeId], stall_ms: int) -> Undo:
-        for node in nodes:
-            self._controls[node].disk_stall(stall_ms)
+        for control in self._controls_of(nodes):
+            control.disk_stall(stall_ms)
         return nothing
 
     def disk_slow(self, nodes: Sequence[NodeId], delay_ms: int) -> Undo:
         def change(by_ms: int) -> None:
-            for node in nodes:
-                self._controls[node].add_sync_delay(by_ms)
+            for control in self._controls_of(nodes):
+                control.add_sync_delay(by_ms)
 
         change(delay_ms)
         return lambda: change(-delay_ms)
 
     def clock_jump(self, nodes: Sequence[NodeId], jump_ms: int) -> Undo:
-        for node in nodes:
-            self._controls[node].clock_jump(jump_ms)
+        for control in self._controls_of(nodes):
+            control.clock_jump(jump_ms)
         return nothing
 
     def correct_wall_clocks(self) -> None:
@@ -638,12 +648,12 @@ class LiveCluster:
             control.correct_wall_clock()
 
     def clock_drift(self, nodes: Sequence[NodeId], percent: int) -> Undo:
-        for node in nodes:
-            self._controls[node].clock_drift(percent)
+        for control in self._controls_of(nodes):
+            control.clock_drift(percent)
 
         def stop() -> None:
-            for node in nodes:
-                self._controls[node].clock_drift(0)
+            for control in self._controls_of(nodes):
+                control.clock_drift(0)
 
         return stop
 
@@ -785,6 +795,12 @@ def proxy_address(number: int) -> str:
 
 def source_address(number: int) -> str:
     return f"127.1.{number // 250}.{number % 250 + 1}"
+
+
+def slots_in(ranges: Iterable[str]) -> Iterator[int]:
+    """Yield the slots of `ranges` such as "0-5460"."""
+    for first, last in map(parse_slot_range, ranges):
+        yield from range(first, last + 1)
 
 
 def shard_ranges(topology: Topology) -> dict[ShardId, list[list[int]]]:

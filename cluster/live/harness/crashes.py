@@ -15,6 +15,7 @@ BUG_EVENTS: Final = {"bug": "crashed", client_errors.EVENT: "closed a connection
 EXIT_EVENTS: Final = frozenset({"bug", "disk_failed", "log_lost", "newer_format", "node_stopped"})
 MESSAGE_PREFIX: Final = "azimuth: "  # of the last line of a node that cannot start, or that C has ended
 FATAL_PREFIX: Final = f"{MESSAGE_PREFIX}fatal: "
+SIGNAL_PREFIX: Final = "Fatal Python error: "  # written by `faulthandler`
 # No fault sends these signals. An engine's failed assertion ends with one of them too.
 _ENGINE_CRASH: Final = re.compile(r"was killed by SIG(SEGV|ABRT|ILL|FPE|TRAP)\b")
 TRACEBACK: Final = "Traceback (most recent call last):"
@@ -43,6 +44,8 @@ def logged_bugs(log: str, *, was_corrupted: bool = False) -> Iterator[str]:
             yield f"had other effects than its leader before entry {fields.get('index')}"
         elif fields.get("event") == "log_set_aside" and not was_corrupted:
             yield f"discarded a log that no fault had corrupted: {fields.get('reason')}"
+        elif line.startswith(SIGNAL_PREFIX):
+            yield f"crashed: {line.removeprefix(SIGNAL_PREFIX)}"
         elif line.startswith(FATAL_PREFIX):
             yield f"crashed: {line.removeprefix(FATAL_PREFIX)}"
 

@@ -83,7 +83,7 @@ def clear(directory: Path) -> None:
     kill_leftovers(directory)
     for config_path in sorted(directory.rglob(CONFIG_NAME)):
         launcher = Launcher(config_path.parent)
-        launcher.kill(launcher.node_ids())
+        launcher.kill(sorted({*launcher.node_ids(), *launcher.running()}))
     for mounted in leftovers(directory):
         SmallDisk(mounted, 1).close()
     shutil.rmtree(directory, ignore_errors=True)

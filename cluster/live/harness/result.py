@@ -31,6 +31,22 @@ STEP_MS: Final = 100  # width of a timeline bucket
 LEASE_SLACK_US: Final = 100_000  # allows for a cut that takes effect link by link
 
 
+@dataclass(frozen=True, slots=True)
+class CommandRun:
+    """One attempt at an operator's command in `azimuth chaos --operations`."""
+
+    began_us: int
+    ended_us: int
+    command: str
+    outcome: str  # done, failed or killed
+    is_outdated: bool  # it ran in an outdated copy of the directory
+    error: str
+
+    def __str__(self) -> str:
+        where, seconds = " in an outdated directory" * self.is_outdated, (self.ended_us - self.began_us) / 1e6
+        return f"{self.command}{where}: {self.outcome} after {seconds:.1f} s. {self.error}".rstrip(". ")
+
+
 @dataclass(slots=True, kw_only=True)
 class Record(Observations):
     """The observations of a run, and the other facts that its report shows. In a live run, times are
@@ -44,6 +60,7 @@ class Record(Observations):
     versions: dict[str, str] = field(default_factory=dict)
     timeouts: Timeouts | None = None  # None in the simulator, and for asynchronous replication
     application: dict[str, Any] | None = None  # the JSON of a user's program that ran during the scenario
+    commands: list[CommandRun] = field(default_factory=list)
 
     def read_node_logs(self, logs: Mapping[NodeId, Path]) -> None:
         """Record elections, starts and exits from the nodes' log files. Lines that are not JSON events are
@@ -152,12 +169,12 @@ class Record(Observations):
                 "regions": {region.name: list(region.azs) for region in self.topology.regions.each},
                 "shards": [
                     {
-                        "id": shard.id,
+                        "id": shard,
                         "nodes": [
-                            {"id": node.id, "az": node.az} for node in self.nodes() if node.shard == shard.id
+                            {"id": node.id, "az": node.az} for node in self.nodes() if node.shard == shard
                         ],
                     }
-                    for shard in self.topology.shards
+                    for shard in sorted({node.shard for node in self.nodes()})
                 ],
             },
             "began": self.started,
@@ -174,6 +191,17 @@ class Record(Observations):
                     "had_effect": not done.why_no_effect,
                 }
                 for done in self.steps
+            ],
+            "commands": [
+                {
+                    "at_ms": self.at_ms(run.began_us),
+                    "until_ms": self.at_ms(run.ended_us),
+                    "command": run.command,
+                    "outcome": run.outcome,
+                    "outdated": run.is_outdated,
+                    "error": run.error,
+                }
+                for run in self.commands
             ],
             "events": [
                 {

@@ -152,6 +152,11 @@ def faults_of(run: Result) -> list[Fault]:
         began = _within(step.get("at_ms"), end)
         until = _end_of(step, steps[number + 1 :], nodes, end) if action in STATE_OF else began
         faults.append(Fault(action, target_text(nodes, run), nodes, began, max(began, until)))
+    for command in run.get("commands") or ():
+        words = str(command["command"]).split()
+        details = [*words[2:], *([] if command["outcome"] == "done" else [f"({command['outcome']})"])]
+        began, until = (_within(command[key], end) for key in ("at_ms", "until_ms"))
+        faults.append(Fault(" ".join(words[:2]), " ".join(details), (), began, until))
     return faults
 
 

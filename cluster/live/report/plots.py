@@ -105,7 +105,7 @@ def add_faults(sheet: Sheet, run: Result) -> str:
     actions = list(dict.fromkeys(fault.action for fault in faults)) or ["none"]
     row = {action: -number for number, action in enumerate(actions)}
     axis = sheet.panel(
-        "Injected faults",
+        "Faults and operations",
         max(len(actions), 1) * ACTION_PX,
         tickvals=list(row.values()),
         ticktext=[plain(action) for action in actions],

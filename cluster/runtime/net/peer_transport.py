@@ -476,6 +476,10 @@ class PeerTransport:
             await asyncio.sleep(backoff * random.uniform(0.75, 1.25))
             backoff = min(backoff * 2, BACKOFF_MAX_S)
 
+    async def open_socket(self, peer: NodeId, host: str, port: int) -> socket.socket:
+        """Open a TCP connection to `peer`. Fault injection replaces this method to insert its proxy."""
+        return await self.resolver.connect(host, port)
+
     async def _dial(self, peer: NodeId) -> None:
         """Connect to `peer`, exchange handshake messages, and run the stream until it ends. Raises OSError,
         TimeoutError, CallEnded, ProtocolError, ConfigError or _Refused."""
@@ -488,7 +492,7 @@ class PeerTransport:
             MessageStream(PATH, GRPC_BYTES_MAX, authority=name or address, scheme=scheme), self._errors
         )
         tls = None if context is None else Tls(context, name)
-        await _attach(wire, await self.resolver.connect(*_host_and_port(address)), tls)
+        await _attach(wire, await self.open_socket(peer, *_host_and_port(address)), tls)
         try:
             wire.send(self._hello(peer, session))
             async with asyncio.timeout(HELLO_TIMEOUT_S):

@@ -46,7 +46,8 @@ def _gaps(run: Observations, ops: Sequence[Op], probed: ProbeTimes) -> dict[str,
     acks = _ack_times(run, ops, probed)
     each: list[dict[str, Any]] = []
     for at_us, shard in sorted({(done.began_us, shard) for done in run.faults for shard in done.hit}):
-        found = longest_gap(acks[shard], at_us, at_us + GAP_AFTER_US)
+        # Operations count for the first owner of their keys, so an added shard has none.
+        found = longest_gap(acks[shard], at_us, at_us + GAP_AFTER_US) if shard in acks else None
         if found is not None and (row := _gap(run, shard, *found)) not in each:
             each.append(row)
     longest_ms = max((row["ms"] for row in each), default=-1)

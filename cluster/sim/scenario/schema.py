@@ -122,6 +122,7 @@ DURATION_MS_MAX: Final = 600_000
 CLIENTS_MAX: Final = 64  # per workload
 OPS_PER_SECOND_MAX: Final = 10_000
 KEYS_MAX: Final = 10_000
+PRELOAD_KEYS_MAX: Final = 1_000_000
 VALUE_BYTES_MAX: Final = 4 << 20
 TRANSACTION_VALUE_BYTES_MAX: Final = 1_500_000  # four such values fit into the size limit of a transaction
 WRITTEN_BYTES_MAX: Final = 1 << 30  # per workload, if every operation wrote a value
@@ -369,6 +370,7 @@ class Scenario:
     router: RouterPart | None = None
     states_timeouts: bool = False  # `[raft]` or --no-scaling forbids a live run to scale `raft`
     size_override: SizeOverride = NO_OVERRIDE  # `cluster` already includes it
+    preload_keys: int = 0  # loaded before the workloads begin, and compared at the end
 
     @property
     def client_features(self) -> list[str]:

@@ -422,7 +422,8 @@ class StepRunner:
     def _primary(self, target: Target) -> NodeId:
         """Return the primary of the shard that `target` names, or else its leader, or else its first node."""
         scene, shard = self._scene, self._shard(target)
-        return scene.primary_of(shard) or scene.leader_of(shard) or self._serving(shard)[0]
+        node = scene.topology.find(scene.primary_of(shard) or scene.leader_of(shard))  # None if just removed
+        return self._serving(shard)[0] if node is None else node.id
 
     def _all(self) -> list[NodeId]:
         return [node.id for node in self._scene.topology.nodes]

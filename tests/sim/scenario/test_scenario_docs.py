@@ -187,6 +187,7 @@ def as_toml(value: Any) -> str:
                 "setup",
                 "states_timeouts",
                 "size_override",
+                "preload_keys",
             },
         ),
         (ClusterPart, "`[cluster]` is laid out", set()),

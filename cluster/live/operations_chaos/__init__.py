@@ -1,0 +1,1 @@
+"""`azimuth chaos --operations`: runs the real commands as processes while faults are injected."""
