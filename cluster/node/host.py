@@ -1,6 +1,6 @@
 """A node's interfaces to its shell, and its settings."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol, TypeVar
@@ -27,6 +27,7 @@ from azimuth.cluster.wal.format import Directory
 CLOCK_SKEW_MS_MAX = 2_000  # a larger offset between two members' wall clocks is a fault
 
 _T = TypeVar("_T")
+Sleep = Callable[[float], Awaitable[None]]  # the shell's way to suspend a coroutine for some seconds
 
 
 class Host(Protocol):

@@ -1,7 +1,7 @@
 """`azimuth az drain` and `undrain`: take a zone out of service on purpose, and bring it back.
 
 A drain first verifies that every shard can serve without the zone. It then moves primaries to other zones,
-and stops the nodes shard by shard once their clients have left (cluster/runtime/shutdown.py). The cluster
+and stops the nodes shard by shard once their clients have left (cluster/node/shutdown.py). The cluster
 serves after each step, so an interrupted drain can be repeated, or reverted with `undrain`. Nothing excludes
 a drain or an upgrade from another directory, because two at once can cost availability, but no data.
 

@@ -1,30 +1,25 @@
 """The Admin service of a node (proto/admin.proto): status, consistency checks, isolation, planned failover,
 snapshots and restores, users, settings, membership and slot migration.
 
-The service only reads state and forwards requests to the node. In a cluster with TLS, callers need one of the
-cluster's certificates.
+The requests of operations are answered in cluster/node/admin.py. In a cluster with TLS, callers need one of
+the cluster's certificates.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import re
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, closing
 from dataclasses import replace
-from functools import partial
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import grpc
 
-from azimuth import __version__
-from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
-from azimuth.cluster.node.health.monitor import ClockAhead
-from azimuth.cluster.node.setting_names import UNFINISHED_PREFIX
-from azimuth.cluster.node.shard_changes import check_introduction, take_step
+from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.node.admin import CHANGE_POLL_S, NodeAdmin
 from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, serve_reads
@@ -36,35 +31,29 @@ from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.refresh import refresh_in_handler
 from azimuth.cluster.runtime.settings.request import answer_settings
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
-from azimuth.cluster.shard import acl as users
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.routing.gossip import MembersRecord
-from azimuth.cluster.shard.routing.member_change import Change
-from azimuth.cluster.shard.routing.members import decode_nodes, members_of
-from azimuth.cluster.shard.routing.slot_ownership import ShardStep, checked_shard_id, decode_record
-from azimuth.cluster.shard.routing.slots import parse_slot_range
-from azimuth.cluster.shard.slot_moves.manager import HOLD_US, HOLD_US_MAX
+from azimuth.cluster.shard.routing.slot_ownership import decode_record
 from azimuth.cluster.shard.snapshot.bulk_load import Upload
 from azimuth.cluster.shard.snapshot.manifest import decode as decode_manifest
-from azimuth.cluster.types import NodeId, Offset, ShardId, Slot
+from azimuth.cluster.types import Offset
 
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
 
 CHUNK_BYTES: Final = 1 << 20  # chunk size for data files; gRPC limits a message to 4 MB by default
 PROGRESS_S: Final = 0.2
-CONFIRMED_S: Final = 0.5
 INFO_S: Final = 1.0
-CHANGE_TIMEOUT_S: Final = 5.0
-CHANGE_POLL_S: Final = 0.005
 T = TypeVar("T")
 
 
 class AdminService(admin_pb2_grpc.AdminServicer):
     def __init__(self, process: NodeProcess) -> None:
         self._process = process
-        self._changing = asyncio.Lock()  # serialises changes to users
         self._upload: Upload | None = None
+
+    @cached_property
+    def _node_admin(self) -> NodeAdmin:
+        return NodeAdmin(self._process.node, self._process.layout, asyncio.sleep)
 
     async def _admit(self, context: Context, *, checks_recipient: bool = True) -> None:
         """Begin a gRPC call by bringing the node's state up to date. Abort the call instead if it is meant
@@ -88,82 +77,22 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return await self.status()
 
     async def status(self) -> admin_pb2.StatusReply:
-        process = self._process
-        node = process.node
-        replica = node.replica
-        if replica.engine is not None:
-            replica.poll_offset()
-        confirmed = replica.serving is Serving.PRIMARY and await self._is_confirmed()
-        record, awaits_slots = node.moves.record, node.is_primary and node.moves.awaits_owners
-        return admin_pb2.StatusReply(
-            cluster_id=node.topology.cluster_id,
-            node=node.node_id,
-            shard=node.shard.id,
-            az=process.spec.az,
-            raft_role=node.raft.role.value,
-            serving=(Serving.PROMOTING if awaits_slots and node.moves.held else replica.serving).value,
-            term=node.raft.term,
-            leader=node.raft.leader or "",
-            commit_index=node.raft.commit_index,
-            last_index=node.raft.last_index,
-            commit_offset=replica.commit_offset,
-            applied_offset=replica.applied_offset,
-            engine_version=replica.engine_version,
+        process, reply = self._process, await self._node_admin.Status(admin_pb2.StatusRequest())
+        of_process = admin_pb2.StatusReply(
             engine_pid=process.engine_pid,
             isolated_from=process.isolated_from,
             uptime_ms=(process.now_us() - process.started_us) // 1000,
             counters=process.counters(),
-            engine_trouble="" if process.engine is None else replica.outdated or process.engine.trouble,
+            engine_trouble=""
+            if process.engine is None
+            else process.node.replica.outdated or process.engine.trouble,
             engine_deaths=0 if process.engine is None else process.engine.deaths_in_a_row,
-            confirmed=confirmed,
-            shard_changes=admin_pb2.ShardChanges(
-                reserved="" if record.reservation is None else record.reservation.shard,
-                closed=sorted(record.closed),
-                awaits_slots=awaits_slots,
-                lacks_slots=bool(node.moves.problems()),
-            ),
-            unfinished={
-                name: value
-                for name, value in node.cluster_settings.values.items()
-                if name.startswith(UNFINISHED_PREFIX)
-            },
-            tells_slots=True,
-            slots=[str(slots) for slots in node.shard_map.slots_of(node.shard.id)],
-            voters=sorted(node.raft.membership.voters),
-            learners=sorted(node.raft.membership.learners),
-            members=node.roster.members(node.raft.membership).encode(),
-            members_committed=node.raft.membership_index <= node.raft.commit_index
-            and not node.raft.membership.outgoing,
-            version=__version__,
             problems=process.problems(),
-            installed_modules=node.modules.installed,
-            needed_modules=node.modules.needed,
-            loaded_modules=node.modules.loaded,
             blocked=bool(process.engine_pid and process.engine is not None and process.engine.busy_reply),
             replication=process.replication.status(),
         )
-
-    async def _is_confirmed(self) -> bool:
-        """Return whether a majority currently follows this node as leader.
-
-        If reads use the leader lease, a valid lease is sufficient. Otherwise the method waits up to
-        CONFIRMED_S for a majority to answer a round of heartbeats.
-        """
-        node = self._process.node
-        raft = node.raft
-        if node.settings.use_lease and raft.lease_valid(self._process.now_us()):
-            return True
-        try:
-            round_ = raft.read_round()
-        except NotLeader:
-            return False
-        node.touch()
-        deadline = time.monotonic() + CONFIRMED_S + 2 * raft.config.round_trip_ms / 1000
-        while time.monotonic() < deadline:
-            if raft.read_confirmed(round_):
-                return True
-            await asyncio.sleep(0.005)
-        return False
+        reply.MergeFrom(of_process)
+        return reply
 
     async def EngineInfo(
         self, request: admin_pb2.EngineInfoRequest, context: Context
@@ -291,13 +220,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def Transfer(self, request: admin_pb2.TransferRequest, context: Context) -> admin_pb2.TransferReply:
         await self._admit(context)
-        try:
-            to = self._process.node.transfer_on_request(NodeId(request.to_node) if request.to_node else None)
-        except ValueError as error:
-            return admin_pb2.TransferReply(
-                accepted=False, reason=str(error), is_final=isinstance(error, ClockAhead)
-            )
-        return admin_pb2.TransferReply(accepted=True, reason=f"handing over to {to}")
+        return await self._node_admin.Transfer(request)
 
     async def Snapshot(
         self, request: admin_pb2.SnapshotRequest, context: Context
@@ -413,55 +336,21 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self, request: admin_pb2.MoveSlotsRequest, context: Context
     ) -> admin_pb2.MoveSlotsReply:
         await self._admit(context)
-        try:
-            slots = [
-                Slot(slot)
-                for text in request.slots
-                for first, last in [parse_slot_range(text)]
-                for slot in range(first, last + 1)
-            ]
-            hold_us = min(request.hold_ms * 1000, HOLD_US_MAX) or HOLD_US
-            export = self._process.node.moves.start(slots, ShardId(request.to_shard), hold_us)
-        except (AzimuthError, ValueError) as error:
-            return admin_pb2.MoveSlotsReply(reason=str(error))
-        return admin_pb2.MoveSlotsReply(accepted=True, number=export.move.number)
+        return await self._node_admin.MoveSlots(request)
 
     async def Slots(self, request: admin_pb2.SlotsRequest, context: Context) -> admin_pb2.SlotsReply:
         await self._admit(context)
-        node = self._process.node
-        export, last = node.moves.export, node.moves.last
-        return admin_pb2.SlotsReply(
-            ownership=node.shard_map.ownership.encode(),
-            moving=0 if export is None else export.move.number,
-            left=0 if export is None else len(export.left),
-            over=0 if last is None else last.move.number,
-            trouble="" if last is None else last.trouble,
-            refused=last is not None and last.gave_up,
-            incoming_from=node.moves.incoming.source,
-            record=node.moves.record.encode(),
-        )
+        return await self._node_admin.Slots(request)
 
     async def Access(self, request: admin_pb2.AccessRequest, context: Context) -> admin_pb2.AccessReply:
-        """Apply the requested change to the cluster's users, if any, and return all users and their
-        permissions. Concurrent changes run one at a time."""
         await self._admit(context)
-        node = self._process.node
-        if not request.action:
-            return admin_pb2.AccessReply(accepted=True, record=node.users.access.encode())
-        async with self._changing:
-            try:
-                record = await self._change_access(request.action, json.loads(request.fields))
-            except TimeoutError:
-                return admin_pb2.AccessReply(
-                    reason="not committed in time; it may still commit, so check before you retry"
-                )
-            except (AzimuthError, ValueError) as error:
-                return admin_pb2.AccessReply(reason=str(error))
-        return admin_pb2.AccessReply(accepted=True, record=record.encode())
+        return await self._node_admin.Access(request)
 
     async def Settings(self, request: admin_pb2.SettingsRequest, context: Context) -> admin_pb2.SettingsReply:
         await self._admit(context)
-        return await answer_settings(self._process.node, self._process.settings, request.changes)
+        return await answer_settings(
+            self._process.node, self._node_admin, self._process.settings, request.changes
+        )
 
     async def Replication(
         self, request: admin_pb2.ReplicationRequest, context: Context
@@ -477,97 +366,40 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self, request: admin_pb2.ChangeMembersRequest, context: Context
     ) -> admin_pb2.ChangeMembersReply:
         await self._admit(context)
-        try:
-            comes, goes = decode_nodes(request.comes).nodes, [NodeId(node) for node in request.goes]
-            expected = frozenset(map(NodeId, request.expected_voters))
-            change = Change(comes, goes, expected, request.allow_unsafe_placement)
-            waits_for = self._process.node.member_changes.advance(change, can_serve=request.can_serve)
-        except NotLeader:
-            return admin_pb2.ChangeMembersReply()
-        except ConfigError as error:
-            return admin_pb2.ChangeMembersReply(accepted=True, reason=str(error))
-        except ValueError as error:  # not possible yet
-            return admin_pb2.ChangeMembersReply(accepted=True, waits_for=str(error))
-        return admin_pb2.ChangeMembersReply(accepted=True, waits_for=waits_for)
+        return await self._node_admin.ChangeMembers(request)
 
     async def ChangeShards(
         self, request: admin_pb2.ChangeShardsRequest, context: Context
     ) -> admin_pb2.ChangeShardsReply:
         await self._admit(context)
-        node = self._process.node
-        try:
-            shard = checked_shard_id(request.shard)
-            waits_for = take_step(node, ShardStep(request.step), shard, request.expected)
-        except (ConfigError, ValueError) as error:
-            return admin_pb2.ChangeShardsReply(reason=str(error))
-        return admin_pb2.ChangeShardsReply(accepted=True, waits_for=waits_for, slots=node.moves.owned())
+        return await self._node_admin.ChangeShards(request)
 
     async def Introduce(
         self, request: admin_pb2.IntroduceRequest, context: Context
     ) -> admin_pb2.IntroduceReply:
         await self._admit(context)
-        record = MembersRecord(ShardId(request.shard), request.version, request.members)
         try:
-            decode_nodes(request.members)
-            check_introduction(self._process.node, record, is_committed=request.is_committed)
+            return await self._node_admin.Introduce(request)
         except (ConfigError, ValueError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        self._process.node.on_members_record(record)
-        return admin_pb2.IntroduceReply()
+            raise AssertionError from None
 
     async def Layout(self, request: admin_pb2.LayoutRequest, context: Context) -> admin_pb2.LayoutReply:
         await self._admit(context, checks_recipient=False)  # the reply shows which node has this address
-        node = self._process.node
-        reply = self._process.layout.report(node.roster.records())
-        reply.node = node.node_id
-        reply.members.extend(members_of(shard.nodes).encode() for shard in node.topology.shards)
-        return reply
+        return await self._node_admin.Layout(request)
 
     async def AcceptLoss(
         self, request: admin_pb2.AcceptLossRequest, context: Context
     ) -> admin_pb2.AcceptLossReply:
         await self._admit(context)
-        if request.incarnation not in (0, self._process.node.settings.incarnation):
-            return admin_pb2.AcceptLossReply(has_restarted=True)
-        self._process.node.bootstrap.accept_loss()
-        self._process.archive.accept_loss()
-        return admin_pb2.AcceptLossReply()
+        reply = await self._node_admin.AcceptLoss(request)
+        if not reply.has_restarted:
+            self._process.archive.accept_loss()
+        return reply
 
     async def Archive(self, request: admin_pb2.ArchiveRequest, context: Context) -> admin_pb2.ArchiveReply:
         await self._admit(context)
         return self._process.archive.answer(request)
-
-    async def _change_access(self, action: str, fields: dict[str, Any]) -> users.Access:
-        node = self._process.node
-        if node.shard.id != node.topology.shards[0].id or not node.is_primary or node.users.engine is None:
-            raise ConfigError(f"{node.node_id} is not the primary of shard {node.topology.shards[0].id}")
-        deadline = time.monotonic() + CHANGE_TIMEOUT_S
-        node.request_newer_users()
-        while reason := node.why_users_cannot_change():
-            if time.monotonic() > deadline:
-                raise ConfigError(f"{reason}: nothing was changed, see `azimuth status` and try again")
-            await asyncio.sleep(CHANGE_POLL_S)
-        before = node.users.access
-        wanted = users.change(before, action, fields)
-        if wanted == before:
-            return before
-        for name, user in wanted.users.items():
-            if user != before.users.get(name):
-                reason = await _answer(partial(node.users.engine.probe, user.access), CHANGE_TIMEOUT_S)
-                if reason:
-                    raise ConfigError(f"access string: {reason}")
-        if node.users.access is not before or node.why_users_cannot_change():
-            raise ConfigError("the users or the primary changed meanwhile: nothing was changed, try again")
-        node.propose_access(wanted)
-        async with asyncio.timeout(CHANGE_TIMEOUT_S):
-            # Takes a few ms; there is no event to await
-            while node.users.access.version < wanted.version:  # noqa: ASYNC110
-                await asyncio.sleep(CHANGE_POLL_S)
-        if node.users.access != wanted:
-            raise ConfigError(
-                "another command changed users at the same time: check the result, then try again"
-            )
-        return wanted
 
 
 async def _answer(ask: Callable[[Callable[[T], None]], None], timeout_s: float) -> T:

@@ -98,9 +98,3 @@ def gray_failure_problems(health: HealthMonitor) -> list[str]:
         direction = "ahead of" if skew_ms > 0 else "behind"
         found.append(f"its clock is {round(abs(skew_ms) / 1000)} s {direction} the other members': run NTP")
     return found
-
-
-def gray_failure_counters(health: HealthMonitor) -> dict[str, int]:
-    """Return the gauges for slow components and clock skew, for the Status reply."""
-    slow = {f"slow_{component}": int(detector.is_slow) for component, detector in health.detectors.items()}
-    return {**slow, "clock_skew_ms": abs(health.clock_skew_ms)}

@@ -10,7 +10,7 @@ Rules:
 3. The clock is CLOCK_BOOTTIME, which keeps running while the process is stopped or the machine is suspended,
    so a lease expires during either. Outside Linux it is the monotonic clock.
 4. SIGTERM, SIGINT and SIGHUP stop the engine, write a sync marker to the WAL and exit with code 0. On SIGTERM
-   a primary first transfers leadership (shutdown.py).
+   a primary first transfers leadership (node/shutdown.py).
 """
 
 import asyncio
@@ -52,6 +52,7 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.node.native_handoff import enable_handoff
+from azimuth.cluster.node.shutdown import leave
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.runtime.archive import ProcessArchive
 from azimuth.cluster.runtime.auto_replace import AutoReplacer
@@ -67,7 +68,6 @@ from azimuth.cluster.runtime.health import (
     CrashLoop,
     engine_problems,
     follower_problems,
-    gray_failure_counters,
     gray_failure_problems,
     snapshot_problems,
 )
@@ -96,7 +96,6 @@ from azimuth.cluster.runtime.security.node_keys import NodeKeys
 from azimuth.cluster.runtime.security.tls import Reloaded, caller
 from azimuth.cluster.runtime.settings.files import SettingsFiles
 from azimuth.cluster.runtime.settings.live import LiveSettings
-from azimuth.cluster.runtime.shutdown import leave
 from azimuth.cluster.runtime.startup import listen_address, retry_while_unavailable
 from azimuth.cluster.runtime.storage.data_directory import OpenedDataDirectory, RealDataFiles, open_data
 from azimuth.cluster.runtime.storage.layout_file import LayoutFile
@@ -649,6 +648,7 @@ class NodeProcess:
         self._leaving = self.loop.create_task(
             leave(
                 self.node,
+                asyncio.sleep,
                 self._listener,
                 has_active_clients=self.node.clients.info.commands_seen() != self._commands_before,
             )
@@ -733,12 +733,11 @@ class NodeProcess:
         return found
 
     def counters(self) -> dict[str, int]:
-        """Return the node's counters and gauges for the Status reply."""
+        """Return the counters and gauges of this process for the Status reply."""
         clients = self.node.clients
         native_path = clients.native_path
         _, waited, waited_us = (0, 0, 0) if native_path is None else native_path.core.counters()
         return {
-            "sessions": clients.info.connections_open(),
             "sessions_opened": clients.info.connections_received(),
             "client_memory_bytes": clients.memory_budget.held_bytes,
             "clients_evicted": clients.memory_budget.evicted + clients.open_sessions.pending_logins.evicted,
@@ -748,19 +747,8 @@ class NodeProcess:
             "replies_waited": self.node.replica.gate.waited + waited,
             "replies_waited_us": self.node.replica.gate.waited_us + waited_us,
             "native": int(native.core is not None),
-            "serving_us": self.now_us() - self.node.replica.serving_since_us,
-            "handing_over": int(self.node.replica.draining_to is not None),
             "late_ticks": self._late_ticks,
             "logins_refused": self.node.users.logins_refused,
-            "access_version": self.node.users.access.version,
-            "users_in_engine": int(self.engine is None or self.node.users.lanes_open),
-            "awaits_router_leases": int(self.node.router_leases.is_waiting),
-            "has_settings": 1,
-            "shards_known": len(self.topology.shards),
-            "shards_numbers_used": max(
-                self.node.roster.shard_numbers_used, self.node.moves.shard_numbers_named
-            ),
-            "members_numbers_used": self.node.roster.members(self.node.raft.membership).numbers_used,
             **({} if self._identity is None else self._identity.counters()),
             **{f"wal_{name}": value for name, value in self.wal.counters.items()},
             **{f"peer_{name}": value for name, value in self.transport.counters.items()},
@@ -772,16 +760,6 @@ class NodeProcess:
             **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),
             **({} if self.engine is None else {"engine_loaded_bytes": self.engine.loaded_bytes}),
             **({} if self.checker is None else self.checker.counters()),
-            **gray_failure_counters(self.node.health),
-            **self.node.bootstrap.counters(),
-            "incarnation": self.node.settings.incarnation,
-            "history_id": self.node.history.record.history_id,
-            "inherited_access_version": self.node.users.inherited.version,
-            **{
-                f"lacks_functions_{shard}": 1
-                for sequencer in (self.node.functions, self.node.search.definitions)
-                for shard in sequencer.shards_behind()
-            },
             **self.replication.counters(),
             **self.node.psync.counters(),
             **self._history_files.counters(),

@@ -8,10 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.node import SnapshotSetup, bootstrap
+from azimuth.cluster.node import SnapshotSetup, admin, bootstrap
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.raft.messages import BootstrapPhase, EntryKind
-from azimuth.cluster.runtime import admin
 from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import members_of
@@ -170,7 +169,7 @@ def test_no_change_of_users_gets_the_version_of_one_that_may_still_commit(world,
     monkeypatch.setattr(admin, "CHANGE_TIMEOUT_S", 0)
     node = world.primary().node
     node.propose_access(replace(USERS, version=1))
-    service, last_index = admin.AdminService(SimpleNamespace(node=node)), node.raft.last_index
+    service, last_index = admin.NodeAdmin(node, None, asyncio.sleep), node.raft.last_index
     with pytest.raises(ConfigError, match="may still commit"):
         asyncio.run(service._change_access("acl apply", {"name": "open-access"}))
     assert node.raft.last_index == last_index

@@ -5,11 +5,12 @@ from itertools import pairwise
 import pytest
 
 from azimuth.cluster.node import legacy
+from azimuth.cluster.node.admin import gray_failure_counters
 from azimuth.cluster.node.health.monitor import ClockAhead, HealthMonitor
 from azimuth.cluster.node.health.slowness import Component
 from azimuth.cluster.node.setting_names import AUTO_HANDOVER
 from azimuth.cluster.raft import RaftConfig
-from azimuth.cluster.runtime.health import gray_failure_counters, gray_failure_problems
+from azimuth.cluster.runtime.health import gray_failure_problems
 from azimuth.cluster.sim.subjects import azimuth as subject
 from tests.sim.regressions import gray
 from tests.sim.regressions.gray import slow_components

@@ -263,7 +263,7 @@ class Launcher(ClusterDirectory):
         nodes that were running.
 
         The nodes normally get SIGTERM. If the whole cluster stops they get SIGINT, which makes them exit
-        without first draining their clients (runtime/shutdown.py).
+        without first draining their clients (node/shutdown.py).
         """
         with self.locked():
             state = self.state()

@@ -1,53 +1,34 @@
 """Answer the admin request `Settings` (proto/admin.proto)."""
 
-import asyncio
 import json
-import time
-from typing import Final
 
-from azimuth.cluster.errors import ConfigError, NotLeader
+from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node import Node
-from azimuth.cluster.node.setting_names import FEATURES_PREFIX
-from azimuth.cluster.node.settings import Proposal, SettingsConflict
+from azimuth.cluster.node.admin import NodeAdmin, settings_reply
 from azimuth.cluster.runtime.net.codec import NUMBER_MAX
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.settings.live import LiveSettings
 from azimuth.cluster.runtime.settings.schema import VALUES_BYTES_MAX, with_changes, without_secret
-from azimuth.cluster.shard.routing.members import members_of
-from azimuth.cluster.shard.settings import Changes, SettingsRecord
-
-COMMIT_TIMEOUT_S: Final = 5.0
-COMMIT_POLL_S: Final = 0.005
+from azimuth.cluster.shard.settings import Changes
 
 
-async def answer_settings(node: Node, live: LiveSettings, encoded: bytes) -> admin_pb2.SettingsReply:
+async def answer_settings(
+    node: Node, admin: NodeAdmin, live: LiveSettings, encoded: bytes
+) -> admin_pb2.SettingsReply:
     """Commit the changes in `encoded`, if there are any, and return the node's settings."""
     if encoded:
         try:
             changes, expected = _decode(encoded)
             with_changes(live.config, changes)
             _check_size(node, changes)
-            if not await _is_committed(node, node.cluster_settings.propose(changes, expected)):
-                reason = "the change was not committed in time, but it may still take effect"
-                return admin_pb2.SettingsReply(reason=reason, may_retry=True)
-        except (NotLeader, SettingsConflict) as error:
-            return admin_pb2.SettingsReply(reason=str(error), may_retry=True)
         except ConfigError as error:
             return admin_pb2.SettingsReply(reason=str(error))
-    public = {
-        name: change._replace(value=without_secret(name, change.value))
-        for name, change in node.cluster_settings.record.changes.items()
-        if not name.startswith(FEATURES_PREFIX)
-    }
-    return admin_pb2.SettingsReply(
-        accepted=True,
-        cluster_id=node.topology.cluster_id,
-        record=SettingsRecord(public).encode(),
-        accepts_changes=node.cluster_settings.accepts_changes,
-        pending=live.pending(),
-        refused=live.refused(),
-        members=[members_of(shard.nodes).encode() for shard in node.topology.shards],
-    )
+        if (refusal := await admin.change_settings(changes, expected)) is not None:
+            return refusal
+    reply = settings_reply(node, without_secret)
+    reply.pending.update(live.pending())
+    reply.refused.update(live.refused())
+    return reply
 
 
 def _decode(encoded: bytes) -> tuple[Changes, dict[str, int]]:
@@ -77,14 +58,3 @@ def _check_size(node: Node, changes: Changes) -> None:
         raise ConfigError(
             f"the settings would take more than {VALUES_BYTES_MAX >> 10} kB: remove IAM keys or network rules"
         )
-
-
-async def _is_committed(node: Node, proposal: Proposal) -> bool:
-    """Wait until `proposal` commits, this node stops leading, or the time is up. Returns whether it is known
-    to be committed."""
-    deadline = time.monotonic() + COMMIT_TIMEOUT_S
-    while not proposal.is_committed:
-        if not node.raft.is_leader or node.raft.term != proposal.term or time.monotonic() > deadline:
-            return False
-        await asyncio.sleep(COMMIT_POLL_S)
-    return True

@@ -10,19 +10,18 @@ gossip repeats what any other node has stored.
 
 import json
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import NewerFormat
+from azimuth.cluster.node.layout_store import LayoutStore
 from azimuth.cluster.node.stored_formats import check_members
-from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.system.directory import save_atomically
 from azimuth.cluster.shard.routing.gossip import MembersRecord
-from azimuth.cluster.shard.routing.members import FIRST_VERSION, GONE_VERSION, decode_nodes, members_of
+from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.types import Log, ShardId
 
 LAYOUT_NAME: Final = "layout.json"
@@ -40,7 +39,7 @@ def check_layout_format(data: Path) -> None:
             check_members(LAYOUT_NAME, bytes.fromhex(shard["members"]))
 
 
-class LayoutFile:
+class LayoutFile(LayoutStore):
     """The file in which one node keeps the member lists that it has learned."""
 
     def __init__(
@@ -53,16 +52,13 @@ class LayoutFile:
     ) -> None:
         """Prepare the file of the node `spec`, whose data directory is `data`. `configured` is the topology
         in cluster.toml. `run_blocking(function)` runs a function on another thread."""
+        super().__init__(configured, spec)
         self._path = data / LAYOUT_NAME
-        self._configured = configured
-        self._spec = spec
         self._log = log
         self._run_blocking = run_blocking
-        self._wanted: Sequence[MembersRecord] = ()
-        self._stored: Sequence[MembersRecord] = ()
         self._saving = threading.Lock()
 
-    def load(self) -> list[MembersRecord]:
+    def _read(self) -> list[MembersRecord]:
         """Read the stored member lists. Returns [] if the file is missing, damaged or of another cluster."""
         try:
             raw = json.loads(self._path.read_bytes())
@@ -79,29 +75,10 @@ class LayoutFile:
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             self._log.warning("layout_not_read", path=str(self._path), reason=str(error))
             return []
-        self._wanted = self._stored = tuple(records)
-        return [self._with_configured_addresses(record) for record in records]
+        return records
 
-    def _with_configured_addresses(self, record: MembersRecord) -> MembersRecord:
-        """Return `record` with the addresses in cluster.toml, if the shard still has its first members. An
-        operator can then edit the addresses of an added shard like those of any other."""
-        shard = next((shard for shard in self._configured.shards if shard.id == record.shard), None)
-        if shard is None or record.version != FIRST_VERSION:
-            return record
-        configured = {node.id: node for node in shard.nodes}
-        nodes = [configured.get(node.id, node) for node in decode_nodes(record.data).nodes]
-        return replace(record, data=members_of(nodes).encode())
-
-    def save(self, records: Sequence[MembersRecord]) -> None:
-        """Start writing `records` to the file, unless it has them already. Member changes of the node's own
-        shard are left out, because its Raft log stores them."""
-        self._wanted = tuple(
-            record
-            for record in records
-            if record.shard != self._spec.shard or record.version in (FIRST_VERSION, GONE_VERSION)
-        )
-        if self._wanted != self._stored:
-            self._run_blocking(self._write)
+    def _start_writing(self) -> None:
+        self._run_blocking(self._write)
 
     def _write(self) -> None:
         with self._saving:
@@ -115,22 +92,3 @@ class LayoutFile:
                 self._stored = records
             except OSError as error:
                 self._log.warning("layout_not_written", path=str(self._path), reason=error.strerror)
-
-    def report(self, records: Sequence[MembersRecord]) -> admin_pb2.LayoutReply:
-        """Return the reply to the `Layout` request for a node that knows `records`. Also retries a failed
-        write."""
-        self.save(records)
-        spec = self._spec
-        return admin_pb2.LayoutReply(
-            cluster_id=self._configured.cluster_id,
-            records=[
-                admin_pb2.IntroduceRequest(shard=it.shard, version=it.version, members=it.data)
-                for it in records
-            ],
-            stored=self._wanted == self._stored,
-            announce_host=spec.announce_host,
-            announce_port=spec.announce_port,
-            bind_host=spec.bind_host,
-            bind_port=spec.bind_port,
-            bind_peer_port=spec.bind_peer_port,
-        )

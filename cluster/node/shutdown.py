@@ -14,14 +14,13 @@ A restart by systemd, an orchestrator or `azimuth upgrade` therefore causes no c
 without a successor, as when the whole cluster stops, exits at once. So does any node on a second signal.
 """
 
-import asyncio
-from typing import Final
+from typing import Final, Protocol
 
-from azimuth.cluster.node import Node
 from azimuth.cluster.node.clients.manager import Clients
-from azimuth.cluster.runtime.net.listener import Listener
+from azimuth.cluster.node.host import Sleep
+from azimuth.cluster.node.node import Node
 
-HAND_OVER_S: Final = 5.0
+HAND_OVER_US: Final = 5_000_000
 BLOCKED_CLIENTS_S: Final = 60.0  # to unblock thousands of blocked clients, and again to redirect them
 QUIET_S: Final = 0.3
 FAREWELL_S: Final = 3.0  # for clients that never wait for a reply
@@ -29,61 +28,64 @@ GOODBYE_S: Final = 1.0  # time limit for closing the last connections
 POLL_S: Final = 0.01
 
 
-async def leave(node: Node, listener: Listener | None, *, has_active_clients: bool) -> None:
+class Listener(Protocol):
+    async def close_gently(self) -> None: ...
+
+
+async def leave(node: Node, sleep: Sleep, listener: Listener | None, *, has_active_clients: bool) -> None:
     """Prepare a graceful shutdown: transfer leadership, then drain and close all client connections. If
     `has_active_clients` is True, clients first get time to become idle."""
     clients = node.clients
     if node.is_primary:
         has_active_clients = True
-        if not await _hand_over(node):
+        if not await _hand_over(node, sleep):
             return
-        await _until_blocked_clients_moved(clients)
+        await _until_blocked_clients_moved(clients, sleep)
     clients.dismiss_all()
     if has_active_clients:
-        await _until_quiet(clients)
+        await _until_quiet(clients, sleep)
     opened = clients.info.connections_received()
     if listener is not None:
         await listener.close_gently()
     if has_active_clients or clients.info.connections_received() != opened:
-        await _until_quiet(clients)
+        await _until_quiet(clients, sleep)
     for _ in range(round(GOODBYE_S / POLL_S)):
         for session in list(clients.sessions.values()):
             session.disconnect_if_silent()
         if not clients.sessions:
             break
-        await asyncio.sleep(POLL_S)
+        await sleep(POLL_S)
     clients.disconnect_all()
 
 
-async def _until_blocked_clients_moved(clients: Clients) -> None:
-    await asyncio.sleep(POLL_S)  # let the clients that waited for the new leader be handled first
+async def _until_blocked_clients_moved(clients: Clients, sleep: Sleep) -> None:
+    await sleep(POLL_S)  # let the clients that waited for the new leader be handled first
     for _ in range(round(BLOCKED_CLIENTS_S / POLL_S)):
         if not clients.is_moving_blocked:
             return
-        await asyncio.sleep(POLL_S)
+        await sleep(POLL_S)
 
 
-async def _until_quiet(clients: Clients) -> None:
+async def _until_quiet(clients: Clients, sleep: Sleep) -> None:
     for _ in range(round(FAREWELL_S / QUIET_S)):
         seen = clients.info.commands_seen()
         if clients.sessions:
-            await asyncio.sleep(QUIET_S)
+            await sleep(QUIET_S)
         if clients.info.commands_seen() == seen:
             return
 
 
-async def _hand_over(node: Node) -> bool:
+async def _hand_over(node: Node, sleep: Sleep) -> bool:
     """Transfer leadership, and return whether another node took over in time."""
-    loop = asyncio.get_running_loop()
-    deadline, has_waited = loop.time() + HAND_OVER_S, False
-    while node.is_primary and loop.time() < deadline:
+    deadline_us, has_waited = node.host.now_us() + HAND_OVER_US, False
+    while node.is_primary and node.host.now_us() < deadline_us:
         if node.replica.draining_to is None:
             try:
                 node.transfer(None, "shutdown")
             except ValueError:
                 return False
         if node.clients.is_moving_blocked and not has_waited:
-            await _until_blocked_clients_moved(node.clients)
-            deadline, has_waited = loop.time() + HAND_OVER_S, True
-        await asyncio.sleep(POLL_S)
+            await _until_blocked_clients_moved(node.clients, sleep)
+            deadline_us, has_waited = node.host.now_us() + HAND_OVER_US, True
+        await sleep(POLL_S)
     return not node.is_primary

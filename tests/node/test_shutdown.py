@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from azimuth.cluster.runtime.shutdown import leave
+from azimuth.cluster.node.shutdown import leave
 
 
 class FakeNode:
@@ -17,6 +17,7 @@ class FakeNode:
         self.seen = 0
         self.replica = SimpleNamespace(draining_to=None)
         self.did: list[str] = []
+        self.host = SimpleNamespace(now_us=lambda: 0)
         self.clients = SimpleNamespace(
             sessions={1: SimpleNamespace(disconnect_if_silent=self.disconnect_if_silent)},
             info=SimpleNamespace(connections_received=lambda: 1, commands_seen=self.commands_seen),
@@ -45,7 +46,7 @@ class FakeNode:
 
     def leave(self, *, has_active_clients: bool) -> "FakeNode":
         node: Any = self
-        asyncio.run(leave(node, node, has_active_clients=has_active_clients))
+        asyncio.run(leave(node, asyncio.sleep, node, has_active_clients=has_active_clients))
         return self
 
 
@@ -74,7 +75,7 @@ def test_a_primary_stays_until_its_blocked_clients_have_moved() -> None:
 
     async def run() -> None:
         asyncio.get_running_loop().call_later(0.1, finish)
-        await leave(node, node, has_active_clients=False)
+        await leave(node, asyncio.sleep, node, has_active_clients=False)
 
     asyncio.run(run())
     assert node.did[:2] == ["moved", "dismiss"]
