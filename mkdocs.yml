@@ -106,6 +106,7 @@ nav:
   - Internals:
       - internals/architecture.md
       - internals/write-path.md
+      - internals/operation-path.md
       - internals/changes.md
       - internals/native-path.md
       - internals/settlement.md

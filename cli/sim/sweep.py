@@ -36,6 +36,7 @@ from azimuth.cli.testing.run_options import (
 )
 from azimuth.cli.testing.scenario import find, load
 from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.sim.operators.meetings import never_met
 from azimuth.cluster.sim.scenario.schema import Scenario
 from azimuth.cluster.sim.workloads.history import Violation
 
@@ -167,6 +168,7 @@ def sweep(
             print_tally(console, tally, call_again, interrupted > 0)
             if subject == "azimuth" and tally.seeds:
                 print_excuses(console, tally)
+                print_never_met(console, tally)
         if measurement is not None:
             from azimuth.cli.sim.coverage.measurement import print_report
 
@@ -286,6 +288,8 @@ def tally_object(tally: Tally, call_again: "Callable[[Summary], str]", interrupt
         "interrupted": interrupted,
         "forwarded_commands": tally.marks["command_forwarded"],
         "excused_failures": tally.marks["forwarder_failure_excused"],
+        "seeds_with_operations": tally.seeds_with_mark["command_started"],
+        "never_met": never_met(tally.marks),
         "excuses": {
             excuse.mark: {
                 "uses": tally.marks[excuse.mark],
@@ -326,6 +330,15 @@ def print_tally(
         ),
         soft_wrap=True,
     )
+
+
+def print_never_met(console: Console, tally: Tally, listed_max: int = 12) -> None:
+    """Print the combinations that the seeds have not tried, if any of them had random operators."""
+    if any(mark.startswith("met:") for mark in tally.marks):
+        for title, pairs in never_met(tally.marks).items():
+            listed = ", ".join(" + ".join(pair) for pair in pairs[:listed_max]) or "none"
+            more = f" and {len(pairs) - listed_max} more (see --json)" if len(pairs) > listed_max else ""
+            console.print(Text(f"{title.replace('_', ' ')} that never met: {listed}{more}", "dim"))
 
 
 def print_excuses(console: Console, tally: Tally) -> None:

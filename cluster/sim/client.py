@@ -569,6 +569,8 @@ class SimClient:
         return running is not None and running.leads and not (connection and connection.expected)
 
     def _any_node(self, shard: ShardId, other_than: NodeId | None = None) -> NodeId:
+        if shard not in self.sim.serving_nodes:  # it was removed
+            shard = self.sim.shards[0]
         nodes = [node for node in self.sim.serving_nodes[shard] if node != other_than]
         return nodes[int(self._random() * len(nodes))] if nodes else self.sim.serving_nodes[shard][0]
 

@@ -4,9 +4,16 @@ Clients, planned faults and simulated operators act on a `SimCluster`. `Simulati
 """
 
 import random
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
-from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.az.replicas import Goal
+from azimuth.cluster.az.topology import NodeSpec, ShardSpec, links_between_regions
+from azimuth.cluster.raft.membership import decode_membership
+from azimuth.cluster.raft.messages import Entry, EntryKind
+from azimuth.cluster.shard.routing.members import decode_nodes
+from azimuth.cluster.shard.routing.slot_ownership import with_first_owners
 from azimuth.cluster.sim.checkers.sessions import CLOCKS_APART_US
 from azimuth.cluster.sim.faults.basic import Faults
 from azimuth.cluster.sim.invariants.availability import Availability
@@ -17,14 +24,16 @@ from azimuth.cluster.sim.kernel.conditions import ForAll
 from azimuth.cluster.sim.kernel.config import BOOT_CLOCK_START_US_MAX, SimConfig
 from azimuth.cluster.sim.kernel.disk import SimDisk
 from azimuth.cluster.sim.kernel.environment import Environment
+from azimuth.cluster.sim.kernel.network import Link
 from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Machine, Subject, Watcher
 from azimuth.cluster.sim.machine.router import ROUTER, RouterProcess
+from azimuth.cluster.sim.machine.stored_state import SimHistory
 from azimuth.cluster.sim.workloads.base import Request, Setup, Workload
 from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.sim.workloads.kinds import find_tags
 from azimuth.cluster.sim.workloads.users import Logins
-from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.types import NodeId, ShardId, Subscribers
 
 UNEXPECTED_ERROR = "unexpected_error"
 
@@ -38,17 +47,21 @@ class SimCluster(Environment):
         self.owner = self.owners.owner
         self.safety = Safety(self, self.machines, self.owners) if self.is_azimuth else None
         self.settlement = None if self.safety is None else self.safety.settlement
-        for spec in self.all_specs:
-            self.machines[spec.id] = self._make_machine(spec)
+        self.on_machine_added = Subscribers[[Machine]]()
+        self.on_topology_changed = Subscribers[[]]()
+        for spec in self.topology.nodes:
+            self._add_machine(spec)
         self.machines_in_order = [self.machines[node.id] for node in self.topology.nodes]
-        self.spares = [self.machines[node.id] for node in self.spare_specs]
         self.router: Machine | None = None  # not among `machines`
         self.faults = Faults(self, self.machines_in_order)
-        self.replacing: dict[Machine, Machine] = {}  # in progress: new member -> the member it replaces
-        self.scaling_to: dict[ShardId, int] = {}  # in progress: the target number of replicas
-        self.node_at = {f"{node.host}:{node.port}": node.id for node in self.all_specs}
+        self.goals: dict[ShardId, Goal] = {}  # the unfinished changes of members that the logs have committed
+        self.removed: set[NodeId | ShardId] = set()
+        if self.safety is not None:
+            self.safety.on_committed.add(self._follow_members)
         self.shards = [shard.id for shard in self.topology.shards]
-        self.all_serve = ForAll(lambda: self.shards, lambda shard: self.primary_of(shard) is not None)
+        self.all_serve = ForAll(
+            lambda: self.shards, lambda it: self.primary_of(it) is not None or it in self.removed
+        )
         self.tags = find_tags(self.shards, lambda slot: self.topology.shard_of_slot(slot).id)
         self.answered_by: dict[int, NodeId] = {}  # by operation number
         self.setup = Setup(
@@ -98,7 +111,7 @@ class SimCluster(Environment):
 
     def start_router(self) -> RouterProcess:
         """Start a router on a further machine, which is not among `machines`."""
-        machine = self._make_machine(self.all_specs[0])
+        machine = self._make_machine(self.topology.nodes[0])
         machine.id, machine.make_process = ROUTER, RouterProcess
         process = machine.process = RouterProcess(machine)
         return process
@@ -110,23 +123,98 @@ class SimCluster(Environment):
 
     # -- members -------------------------------------------------------------------------------------------
 
-    def add_member(self, machine: Machine) -> None:
-        """Add a machine to the cluster, which makes it a possible target of faults."""
+    def _add_machine(self, spec: NodeSpec) -> Machine:
+        for other in self.machines.values():
+            for pair in (spec.id, other.id), (other.id, spec.id):
+                self.network.links.setdefault(pair, Link())
+            for pair in links_between_regions(self.config.regions, (spec, other.spec)):
+                self.network.links[pair].distance_us = self.config.region_delay_us
+        machine = self.machines[spec.id] = self._make_machine(spec)
+        self.node_at[f"{spec.host}:{spec.port}"] = spec.id
+        if self.safety is not None:
+            self.safety.shards[spec.shard].nodes.append(spec.id)
+        if machine.keeps_snapshots and (self.config.first_start or self.config.starts_empty):
+            machine.history_store = SimHistory(has_marker=self.config.starts_empty)
+            machine.wipe()
+        self.on_machine_added.notify(machine)
+        return machine
+
+    def add_member(self, spec: NodeSpec) -> Machine:
+        """Create the machine of a new node, which is a possible target of faults but is not started yet."""
+        machine = self._add_machine(replace(spec, joining=False))
+        in_zone = (other.engine_version for other in self.machines_in_order if other.az == spec.az)
+        machine.engine_version = max(in_zone, default=self.newest_engine)
         self.machines_in_order.append(machine)
         self.machines_in_order.sort(key=lambda one: one.id)
-        if not machine.spec.journal_only:
-            self.serving_nodes[machine.shard].append(machine.id)
+        if not spec.journal_only:
+            self.serving_nodes[spec.shard].append(spec.id)
+        return machine
 
-    def remove_member(self, machine: Machine) -> None:
-        """Remove a machine from the cluster."""
-        self.machines_in_order.remove(machine)
-        if not machine.spec.journal_only:
-            self.serving_nodes[machine.shard].remove(machine.id)
+    def _remove_member(self, node: NodeId) -> None:
+        self.removed.add(node)
+        if (machine := self.machines.get(node)) is not None and machine in self.machines_in_order:
+            self.machines_in_order.remove(machine)
+            if not machine.spec.journal_only:
+                self.serving_nodes[machine.shard].remove(node)
+
+    def _follow_members(self, shard: ShardId, entry: Entry) -> None:
+        """Update the topology, which lists only voters, if `shard` has committed new members in `entry`."""
+        if entry.kind is not EntryKind.MEMBERSHIP or shard in self.removed:
+            return
+        membership = decode_membership(entry.payload)
+        if membership.outgoing or not membership.details:
+            return
+        members, ended = decode_nodes(membership.details), self.goals.pop(shard, Goal((), ()))
+        if members.goal is not None and membership.learners:
+            self.goals[shard] = members.goal
+        for node in (*self.topology.shard(shard).nodes, *ended.comes):
+            if node.id not in membership.members:
+                self._remove_member(node.id)
+        voters = [replace(node, joining=False) for node in members.nodes if node.id in membership.voters]
+        self.topology = self.topology.with_nodes(shard, voters)
+        self.on_topology_changed.notify()
+
+    def add_shard(self, shard: ShardSpec) -> None:
+        """Add a shard without slots, whose machines are not started yet."""
+        assert self.safety is not None and self.config.starts_empty, "its nodes must form it themselves"
+        self._set_shards(sorted((*self.topology.shards, shard), key=lambda it: it.id))
+        self.serving_nodes[shard.id] = []
+        self.safety.begin_log(shard)
+        for spec in shard.nodes:
+            self.add_member(spec).is_stopped = True
+        self.on_topology_changed.notify()
+
+    def remove_shard(self, shard: ShardId) -> None:
+        """Remove a shard from the topology, because an operator has announced its removal."""
+        self.removed.add(shard)
+        if shard in self.shards:
+            for machine in self.members_of(shard):
+                self._remove_member(machine.id)
+            self.goals.pop(shard, None)
+            del self.serving_nodes[shard]
+            self._set_shards([it for it in self.topology.shards if it.id != shard])
+        self.on_topology_changed.notify()
+
+    def _set_shards(self, shards: Sequence[ShardSpec]) -> None:
+        owners = tuple((it.id, slots) for it in self.first_topology.shards for slots in it.slots)
+        self.topology = replace(self.topology, shards=with_first_owners(shards, owners)[0])
+        self.shards[:] = [shard.id for shard in shards]
+
+    def start_stopped_members(self) -> None:
+        """Start the members that an operator has stopped, as `azimuth up` does."""
+        for machine in self.machines_in_order:
+            if machine.is_stopped:
+                machine.is_stopped = False
+                machine.boot()
+
+    def members_of(self, shard: ShardId) -> list[Machine]:
+        """Return the machines of the voters and learners of `shard`."""
+        return [machine for machine in self.machines_in_order if machine.shard == shard]
 
     def primaries_of(self, shard: ShardId) -> list[Machine]:
         """Return the running nodes that consider themselves the shard's primary."""
         found = []
-        for node_id in self.serving_nodes[shard]:
+        for node_id in self.serving_nodes.get(shard, ()):
             machine = self.machines[node_id]
             process = machine.process
             if (
@@ -153,8 +241,7 @@ class SimCluster(Environment):
         return None if machine is None else machine.id
 
     def leader_of(self, shard: ShardId) -> Machine | None:
-        for node in self.topology.shard(shard).nodes:
-            machine = self.machines[node.id]
+        for machine in self.members_of(shard):
             if machine.node is not None and machine.node.leads:
                 return machine
         return None

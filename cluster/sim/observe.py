@@ -13,12 +13,13 @@ from azimuth.cluster.types import NodeId
 def observe(sim: SimCluster, scenario: Scenario, began_us: int, ended_us: int) -> Observations:
     """Return the history and node events of a finished run. The caller adds the steps and violations."""
     shards = {
-        key: sim.topology.shard_of_slot(key_slot(key.encode())).id for key in {op.key for op in sim.history}
+        key: sim.first_topology.shard_of_slot(key_slot(key.encode())).id
+        for key in {op.key for op in sim.history}
     }
     run = Observations(
         scenario=scenario,
         seed=sim.config.seed,
-        topology=sim.topology,
+        topology=sim.topology if sim.shards == list(sim.tags) else sim.first_topology,
         subject=sim.subject.name,
         began_us=began_us,
         ended_us=ended_us,

@@ -29,13 +29,13 @@ from azimuth.cluster.sim.dialogue_runner import (
     error_code,
 )
 from azimuth.cluster.sim.excuses import Excuse
-from azimuth.cluster.sim.faults.resharding import slots_with_keys
 from azimuth.cluster.sim.kernel.clock import WALL_START_US
 from azimuth.cluster.sim.kernel.config import ReferenceLoad
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.data import HANDLERS
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.model.replies import encode
+from azimuth.cluster.sim.workloads.slots import slots_with_keys
 
 LARGE_PIPELINE_SHARE: Final = 0.1
 TRANSACTION_SHARE: Final = 0.1  # of the requests in a pipeline

@@ -17,6 +17,7 @@ from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.phase_faults import PHASE_FAULTS
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.limits import JOB_LIMITS, LIMITS
+from azimuth.cluster.sim.operators import choices
 from azimuth.cluster.sim.scenario.schema import VALUE_BYTES_MAX, Subject
 from azimuth.cluster.sim.workloads.kinds import KINDS
 
@@ -114,6 +115,13 @@ def _check(config: SimConfig, where: str) -> None:
             raise ConfigError(f"{where}: no fault {shown(fault.kind)}; there are {kinds}")
         if not (0 <= fault.pick < 1 and 0 <= fault.amount <= 1 and min(fault.at_us, fault.duration_us) >= 0):
             raise ConfigError(f"{where}: {fault.kind}: pick or amount is not 0 … 1, or a time is negative")
+    for command in config.commands:
+        if command.kind not in choices.KINDS:
+            raise ConfigError(
+                f"{where}: no command {shown(command.kind)}; there are {', '.join(choices.KINDS)}"
+            )
+        if command.delay_us < 0 or not (config.starts_empty and config.snapshot_bytes):
+            raise ConfigError(f"{where}: commands need starts_empty, snapshot_bytes and no negative delay")
     for limit in config.limits:
         if not (values := LIMITS.get(limit.name, ()) + JOB_LIMITS.get(limit.name, ())):
             names = ", ".join(LIMITS | JOB_LIMITS)

@@ -8,18 +8,20 @@ healed, the replicas must agree, and every key is read.
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.drain import drain, undrain
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS
 from azimuth.cluster.shard.snapshot.transfer import CHUNK_BYTES
 from azimuth.cluster.sim.checkers.coverage import TRANSIENT_WORKLOADS, keeps_every_write
-from azimuth.cluster.sim.faults import maintenance, resharding
-from azimuth.cluster.sim.faults.change_replicas import SPARES, scale
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Machine, Subject
 from azimuth.cluster.sim.observe import observe
+from azimuth.cluster.sim.operators.commands import run_upgrade
+from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.outcome import Outcome
 from azimuth.cluster.sim.probes import Probes
 from azimuth.cluster.sim.result.observations import Observations
@@ -41,7 +43,7 @@ SNAPSHOT_BYTES = 20_000  # a node that lost its disk can recover only if snapsho
 def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
     """Return the run configuration for a scenario and a seed."""
     rng = random.Random(f"scenario {seed}")  # not the name, so that a renamed file repeats its run
-    shards, actions = scenario.cluster.shards, {step.action for step in scenario.steps}
+    shards = scenario.cluster.shards
     config = SimConfig(
         seed=seed,
         native=is_native(seed),
@@ -54,7 +56,6 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
         raft=scenario.raft,
         workloads=_workloads_of(scenario),
         duration_us=scenario.duration_ms * 1_000,
-        spare_azs=scenario.cluster.azs[:1] * (SPARES if "replicas" in actions else 0),
         snapshot_bytes=SNAPSHOT_BYTES if needs_frequent_snapshots(scenario) else 0,
         users=scenario.setup.users,
         plain=scenario.setup.plain,
@@ -227,7 +228,7 @@ class SimScene:
 def _state_of(machine: Machine) -> NodeState:
     if machine.process is not None:
         return "paused" if machine.process.paused else "running"
-    return "restarting" if machine.wanted else "stopped"
+    return "restarting" if machine.wanted and not machine.is_stopped else "stopped"
 
 
 def _refusal(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> str:
@@ -398,28 +399,35 @@ ACTIONS: dict[str, Act] = {
 
 
 def _empty(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Applied:
-    emptying = resharding.Emptying(sim, machines[0].shard)
-    return Applied(emptying.come_back, progress=emptying.progress)
+    count = partial(sim.owners.slot_count, machines[0].shard)
+    before = count()
+    return Applied(
+        sim.planned.empty_shard(machines[0].shard), progress=lambda: Progress(count() < before, not count())
+    )
 
 
 def _drain(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Applied:
-    drain = maintenance.Drain(sim, machines)
-    return Applied(drain.come_back, progress=drain.progress)
+    job = sim.operators.run("az drain", lambda platform: drain(platform, machines[0].az, ignore))
+
+    def come_back() -> None:
+        job.kill()
+        sim.faults.start(machines)
+        sim.operators.run("az undrain", lambda platform: undrain(platform, machines[0].az, ignore, 0))
+
+    return Applied(come_back, progress=lambda: Progress(job.is_done, not job.is_running))
 
 
 def _upgrade(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Applied:
-    return Applied(progress=maintenance.Upgrade(sim, machines).progress)
+    reports: list[str] = []
+    job = sim.operators.run("upgrade", partial(run_upgrade, on_progress=reports.append))
+    return Applied(progress=lambda: Progress(bool(reports), job.is_done))
 
 
 def _replicas(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Applied:
     shard = machines[0].shard
     before = sim.topology.shard(shard).nodes
-    scale(sim, shard, step.options.count)
-
-    def progress() -> Progress:
-        return Progress(sim.topology.shard(shard).nodes != before, shard not in sim.scaling_to)
-
-    return Applied(progress=progress)
+    job = sim.planned.scale(shard, step.options.count)
+    return Applied(progress=lambda: Progress(sim.topology.shard(shard).nodes != before, not job.is_running))
 
 
 OPERATIONS: dict[str, Callable[[Simulation, Sequence[Machine], files.Step], Applied]] = {

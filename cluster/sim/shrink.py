@@ -7,7 +7,7 @@ for an exception in a node, the function that raised it.
 These passes repeat until a whole round changes nothing or `runs_max` runs are used:
 
 1. **faults**: delta debugging (Zeller and Hildebrandt, 2002). Faults are drawn before the run, so removing
-   one does not move the others.
+   one does not move the others. Then the operators' commands are removed one at a time.
 2. **operations**: bisection for the smallest `ops_max`.
 3. **duration**: bisection, to within 5 %.
 4. **workloads**: remove each in turn, then try one client, one outstanding operation and half the rate.
@@ -160,6 +160,7 @@ class _Shrinker:
         succeeded."""
         before = len(self.best.steps)
         self._drop_faults()
+        self._drop_commands()
         self._lower_ops()
         self._shorten()
         self._drop_workloads()
@@ -208,6 +209,12 @@ class _Shrinker:
             if self._keeps_failing(replace(self._config, faults=rest), f"{len(rest)} faults are left"):
                 return True
         return False
+
+    def _drop_commands(self) -> None:
+        for command in reversed(self._config.commands):
+            rest = tuple(other for other in self._config.commands if other is not command)
+            if rest:
+                self._keeps_failing(replace(self._config, commands=rest), f"{len(rest)} commands are left")
 
     def _lower_ops(self) -> None:
         most, least = self.best.summary.ops, -1

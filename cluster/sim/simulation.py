@@ -24,12 +24,11 @@ from azimuth.cluster.sim.bursts import schedule_bursts
 from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.checkers.zone_session import check_zone_session
 from azimuth.cluster.sim.client import Driver, Listener, SimClient
-from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.early_reader import EarlyReader
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.faults.engine_versions import finish_upgrades, upgrade_outdated
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
-from azimuth.cluster.sim.faults.maintenance import finish_upgrades, upgrade_outdated
 from azimuth.cluster.sim.final_operations import FinalOperations
 from azimuth.cluster.sim.forwarder_checks import start_forwarder_checks
 from azimuth.cluster.sim.forwarder_checks.caches import CacheCheck
@@ -54,6 +53,8 @@ from azimuth.cluster.sim.machine.process import Machine, Subject
 from azimuth.cluster.sim.machine.router import ROUTER, keep_seeds_current
 from azimuth.cluster.sim.migration.driver import MigrationDriver
 from azimuth.cluster.sim.observe import observe, random_faults
+from azimuth.cluster.sim.operators.planned import OperatedCluster
+from azimuth.cluster.sim.operators.random_operators import RandomOperators
 from azimuth.cluster.sim.outcome import Outcome
 from azimuth.cluster.sim.preload import maybe_preload
 from azimuth.cluster.sim.psync_client import SimPsyncClient, start_followers
@@ -74,6 +75,7 @@ from azimuth.cluster.types import NodeId, ShardId
 LOSS_REPORT_US = confirmations.TIMEOUT_US + 2_000_000  # with the slow ticks that send and repeat a report
 CONVERGE_US = 60_000_000
 READ_BACK_US = 30_000_000
+DIFFERENCE_POLL_US = 100_000
 DIGEST_RETRY_US = 20_000
 BOOT_US = 30_000_000
 USERS_RETRY_US = 1_000_000
@@ -89,7 +91,7 @@ def _shards_installing(machines: Sequence[Machine]) -> set[ShardId]:
     return {machine.shard for machine in machines if machine.node is not None and machine.node.installing}
 
 
-class Simulation(SimCluster):
+class Simulation(OperatedCluster):
     def __init__(
         self, config: SimConfig, *, subject: Subject | None = None, sink: Sink | None = None
     ) -> None:
@@ -103,6 +105,8 @@ class Simulation(SimCluster):
         self._caches: list[CacheCheck] = []
         self.archive = SimArchive(self) if config.archive and self.is_azimuth else None
         self._shards_settled = ForAll(lambda: self.shards, self._is_settled)
+        has_operators = config.commands and self.is_azimuth
+        self._random_operators = RandomOperators(self.operators, self.go) if has_operators else None
         self._make_clients()
 
     def _make_clients(self) -> None:
@@ -132,6 +136,7 @@ class Simulation(SimCluster):
                 self._liveness_phase()
             self.accepting = False
             self._heal_everything()
+            self._finish_operations()
             if migration is not None and not self.go(CONVERGE_US, lambda: migration.is_over):
                 self._fail_liveness("the migration did not end although everything is healed")
             self._converge()
@@ -139,8 +144,12 @@ class Simulation(SimCluster):
                 migration.check()
             if self.archive is not None:
                 self.archive.finish(self.go)
+            if self._random_operators is not None:
+                self._check_shared_state_and_loss(self._random_operators)
         except Broken:
             pass
+        finally:
+            self.operators.kill_all()
         self.accepting = False
         return self._outcome()
 
@@ -228,7 +237,12 @@ class Simulation(SimCluster):
         self.trace.phase("safety")
         for number, fault in enumerate(self.config.faults):
             self.world.at(self._work_began + fault.at_us, lambda number=number: self._begin_fault(number))  # type: ignore[misc]
-        self.go(self.config.duration_us)
+        if self._random_operators is None:
+            self.go(self.config.duration_us)
+        else:
+            self._random_operators.start()
+            self.go(self.config.duration_us, self._random_operators.are_idle)
+        self.planned.stop_moves()
         self._work_ended = self.world.now
         self.faults_are_permanent = True
 
@@ -246,7 +260,9 @@ class Simulation(SimCluster):
 
     def _liveness_phase(self) -> None:
         """Repair the faults in just enough availability zones for a quorum, and check that every shard
-        recovers in time."""
+        recovers in time. Random operators change and stop members, so their runs have no such quorum."""
+        if self._random_operators is not None:
+            return
         healed, marks = self._choose_quorums(), self.trace.marks
         self._stopped_shards = set(self.shards) - {machine.shard for machine in healed}
         Excuse.NO_UNDAMAGED_QUORUM.count(marks, len(self._stopped_shards))
@@ -456,6 +472,39 @@ class Simulation(SimCluster):
         for driver in self.drivers:
             driver.stop()
 
+    def _finish_operations(self) -> None:
+        if self._random_operators is not None and (failure := self._random_operators.finish()):
+            self._fail_liveness(failure)
+        for shard, job in self.planned.replacements.items():
+            if not self.go(CONVERGE_US, partial(self._is_replacement_over, shard)):
+                self._fail_liveness(f"a replacement in shard {shard} does not end: {job.error or 'it waits'}")
+        self.operators.kill_all()
+        self.start_stopped_members()
+
+    def _is_replacement_over(self, shard: ShardId) -> bool:
+        """Return whether the planned replacement in `shard` has ended, or has a new member with a corrupt
+        disk, for which an operator would abandon it."""
+        learners = (it for it in self.members_of(shard) if self.topology.find(it.id) is None)
+        return not self.planned.replacements[shard].is_running or any(it.corrupt for it in learners)
+
+    def _check_shared_state_and_loss(self, operators: RandomOperators) -> None:
+        """Check the users and functions. If the run loses a shard, check them and the slots again after
+        that."""
+        self._await_no_difference(operators.describe_differences)
+        if self.config.loses_a_shard and len(self.shards) > 1:
+            if failure := operators.lose_a_shard():
+                self._fail_liveness(failure)
+            self._await_replicas()
+            self._await_no_difference(lambda: ", ".join(self.owners.left_behind(self.machines_in_order)))
+            self._await_no_difference(operators.describe_differences)
+
+    def _await_no_difference(self, describe: Callable[[], str]) -> None:
+        for _ in range(CONVERGE_US // DIFFERENCE_POLL_US):
+            if not (difference := describe()):
+                return
+            self.go(DIFFERENCE_POLL_US)
+        self._fail_liveness(difference)
+
     def _converge(self) -> None:
         if self.config.leaves_no_doubt or self.settlement is not None:  # operations must get their replies
             self.go(self.config.op_timeout_us, lambda: not any(driver.busy for driver in self.drivers))
@@ -464,7 +513,7 @@ class Simulation(SimCluster):
             if failure := FinalOperations(self, self.go).run():
                 self._fail_liveness(failure)
             self._await_replicas()
-        corrupt = {machine.id for machine in (*self.machines_in_order, *self.replacing) if machine.corrupt}
+        corrupt = {machine.id for machine in self.machines_in_order if machine.corrupt}
         Excuse.CORRUPT_NODE.count(self.trace.marks, len(corrupt))
         redirects = ForAll(lambda: product(self.shards, self.machines_in_order), self._redirects_to_primary)
         if not self.go(CONVERGE_US, redirects):
@@ -522,12 +571,12 @@ class Simulation(SimCluster):
         return is_right or machine not in self.machines_in_order
 
     def _settled(self) -> bool:
-        # Wait for replacements. An operator would abandon a change in which a new member refuses to start.
-        abandoned = {newcomer.shard for newcomer in self.replacing if newcomer.corrupt}
-        return all(newcomer.shard in abandoned for newcomer in self.replacing) and self._shards_settled()
+        return self._shards_settled()
 
     def _is_settled(self, shard: ShardId) -> bool:
         """Return whether the shard has a primary, and all its usable members are at the same position."""
+        if shard in self.removed:
+            return True
         positions = set()
         for node in self.topology.shard(shard).nodes:
             machine = self.machines[node.id]

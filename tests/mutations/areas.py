@@ -21,6 +21,16 @@ SETTLEMENT_FILES = (
     "cluster/node/settlement/*.py",
     "cluster/shard/ledger.py",
 )
+SIMULATED_OPERATIONS = (
+    "accept_loss", "change_members", "drain", "failover", "layout", "move_slots", "replace_node", "replicas",
+    "rolling_restart", "shard_members", "shard_steps", "shards", "upgrade", "users",
+)  # fmt: skip
+MEMBERSHIP_FILES = (
+    "cluster/shard/routing/member*.py",
+    "cluster/node/first_slots.py",
+    "cluster/node/member_changes.py",
+    "cluster/node/shard_changes.py",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +105,19 @@ AREAS = {
             "tests/node/test_slot_migration.py",
             "tests/node/test_large_key_migration.py",
             *_regressions(slots),
+        ),
+    ),
+    "operations": Area(
+        tuple(f"cluster/operations/{name}.py" for name in SIMULATED_OPERATIONS),
+        ("tests/operations", "tests/control"),
+    ),
+    "membership": Area(
+        MEMBERSHIP_FILES,
+        (
+            "tests/shard/routing",
+            "tests/node/test_shard_changes.py",
+            "tests/node/test_first_slots.py",
+            "tests/operations",
         ),
     ),
     "c": Area(

@@ -5,7 +5,7 @@ from itertools import count, islice
 
 from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.kernel.config import SimConfig
-from tests.mutations.areas import SETTLEMENT_FILES
+from tests.mutations.areas import MEMBERSHIP_FILES, SETTLEMENT_FILES
 
 _FORWARDING_IN_C = ("completions", "forward", "ledger", "multiplex", "proxy", "upstream")
 FORWARDING_FILES = (*SETTLEMENT_FILES, *(f"cluster/native/c/{name}.c" for name in _FORWARDING_IN_C))
@@ -17,7 +17,8 @@ def _forwards(run: SimConfig) -> bool:
 
 def _moves_slots(run: SimConfig) -> bool:
     has_fault = any(fault.kind in ("move_slots", "empty_shard") for fault in run.faults)
-    return run.shards > 1 and (has_fault or "move" in run.final_operations)
+    has_command = any(command.kind.startswith("slots") for command in run.commands)
+    return has_command or (run.shards > 1 and (has_fault or "move" in run.final_operations))
 
 
 # What a run needs to use the files that match a pattern. It must meet the needs of all such patterns.
@@ -31,6 +32,7 @@ NEEDS = (
     ("cluster/shard/slot_moves/*.py", _moves_slots),
     ("cluster/shard/uncommitted.py", lambda run: run.read_mode == "lease" and not run.uses_native_path),
     ("cluster/wal/encrypted_files.py", lambda run: run.encrypted),
+    *((pattern, lambda run: run.commands) for pattern in ("cluster/operations/*.py", *MEMBERSHIP_FILES)),
     *((pattern, _forwards) for pattern in FORWARDING_FILES),
 )
 

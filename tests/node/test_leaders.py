@@ -7,7 +7,6 @@ import pytest
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import members_of
-from azimuth.cluster.types import Az
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 
 pytestmark = pytest.mark.nightly
@@ -15,11 +14,12 @@ pytestmark = pytest.mark.nightly
 
 def test_leader_can_add_a_member_that_it_already_knows_from_gossip() -> None:
     """A deposed leader may learn by gossip of a membership that its successor has committed."""
-    stage = Stage("list", snapshot_bytes=1 << 20, spare_azs=(Az("az-c"),))
+    stage = Stage("list", snapshot_bytes=1 << 20)
     stage.sim._boot()
     stage.acked(stage.rpush())
-    node, comes = stage.node(stage.primary()).inner, stage.sim.spares[0].spec
-    goes = next(member for member in node.shard.nodes if member.az == comes.az)
+    node = stage.node(stage.primary()).inner
+    goes = node.shard.nodes[-1]
+    comes = replace(goes, id="0001-004", port=goes.port + 1, peer_port=goes.peer_port + 1)
     gossiped = members_of([*node.shard.nodes, replace(comes, joining=True)])
     node.on_members_record(MembersRecord(SHARD, 99, gossiped.encode()))
     assert comes.id in {member.id for member in node.shard.nodes}

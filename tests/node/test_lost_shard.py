@@ -16,7 +16,7 @@ from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
 from azimuth.cluster.shard.snapshot.store import Opened
-from azimuth.cluster.sim.faults.first_start import NoHistoryFiles
+from azimuth.cluster.sim.machine.stored_state import SimHistory
 from tests.support.memory_storage import MemoryStorage
 from tests.support.node_world import Member, World
 
@@ -35,7 +35,9 @@ class FormingWorld(World):
             files=None, wall_ms=lambda: self.now // 1000, on_recovery_finished=lambda: None
         )
         is_empty = not member.storage.last_index
-        return SnapshotSetup(shell, SnapshotPolicy(), Opened([], None, False), is_empty, NoHistoryFiles())
+        return SnapshotSetup(
+            shell, SnapshotPolicy(), Opened([], None, False), is_empty, SimHistory(has_marker=False)
+        )
 
     def nodes(self, shard: str = "0001") -> list:
         return [it.node for it in self.members.values() if it.id.startswith(shard) and it.alive]
@@ -135,7 +137,7 @@ def test_shard_forms_only_after_its_archive_has_shown_no_data(answer) -> None:
 @pytest.mark.parametrize("way_out", ["repair", "accept", "new cluster"])
 def test_shard_waits_for_an_archive_that_it_cannot_read(monkeypatch, is_silent, way_out) -> None:
     monkeypatch.setattr(bootstrap, "ARCHIVE_TIMEOUT_US", SECOND // 4 if is_silent else 100 * SECOND)
-    monkeypatch.setattr(NoHistoryFiles, "is_new_cluster", way_out == "new cluster")
+    monkeypatch.setattr(SimHistory, "is_new_cluster", way_out == "new cluster")
     world = FormingWorld()
     forming = world.nodes()[0].bootstrap
     assert forming.maybe_await_archive()

@@ -7,7 +7,6 @@ import asyncio
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -16,12 +15,12 @@ from azimuth.cluster.control.local import host_probe
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import PolledStatus, describe
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.node.admin import NodeAdmin
 from azimuth.cluster.operations.replace_node import replace_node, undo_replacement
 from azimuth.cluster.operations.replicas import change_each, plan_change, undo_each
 from azimuth.cluster.operations.scaling import scale_replicas
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.raft.messages import RecoveryRequest
-from azimuth.cluster.runtime.admin import AdminService
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.shard.routing.member_change import Change, UnhealthyMembers
 from azimuth.cluster.shard.routing.members import members_of
@@ -90,8 +89,8 @@ class WorldAdmin(AdminClient):
         self.before_request()
         if self.is_old:
             request.ClearField("expected_voters")
-        service = SimpleNamespace(_admit=AsyncMock(), _process=self.world.members[name])
-        return asyncio.run(getattr(AdminService, method)(service, request, None))
+        service = NodeAdmin(self.world.members[name].node, None, None)
+        return asyncio.run(getattr(service, method)(request))
 
 
 class Operator(Launcher):

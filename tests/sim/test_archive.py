@@ -5,16 +5,16 @@ from dataclasses import replace
 
 import pytest
 
+from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.shard.archive.plan import plan_restore, restorable_ranges
 from azimuth.cluster.shard.archive.replay import ReplayReader
 from azimuth.cluster.sim.archive.run import FOREVER_MS
 from azimuth.cluster.sim.faults import swarm
-from azimuth.cluster.sim.faults.resharding import Resharding, tag_slot
 from azimuth.cluster.sim.faults.restore import Loading
 from azimuth.cluster.sim.kernel.trace import NodeLog
 from azimuth.cluster.sim.model.replay import replayed
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.types import Slot
+from azimuth.cluster.sim.workloads.slots import tag_slot
 from tests.sim.regressions.stage import MS, SECOND, Stage
 from tests.support.seeds import seeds
 
@@ -211,7 +211,7 @@ def test_a_moving_slot_has_one_owner_at_every_time_although_clocks_differ(skew_m
         sim.faults.jump_wall([it for it in sim.machines_in_order if it.shard == "0002"], skew_ms * MS)
         stage.send("SET", f"{{{sim.tags['0001']}}}moved", "1")
         stage.go(2 * SECOND)
-        Resharding(sim, [Slot(slot)], "0002")
+        sim.planned.move([SlotRange(slot, slot)], "0002")
         ((first, last),), catalog, checker = stage.ranges(), stage.archive.catalog(), stage.archive.checker()
         plans = [plan_restore(catalog, time_ms) for time_ms in range(first, last, 100)]
         assert [text for plan in plans for text in checker.check(catalog, plan)] == []

@@ -1,7 +1,5 @@
 """Resting keys, function libraries, the cost of jobs, and faults at phases."""
 
-
-
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.background_work import draw_background_work
 from azimuth.cluster.sim.faults.phase_faults import PHASE_FAULTS

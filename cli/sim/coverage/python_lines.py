@@ -45,7 +45,13 @@ def make_tracer(directory: Path) -> "Coverage":
     from coverage import Coverage
 
     patterns = [f"{CLUSTER_DIRECTORY / package}/*" for package in PURE_PACKAGES]
-    return Coverage(str(directory / "python"), data_suffix=True, config_file=False, include=patterns)
+    return Coverage(
+        str(directory / "python"),
+        data_suffix=True,
+        config_file=False,
+        concurrency="greenlet",
+        include=patterns,
+    )
 
 
 def read(directory: Path, show: Callable[[str], None]) -> list[FileCoverage]:

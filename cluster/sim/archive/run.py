@@ -28,7 +28,7 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.invariants.interception import intercept
 from azimuth.cluster.sim.kernel.clock import WALL_START_US
 from azimuth.cluster.sim.kernel.config import SimConfig
-from azimuth.cluster.sim.machine.process import SimProcess
+from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.model.replies import Reply
 from azimuth.cluster.sim.model.scripts import SCRIPTS, Call
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
@@ -91,9 +91,14 @@ class SimArchive:
         self._latest_clock_ms = self._skew_ms = 0
         self._promised: set[tuple[int, int]] = set()
         skew_us = rng.choice((1, 40_000))  # within what the checker of sessions assumes
-        for machine in sim.machines.values():
+
+        def prepare(machine: Machine) -> None:
             machine.subject = self
             self._set_clock(machine.id, self.true_ms() * 1000 + rng.randrange(skew_us))
+
+        sim.on_machine_added.add(prepare)
+        for machine in sim.machines.values():
+            prepare(machine)
         for _ in range(rng.choice((0, 0, 2))):
             start_us = rng.randrange(sim.config.duration_us)
             sim.world.after(start_us, partial(self._maybe_interrupt_store, rng.choice((300_000, 3_000_000))))

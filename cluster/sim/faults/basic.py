@@ -347,6 +347,13 @@ class Faults:
         machine.wipe()
         return lambda: self.start([machine])
 
+    def lose(self, machine: Machine) -> Undo:
+        """Destroy the machine and its disk for ever."""
+        self.sim.trace.fault(f"{machine.id} is lost")
+        machine.gone = True
+        machine.end(Ending.POWER)
+        return nothing
+
     def misdirect(self, machine: Machine) -> Undo:
         machine.disk.misdirect_next = True
         return nothing

@@ -9,37 +9,14 @@ import random
 from dataclasses import replace
 from functools import partial
 
-from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.types import NodeId
 
 SHARE = 0.15  # of the runs that keep snapshots
 LATE_US_MAX = 300_000
 FAULTS_MAX = 8
 DOWN_US_MAX = 300_000
-
-
-class NoHistoryFiles:
-    """A `HistoryStore` that stores nothing, so a node cannot remember that its shard has already been
-    bootstrapped.
-
-    It models a node whose cluster.toml is on a read-only volume.
-    """
-
-    @property
-    def history(self) -> ShardHistory:
-        return ShardHistory()
-
-    founder_id = 0
-    is_new_cluster = False
-
-    def record_accepted_loss(self) -> None: ...
-
-    def record_founder(self, member: NodeId, founder_id: int) -> None: ...
-
-    def record_formed(self, *, as_founder: bool) -> None: ...
 
 
 def draw_first_start(config: SimConfig) -> SimConfig:
@@ -60,10 +37,6 @@ def schedule_first_start(sim: SimCluster) -> int:
     Returns the microseconds after which all these faults have ended.
     """
     rng = random.Random(f"first start faults {sim.config.seed}")
-    for machine in sim.machines.values():
-        if machine.keeps_snapshots:
-            machine.history_store = NoHistoryFiles()
-            machine.wipe()
     for machine in sim.machines_in_order:
         sim.world.after(rng.randrange(LATE_US_MAX), partial(sim.faults.start, [machine]))
     forming_us = LATE_US_MAX + 8_000 * sim.config.raft.heartbeat_ms

@@ -7,7 +7,6 @@ import random
 from dataclasses import replace
 from typing import Final
 
-from azimuth.cluster.sim.faults.resharding import SLOTS_WITH_KEYS_MAX
 from azimuth.cluster.sim.kernel.config import (
     LoweredLimit,
     PlannedFault,
@@ -16,6 +15,7 @@ from azimuth.cluster.sim.kernel.config import (
     WorkloadConfig,
 )
 from azimuth.cluster.sim.limits import LIMITS
+from azimuth.cluster.sim.workloads.slots import SLOTS_WITH_KEYS_MAX
 
 CLOCK_FAULTS: Final = ("clock_jump", "wall_jump", "suspend")
 # These profiles need few operations, or little data, to reach their states.

@@ -20,14 +20,12 @@ from azimuth.cluster.sim.faults import (
     passwords,
     phase_faults,
     profiles,
-    resharding,
     restore,
     router_process,
     triggered,
 )
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.faults.first_start import draw_first_start
-from azimuth.cluster.sim.faults.replace_node import replace_members, replace_several
 from azimuth.cluster.sim.faults.routers import draw_router
 from azimuth.cluster.sim.faults.timeouts import draw_timeouts
 from azimuth.cluster.sim.faults.value_sizes import draw_value_sizes
@@ -36,6 +34,8 @@ from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadC
 from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.migration.driver import draw_migration
+from azimuth.cluster.sim.operators.draw import draw_operators, has_operators
+from azimuth.cluster.sim.operators.planned import OperatedCluster
 from azimuth.cluster.types import Az
 
 AZ_NAMES = ("az-a", "az-b", "az-c", "az-d", "az-e")
@@ -47,6 +47,13 @@ KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", 
 
 def draw_config(seed: int) -> SimConfig:
     """Return the run configuration that `seed` generates."""
+    if has_operators(seed):
+        return draw_operators(SimConfig(seed, native=is_native(seed)))
+    return draw_client_config(seed)
+
+
+def draw_client_config(seed: int) -> SimConfig:
+    """Return the run of `seed` without random operators, which has many kinds of clients and faults."""
     return draw_variations(draw_base_config(seed))
 
 
@@ -249,7 +256,7 @@ def _draw_moves(rng: random.Random, shards: int, duration_us: int) -> tuple[Plan
     )  # fmt: skip
 
 
-def apply(sim: SimCluster, fault: PlannedFault) -> Undo:
+def apply(sim: OperatedCluster, fault: PlannedFault) -> Undo:
     """Start a planned fault and return the function that ends it."""
     if fault.phase:
         return phase_faults.wait_for_phase(sim, fault)
@@ -262,7 +269,7 @@ def apply(sim: SimCluster, fault: PlannedFault) -> Undo:
 
 
 Targets = Callable[[SimCluster, float], Sequence[Machine]]
-Act = Callable[[SimCluster, Sequence[Machine], PlannedFault], Undo]
+Act = Callable[[OperatedCluster, Sequence[Machine], PlannedFault], Undo]
 
 
 def _leaders(sim: SimCluster) -> list[Machine]:
@@ -368,14 +375,6 @@ def _suspend(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) 
     return sim.faults.suspend(machines, int(fault.amount * 5_000_000))
 
 
-def _replace(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Start replacing one node in each shard that has a spare. A replacement cannot be undone."""
-    rng = random.Random(f"replace {sim.config.seed} {fault.amount}")
-    for shard in sim.shards:
-        replace_members(sim, shard, 1, rng)
-    return nothing
-
-
 def _reset_links(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """Break the connections on which followers forward commands to a leader. The leader notices it late."""
     process = machines[0].process
@@ -461,8 +460,9 @@ DRAWN = tuple(sorted(FAULTS))
 # These faults are drawn separately, or only added by fault profiles.
 FAULTS |= {
     "upgrade": (_az_or_one, _upgrade),
-    "replace": (_all, _replace),
-    "replace_several": (_one, replace_several),
+    "replace": (_all, lambda sim, machines, fault: sim.planned.replace_one_in_each(fault)),
+    "lose_member": (_victim, lambda sim, machines, fault: sim.faults.lose(machines[0])),
+    "replace_several": (_one, lambda sim, machines, fault: sim.planned.replace_several(machines, fault)),
     "kill_between_calls": (_az_or_one, disk_calls.kill_between_calls),
     "late_responses": (_az_or_one, late_answers.delay_responses),
     "late_replies": (_az_or_one, late_answers.delay_replies),
@@ -481,8 +481,8 @@ FAULTS |= {
     "lose_leader": (_leader, _lose_leader),
     "reset_links": (_leader, _reset_links),
     "load": (_leader, restore.load),
-    "move_slots": (_leader, resharding.move_some),
-    "empty_shard": (_leader, resharding.empty_shard),
+    "move_slots": (_leader, lambda sim, machines, fault: sim.planned.move_some(machines, fault)),
+    "empty_shard": (_leader, lambda sim, machines, fault: sim.planned.empty_shard(machines[0].shard)),
     "delay_acks": (
         _pair,
         lambda sim, machines, fault: sim.faults.delay_acks(machines[0], machines[1]),

@@ -47,6 +47,12 @@ class Acknowledgements:
         # The term and the sending of the last round that each follower has answered
         self.last_answer: dict[NodeId, tuple[int, Sending]] = {}
 
+    def forget(self, node: NodeId) -> None:
+        """Forget the messages of a `node` whose shard begins a new log, in which terms may be repeated."""
+        self.last_answer.pop(node, None)
+        for key in [key for key in self._exchanges if key[0] == node]:
+            del self._exchanges[key]
+
     def on_append_sent(self, leader: NodeId, follower: NodeId, message: AppendEntries) -> None:
         clocks_us = self._machines[leader].clock.now_us(), self._machines[follower].clock.now_us()
         rounds = self._exchanges[leader, message.term, follower].rounds

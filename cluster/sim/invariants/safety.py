@@ -45,6 +45,7 @@ Raft thesis.
 26. Invariant 26 concerns reads that do not wait for a commit, and is in early_reads.py.
 27. Invariant 27 concerns the order of different clients' commands, and is in arrival_order.py.
 28. Invariants 28 and 29 concern the keys and jobs of slot moves, and are in resting_keys.py and slot_jobs.py.
+30. Invariants 30 to 38 concern operators' commands; see operations.py.
 
 The Raft core's own invariants are checked whenever an index, the term or the role changes, and periodically
 otherwise. Its window of entries is only checked periodically.
@@ -52,10 +53,11 @@ otherwise. Its window of entries is only checked periodically.
 
 import re
 import zlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.node.data_directory.files import WAL_NAME
 from azimuth.cluster.raft import RaftNode, Role, invariants
@@ -96,7 +98,7 @@ from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProces
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.sim.workloads.history import Op, Violation
-from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Term
+from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Subscribers, Term
 from azimuth.cluster.wal.format import segment_name
 from azimuth.cluster.wal.writer import Written
 
@@ -142,7 +144,7 @@ class _Disk:
 @dataclass(slots=True)
 class _Shard:
     memberships: Memberships
-    nodes: list[NodeId]  # past, present and future voters
+    nodes: list[NodeId]  # past and present members
     leaders: dict[int, NodeId] = field(default_factory=dict)
     loads: set[int] = field(default_factory=set)  # indexes of committed LOAD entries
     compacted: int = 0  # highest index that a member has removed from its log
@@ -182,16 +184,23 @@ class Safety(Watcher):
         self.slot_jobs = SlotJobs()
         self._interrupted_copies = Counter[NodeId]()  # offers that a node got while it copied a snapshot
         self._views: dict[NodeId, _View] = {}
-        nodes = sim.all_specs
-        self._disks: dict[NodeId, _Disk] = {node.id: _Disk() for node in nodes}
+        self._disks: dict[NodeId, _Disk] = defaultdict(_Disk)
+        self.on_proposed = Subscribers[[ShardId, Entry]]()  # for each new entry without effects
+        self.on_committed = Subscribers[[ShardId, Entry]]()
         self._replaced_logs: dict[SimFile, _Disk] = {}
         self.shards: dict[ShardId, _Shard] = {}
         for shard in sim.topology.shards:
-            members = [node.id for node in nodes if node.shard == shard.id]
-            self.shards[shard.id] = _Shard(Memberships(node.id for node in shard.nodes), members)
+            self.begin_log(shard)
         self._acknowledgements = Acknowledgements(sim.world, machines)
         sim.network.on_sent = self._on_sent
         sim.network.on_delivered = self._on_delivered
+
+    def begin_log(self, shard: ShardSpec) -> None:
+        """Expect the first log of `shard`, or a new one after the loss of all its disks."""
+        nodes = [machine.id for machine in self._machines.values() if machine.shard == shard.id]
+        self.shards[shard.id] = _Shard(Memberships(node.id for node in shard.nodes), nodes)
+        for node in nodes:
+            self._acknowledgements.forget(node)
 
     # -- disks -----------------------------------------------------------------------------------------
 
@@ -398,6 +407,8 @@ class Safety(Watcher):
                 shard.memberships.on_written(entry)
                 if (entry.index, entry.term) not in shard.entries:
                     self._report_membership_phase(process, decode_membership(entry.payload))
+            if entry.kind is not EntryKind.EFFECTS and (entry.index, entry.term) not in shard.entries:
+                self.on_proposed.notify(process.spec.shard, entry)
             known = (before, zlib.crc32(entry.payload) ^ entry.kind)
             assert shard.entries.setdefault((entry.index, entry.term), known) == known, (
                 f"two entries {entry.index} of term {entry.term}"
@@ -792,6 +803,8 @@ class Safety(Watcher):
             shard.stream += bytes(shard.effects_bytes - len(shard.stream))
         self._owners.on_committed(process.spec.shard, entry)
         shard.offsets.append(shard.effects_bytes)
+        if entry.kind is not EntryKind.EFFECTS:
+            self.on_committed.notify(process.spec.shard, entry)
         if self.settlement is not None:
             self.settlement.records.on_committed(process.spec.shard, entry)
 

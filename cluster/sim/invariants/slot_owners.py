@@ -49,8 +49,12 @@ class SlotOwners:
         since = self._truth.since(slot)
         return self.first_owner(slot) if since is None else since.shard
 
+    def slots_of(self, shard: ShardId) -> int:
+        """Return the slots that `shard` owns, as a bit mask."""
+        return self.log_of(shard).owned_in(self._truth)
+
     def slot_count(self, shard: ShardId) -> int:
-        return self.log_of(shard).owned_in(self._truth).bit_count()
+        return self.slots_of(shard).bit_count()
 
     def log_of(self, shard: ShardId) -> SlotLog:
         if shard not in self._logs:  # it was added during the run

@@ -23,6 +23,7 @@ ZoneCheckName = Literal["expiry", "other_writer", "permission"]  # likewise
 CheckName = Literal[
     ForwarderCheck, CacheCheckName, "outage", "record", "listed", "abandoned_late", ZoneCheckName
 ]
+Interruption = Literal["none", "kill", "pause", "lost_replies", "late_request"]
 FinalOperation = Literal["move", "failover"]
 
 
@@ -41,6 +42,17 @@ class PlannedFault:
     duration_us: int
     amount: float = 0.0  # 0 … 1; the meaning depends on the kind
     phase: str = ""  # from `at_us` on, the fault waits for this phase (sim/faults/phase_faults.py)
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedCommand:
+    """The next command of a simulated operator. Its arguments are chosen when it starts."""
+
+    operator: int
+    kind: str  # in `KINDS` of sim/operators/choices.py
+    pick: int  # the seed of its arguments and of the times of its interruptions
+    delay_us: int = 0  # after the end of that operator's previous command
+    interruption: Interruption = "none"
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +184,10 @@ class SimConfig:
     restart_us: int = 200_000  # delay before the supervisor restarts a process that exited
     sources: int = 0  # the run begins with a migration from this many source shards (sim/migration/)
     first_start: bool = False  # nodes form their shards themselves, under faults (sim/faults/first_start.py)
-    spare_azs: tuple[Az, ...] = ()  # AZs in which each shard has a spare machine for replacements
+    starts_empty: bool = False  # likewise, without faults and with history records; new shards need this
+    commands: tuple[PlannedCommand, ...] = ()  # of the random operators (sim/operators/random_operators.py)
+    loses_a_shard: bool = False  # after the clients' last reads, and those operators accept the loss
+    spare_azs: tuple[Az, ...] = ()  # AZs in which the faults may replace a member of each shard, in order
     victim: int = 0  # index of the only AZ whose disks may be corrupted or lost
     final_operations: tuple[FinalOperation, ...] = ()  # after the healing (sim/final_operations.py)
     leaves_no_doubt: bool = False  # nothing fails in this run, so no operation may end in doubt
@@ -251,6 +266,7 @@ class SimConfig:
             **({"resting_keys": self.resting_keys} if self.resting_keys else {}),
             **({"bursts": self.bursts} if self.bursts else {}),
             **({"final_operations": ", ".join(self.final_operations)} if self.final_operations else {}),
+            **({"commands": ", ".join(it.kind for it in self.commands)} if self.commands else {}),
             "first_start": self.first_start,
             "drift_percent": self.drift_percent,
             "plot": self.plot,

@@ -8,9 +8,9 @@ import traceback
 from collections.abc import Callable
 from dataclasses import replace
 
-from azimuth.cluster.az.topology import NodeSpec, Topology, links_between_regions, plan_topology
+from azimuth.cluster.az.topology import NodeSpec, Topology, plan_topology
 from azimuth.cluster.raft import RaftConfig
-from azimuth.cluster.shard.routing.members import members_of, newcomer_like
+from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.kernel.network import LinkFaults, Network
 from azimuth.cluster.sim.kernel.phases import Phases
@@ -18,13 +18,14 @@ from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.sim.kernel.trace import Sink, Trace
 from azimuth.cluster.sim.model.engine import MODEL_VERSION
 from azimuth.cluster.sim.workloads.history import Op, Violation
-from azimuth.cluster.types import Az, NodeId, ShardId
+from azimuth.cluster.types import NodeId, ShardId
 
 BUG = "bug"
 INVARIANT = "invariant"
 _INVARIANT_FILES = (
     "safety.py",
     "quorums.py",
+    "operations.py",
     "acknowledgements.py",
     "slot_owners.py",
     "slot_jobs.py",
@@ -53,28 +54,25 @@ class Environment:
             name="sim", cluster_id="sim", shards=config.shards, replicas=config.replicas, azs=config.azs,
             host="sim", base_port=7001, regions=config.regions,
         )  # fmt: skip
-        self.spare_specs = plan_spares(self.topology, config.spare_azs)
-        all_nodes = self.all_specs = (*self.topology.nodes, *self.spare_specs)
+        self.first_topology = self.topology
+        self.node_at: dict[str, NodeId] = {}  # by client address
         self.fault_rng: random.Random = random.Random(f"faults {config.seed}")
         self.incarnations_rng: random.Random = random.Random(f"lives {config.seed}")
         self.split_rng = random.Random(f"splits {config.seed}")
         self.network = Network(
             self.world,
             random.Random(f"network {config.seed}"),
-            tuple(node.id for node in all_nodes),
+            tuple(node.id for node in self.topology.nodes),
             LinkFaults(
                 config.delay_min_us, max(config.delay_max_us, config.delay_min_us), config.drop_percent,
                 config.duplicate_percent, config.reorder_percent, config.damage_percent,
             ),
             deliver,
         )  # fmt: skip
-        for pair in links_between_regions(config.regions, all_nodes):
-            self.network.links[pair].distance_us = config.region_delay_us
         self.serving_nodes: dict[ShardId, list[NodeId]] = {
             shard.id: [node.id for node in shard.nodes if not node.journal_only]
             for shard in self.topology.shards
         }
-        self._raft_configs = {node.id: self._make_raft_config(node) for node in all_nodes}
         self.client_cut: set[NodeId] = set()
         self.newest_engine = MODEL_VERSION  # newest engine version that any machine has had
         self.history: list[Op] = []
@@ -85,8 +83,8 @@ class Environment:
         # Set when the liveness phase begins. From then on, faults no longer end by themselves.
         self.faults_are_permanent = False
 
-    def _make_raft_config(self, spec: NodeSpec) -> RaftConfig:
-        preferred = spec.id == self.topology.shard(spec.shard).nodes[0].id
+    def raft_config(self, spec: NodeSpec) -> RaftConfig:
+        preferred = number_of(spec.id) == 1
         raft = self.config.raft
         if preferred and self.config.uneven_timeouts:
             # The maximum stays, because the deadlines of the liveness checks are derived from it.
@@ -99,9 +97,6 @@ class Environment:
             yield_ms=0 if preferred else 300,
             reluctant=spec.journal_only,
         )
-
-    def raft_config(self, spec: NodeSpec) -> RaftConfig:
-        return self._raft_configs[spec.id]
 
     def on_bug(self, node: NodeId, error: Exception) -> None:
         where = traceback.extract_tb(error.__traceback__)[-1]
@@ -116,22 +111,3 @@ class Environment:
         self.violations.append(violation)
         self.world.broken = self.world.broken or self.is_azimuth
         self.trace.event("checker", violation.kind, {"text": violation.text})
-
-
-def plan_spares(topology: Topology, azs: tuple[Az, ...]) -> list[NodeSpec]:
-    """Return the specs of spare nodes that can replace members: one for each shard and each entry of `azs`.
-
-    A shard gets no spare in an availability zone in which it has no node.
-    """
-    port = max(node.port for node in topology.nodes)
-    spares: list[NodeSpec] = []
-    for shard in topology.shards:
-        used = members_of(shard.nodes).numbers_used
-        for az in azs:
-            gone = next((node for node in shard.nodes if node.az == az), None)
-            if gone is not None:
-                port, used = port + 1, used + 1
-                spares.append(
-                    newcomer_like(gone, used - 1, host=gone.host, port=port, peer_port=port + 10_000)
-                )
-    return spares

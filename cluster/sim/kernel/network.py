@@ -78,7 +78,9 @@ class Network:
         self.lost = 0
 
     def send(self, sender: NodeId, to: NodeId, message: object) -> None:
-        link = self.links[sender, to]
+        link = self.links.get((sender, to))
+        if link is None:  # a new member that has not been started yet
+            return
         self.sent += 1
         self.on_sent(sender, to, message)
         if link.cuts:

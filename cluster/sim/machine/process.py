@@ -9,7 +9,8 @@ order after a short random delay. The engine is a separate process and has its o
 """
 
 import random
-from collections.abc import Callable, Sequence
+import types
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from enum import Enum
 from functools import partial
 from typing import Any, Protocol
@@ -30,7 +31,7 @@ from azimuth.cluster.node.host import HistoryStore
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.recovery import VOTERS_MIN
 from azimuth.cluster.raft.storage import SnapshotMark
-from azimuth.cluster.shard.routing.gossip import Gossip
+from azimuth.cluster.shard.routing.gossip import Gossip, MembersRecord
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
 from azimuth.cluster.shard.stream import StreamDiverged
 from azimuth.cluster.sim.kernel.clock import NodeClock, WallClock
@@ -109,8 +110,11 @@ class Machine:
         self.make_process: Callable[[Machine], SimProcess] = SimProcess
         self.incarnations = 0
         self.wanted = True  # whether the supervisor restarts a process that exits
+        self.is_stopped = False  # by an operator, so the end of a fault does not start it
+        self.down_since_us = sim.world.now  # the end of its last process
+        self.layout: Sequence[MembersRecord] = ()  # see stored_state.py
         self.gone = False  # permanently lost, including the disk
-        self.description: Topology | None = None  # topology to start with, if not the current one
+        self.configured = sim.topology  # the cluster.toml with which it starts
         self.corrupt = False  # has refused to start with a corrupt log, so the supervisor has given up
         self.history_store: HistoryStore | None = None  # see sim/faults/first_start.py
         voters = len(sim.topology.shard(spec.shard).nodes)
@@ -156,7 +160,7 @@ class Machine:
         return self.process.node if self.process is not None else None
 
     def boot(self) -> None:
-        if self.process is None and not self.corrupt and not self.gone:
+        if self.process is None and not (self.corrupt or self.gone or self.is_stopped):
             self.incarnations += 1
             self.process = self.make_process(self)
             self.process.boot()
@@ -172,6 +176,7 @@ class Machine:
         """Replace the disk with an empty one. The process must have ended."""
         assert self.process is None
         self.disk.lose()
+        self.layout = ()
         self.disk.damages = self.disk.flips = self.disk.snapshot_flips = 0
         self.watcher.on_lost(self.id)
 
@@ -192,6 +197,7 @@ class Machine:
                 self.disk.on_power_cut()
             return
         process.end()
+        self.down_since_us = self.sim.world.now
         if ending is Ending.POWER:
             self.disk.on_power_cut()
         else:
@@ -228,6 +234,8 @@ class SimProcess:
         self.opened: OpenedData[SimWal] | None = None
         self.wal: SimWal | None = None
         self.alive = True
+        self.is_listening = True
+        self._started_us = self.world.now
         self.on_reset = Subscribers[[]]()  # it has ended, and its peers will see their connections close
         self.transmit: Callable[[NodeId, Any], None] = self._send_directly  # or through C, during a handoff
         self.paused = False
@@ -335,6 +343,14 @@ class SimProcess:
         self.alive = False
         self._held.clear()
 
+    @property
+    def uptime_ms(self) -> int:
+        return (self.world.now - self._started_us) // 1000
+
+    async def close_gently(self) -> None:
+        """Refuse new clients, as the listener does during a graceful shutdown."""
+        self.is_listening = False
+
     def pause(self) -> None:
         self.paused = True
 
@@ -381,6 +397,19 @@ class SimProcess:
                 return
             self.sim.on_bug(self.id, bug)
             self.machine.end(Ending.BUG)
+
+    def run_task(self, task: Coroutine[Any, Any, Any], on_result: Callable[[Any], object]) -> None:
+        """Run a coroutine that awaits only `sleep`. The caller must be a callback of this process."""
+        try:
+            delay_s = task.send(None)
+        except StopIteration as end:
+            on_result(end.value)
+        else:
+            self.after(int(delay_s * 1e6), partial(self.run_task, task, on_result))
+
+    @types.coroutine
+    def sleep(self, delay_s: float) -> Generator[float, None, None]:
+        yield delay_s
 
     def at(self, when: int, callback: Callback) -> None:
         """Schedule `callback` in this process at the simulation time `when`, regardless of the machine's own
@@ -599,7 +628,7 @@ class SimProcess:
 
     def connect(self, transport: ClientTransport, address: str) -> ClientSession | None:
         """Open a client session on the node. Returns None if the connection is refused."""
-        if self.node is None or not self.alive:
+        if self.node is None or not (self.alive and self.is_listening):
             return None
         try:
             session = self.node.open_session(transport, address)

@@ -29,7 +29,6 @@ class _Host:
     def __init__(self, process: SimProcess) -> None:
         self.now_us, self.call_soon, self.call_later = process.now_us, process.call_soon, process.call_later
         self._process = process
-        self._node_at = {node.client_address: node.id for node in process.sim.all_specs}
         self._rng = random.Random(f"load balancer {process.sim.config.seed}")
 
     def choose_node(self, address: Address) -> NodeId:
@@ -43,7 +42,7 @@ class _Host:
         elif self._rng.random() * 100 < sim.config.misrouted_percent:
             sim.trace.marks["connection_misrouted"] += 1
         else:
-            return self._node_at[address]
+            return sim.node_at[f"{address[0]}:{address[1]}"]
         members = [node for nodes in sim.serving_nodes.values() for node in nodes]
         running = [node for node in members if (process := machines[node].process) and not process.paused]
         return self._rng.choice([node for node in running if node not in sim.client_cut] or members)

@@ -6,7 +6,7 @@ and every user may access all keys and channels.
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from azimuth.cluster.sim.model.commands import COMMAND_TABLE
+from azimuth.cluster.sim.model.commands import COMMAND_TABLE, FUNCTION_COMMANDS
 from azimuth.cluster.sim.model.replies import Refused
 
 DEFAULT = b"default"
@@ -26,7 +26,7 @@ def _categories(rows: Iterable[object]) -> Iterator[tuple[bytes, frozenset[bytes
                 yield from _categories(subcommands)
 
 
-_NAMES = dict(_categories(COMMAND_TABLE))
+_NAMES = dict(_categories([*COMMAND_TABLE, *FUNCTION_COMMANDS]))
 
 
 class Users:

@@ -130,7 +130,8 @@ class SimPeerLinks:
     def link(self, peer: NodeId) -> SimLink | None:
         """Return the connection to the peer's current process, or None if the peer is down or is this
         node."""
-        running = self._process.machine.peers[peer].process
+        machine = self._process.machine.peers.get(peer)
+        running = None if machine is None else machine.process
         if running is None or running is self._process:
             self._links.pop(peer, None)
             return None

@@ -18,10 +18,12 @@ from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.sim.invariants.early_reads import EarlyReadCheck, EngineChanges
+from azimuth.cluster.sim.machine.admin import SimAdmin
 from azimuth.cluster.sim.machine.front_links import FrontLink
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.machine.process_engine import SimEngine
 from azimuth.cluster.sim.machine.process_forks import SimForks
+from azimuth.cluster.sim.machine.stored_state import SimLayout
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
 from azimuth.cluster.ticks import Ticks
@@ -94,7 +96,7 @@ class AzimuthNode:
         self.data_loop = make_data_loop(process, command_bytes_max) if has_data_loop else None
         self.inner = Node(
             node_id=process.id,
-            topology=process.machine.description or process.sim.topology,
+            topology=process.machine.configured,
             settings=NodeSettings(
                 raft=process.sim.raft_config(spec),
                 use_lease=config.read_mode == "lease",
@@ -104,6 +106,7 @@ class AzimuthNode:
                 clock_skew_ms_max=CLOCK_SKEW_MS_MAX + config.wall_clocks_apart_us // 1000,
                 command_bytes_max=command_bytes_max,
                 node_token=process.id.encode().hex().encode(),
+                incarnation=process.rng.getrandbits(52) + 1 if config.starts_empty else 0,
                 features=legacy.FEATURES_OF_0_3 if self.is_old else ALL_FEATURES,
             ),
             storage=process.wal,
@@ -116,6 +119,10 @@ class AzimuthNode:
             connect=partial(FrontLink, process) if config.plain else None,
             disk_totals=process.wal.totals,
         )
+        layout = SimLayout(process, process.machine.configured)
+        self.inner.restore_members(layout.load())
+        self.inner.roster.on_records_changed.add(layout.save)
+        self.admin = SimAdmin(process, self.inner, layout)
         self.refresh()
         self.handshake = legacy.HANDSHAKE if self.is_old else self.inner.handshake
         self.start = self.inner.start

@@ -107,7 +107,7 @@ class Workload:
         self.stage = stage
         self.rng = rng
         self.keys = keys
-        self.shards = stage.shards
+        self.shards = list(stage.shards)  # they name groups of keys, which outlive the removal of a shard
         self.sizes = SizeChooser(ValueSizes(), rng)
 
     def new_value(self) -> str:

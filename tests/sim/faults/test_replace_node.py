@@ -6,12 +6,12 @@ from functools import partial
 
 import pytest
 
+from azimuth.cluster.operations.drain import drain
 from azimuth.cluster.shard.slot_moves.source import Phase
 from azimuth.cluster.sim.client import Connection, SimClient
-from azimuth.cluster.sim.faults import maintenance, swarm
-from azimuth.cluster.sim.faults.change_replicas import SPARES, scale
-from azimuth.cluster.sim.faults.replace_node import Replacement
-from azimuth.cluster.sim.model.engine import NEWER_VERSION
+from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.operators.commands import run_upgrade
+from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.slots import TARGET, Move
 from tests.sim.regressions.stage import SECOND
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.nightly
 
 
 def test_only_engine_of_a_shard_is_replaced_after_its_loss_during_a_slot_move() -> None:
-    move = Move("list", replicas=0, spare_azs=("az-a", "az-b", "az-c"))
+    move = Move("list", replicas=0)
     stage, sim = move.stage, move.stage.sim
 
     def script() -> None:
@@ -29,10 +29,9 @@ def test_only_engine_of_a_shard_is_replaced_after_its_loss_during_a_slot_move() 
         move.fill(120)
         lost = move.primary(TARGET)
         move.until_phase(move.start(), Phase.COPY)
-        comes = next(spare for spare in sim.spares if (spare.shard, spare.az) == (TARGET, lost.az))
-        replacement = Replacement(sim, {comes: lost}, random.Random(1))
-        replacement.begin(lost=lost)
-        stage.until(lambda: replacement.over and sim.primary_of(TARGET) is comes, "it serves", 10 * SECOND)
+        sim.faults.lose(lost)
+        replacement = sim.planned.replace([lost])
+        stage.until(lambda: replacement.is_done and sim.primary_of(TARGET), "it serves", 10 * SECOND)
 
     assert stage.play(script) == []
 
@@ -47,8 +46,7 @@ class Maintained(Simulation):
         # Maintenance stops processes. A request that crosses the close of its connection is then in doubt.
         drawn = replace(swarm.draw_base_config(seed, draws_routers=False), leaves_no_doubt=False)
         faults = tuple(fault for fault in drawn.faults if fault.kind not in ("replace", "upgrade"))
-        spares = drawn.azs[:1] * SPARES
-        super().__init__(replace(drawn, faults=faults, replicas=drawn.replicas or 1, spare_azs=spares))
+        super().__init__(replace(drawn, faults=faults, replicas=drawn.replicas or 1))
 
     def _safety_phase(self) -> None:
         self.world.after(self.config.duration_us // 8, self._operate)
@@ -59,25 +57,25 @@ class Maintained(Simulation):
         third_us, work = self.config.duration_us // 3, self.config.seed % 3
         if work == 0:
             for number, replicas in enumerate((4, 1, 2)):
-                self.world.after(number * third_us, partial(scale, self, self.shards[0], replicas))
+                self.world.after(number * third_us, partial(self.planned.scale, self.shards[0], replicas))
         elif work == 1:
             az = self.fault_rng.choice(self.config.azs)
-            zone = [machine for machine in self.machines_in_order if machine.az == az]
-            self.world.after(2 * third_us, maintenance.Drain(self, zone).come_back)
+            job = self.operators.run("az drain", lambda platform: drain(platform, az, ignore))
+            self.world.after(2 * third_us, job.kill)
+            self.world.after(2 * third_us, self.start_stopped_members)
         else:
-            maintenance.Upgrade(self, self.machines_in_order)
+            self.operators.run("upgrade", run_upgrade)
 
     def _liveness_phase(self) -> None:
         """Skip the liveness phase, because a quorum of zones is undefined while the members change."""
 
-    def _settled(self) -> bool:
-        versions = {machine.engine_version for machine in self.machines_in_order}
-        is_upgraded = self.config.seed % 3 != 2 or versions == {NEWER_VERSION}
-        is_over = is_upgraded and not self.scaling_to
-        refuses = any(
-            machine.corrupt for machine in self.machines_in_order
-        )  # the operator would then wait forever
-        return (is_over or refuses) and super()._settled()
+    def _finish_operations(self) -> None:
+        def is_over():
+            refuses = any(machine.corrupt for machine in self.machines_in_order)  # the operator cannot go on
+            return refuses or not any(job.is_running for job in self.operators.jobs)
+
+        assert self.go(120 * SECOND, is_over), [job.error for job in self.operators.jobs]
+        super()._finish_operations()
 
 
 @pytest.mark.parametrize("seed", seeds(1, 45))

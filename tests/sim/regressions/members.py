@@ -1,11 +1,7 @@
 """Membership changes: majorities always overlap, and a removed member has no influence."""
 
-import random
-
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft import Membership
-from azimuth.cluster.sim.faults.change_replicas import SPARES, scale
-from azimuth.cluster.sim.faults.replace_node import Replacement
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import NodeId
@@ -23,12 +19,12 @@ def _ask(stage: Stage, leader: Machine, *voters: NodeId) -> str:
     return ""
 
 
-def _replacement(stage: Stage, goes: Machine) -> Replacement:
-    """Start replacing `goes` with the next spare machine."""
-    comes = stage.sim.spares.pop(0)
-    replacement = Replacement(stage.sim, {comes: goes}, random.Random(1))
-    replacement.begin()
-    return replacement
+def _replacement(stage: Stage, goes: Machine):
+    """Start replacing `goes`, and return that job once the new member has started."""
+    members = len(stage.others())
+    job = stage.sim.planned.replace([goes])
+    stage.until(lambda: len(stage.others()) > members, "the new member starts")
+    return job
 
 
 @played_on(lambda: Stage("list"))
@@ -56,7 +52,7 @@ def scenario_16_single_server_2015(stage: Stage) -> None:
     stage.start(first)
 
 
-@played_on(lambda: Stage("list", spare_azs=("az-c",)))
+@played_on(lambda: Stage("list"))
 def scenario_17_removed_node_returns(stage: Stage) -> None:
     """Restart a node that was replaced while down. It must not form a majority with one current member."""
     stage.acked(stage.rpush())
@@ -67,10 +63,11 @@ def scenario_17_removed_node_returns(stage: Stage) -> None:
         stage.primary(but=gone)
     stage.kill(gone)
     replacement = _replacement(stage, gone)
-    stage.until(lambda: replacement.over, "the replacement is over")
+    stage.until(lambda: replacement.is_done, "the replacement is over")
     stage.acked(stage.rpush())
     left, *others = stage.others()
     stage.kill(*others)
+    gone.is_stopped = False
     stage.start(gone)
     stage.go(3 * SECOND)
     for machine in (left, gone):
@@ -105,7 +102,7 @@ def scenario_18_island(stage: Stage) -> None:
     stage.expect(len(stage.raft(island).membership.voters) == 3, "what was cut off still holds")
 
 
-@played_on(lambda: Stage("list", spare_azs=("az-c",)))
+@played_on(lambda: Stage("list"))
 def scenario_27_swizzle(stage: Stage) -> None:
     """Clog links one by one during a replacement, and unclog them in another order.
 
@@ -122,7 +119,7 @@ def scenario_27_swizzle(stage: Stage) -> None:
     for unclog in (stuck[1], stuck[3], stuck[0], stuck[2]):
         unclog()
         stage.go(40 * MS)
-    stage.until(lambda: replacement.over, "the replacement is over")
+    stage.until(lambda: replacement.is_done, "the replacement is over")
     stage.acked(stage.rpush(stage.primary()))
     stage.settle()
 
@@ -142,7 +139,7 @@ def scenario_27_swizzle(stage: Stage) -> None:
     stage.start(second)
 
 
-@played_on(lambda: Stage("list", replicas=4, spare_azs=("az-a",), auto_replace_after_us=2 * SECOND))
+@played_on(lambda: Stage("list", replicas=4, auto_replace_after_us=2 * SECOND))
 def scenario_39_node_that_stays_away(stage: Stage) -> None:
     """Check which absent nodes are replaced automatically, with two members each in az-a and az-b, one in
     az-c."""
@@ -171,22 +168,22 @@ def scenario_39_node_that_stays_away(stage: Stage) -> None:
     stage.start(third)
     stage.until(lambda: lost() == second.id, f"{second.id} is to be replaced", 10 * SECOND)
     replacement = _replacement(stage, second)
-    stage.until(lambda: replacement.over, "the replacement is over")
+    stage.until(lambda: replacement.is_done, "the replacement is over")
     stage.until(lambda: lost() is None, "that is enough")
     stage.acked(stage.rpush(stage.primary()))
 
 
 def _any_number_of_replicas() -> list[str]:
-    stage = Stage("list", spare_azs=("az-a",) * SPARES)
+    stage = Stage("list")
 
     def is_over() -> bool:
         for primary in stage.sim.primaries_of(SHARD):
             assert len(stage.raft(primary).membership.voters) % 2, "some zone has half of the voters"
-        return SHARD not in stage.sim.scaling_to
+        return stage.sim.operators.jobs[-1].is_done
 
     def script() -> None:
         for replicas in (3, 1):
-            scale(stage.sim, SHARD, replicas)
+            stage.sim.planned.scale(SHARD, replicas)
             stage.until(is_over, f"{replicas} replicas")
             for az in stage.sim.config.azs:
                 stage.settle()

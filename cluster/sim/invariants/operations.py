@@ -1,0 +1,153 @@
+"""The invariants of operators' commands. They are judged from the committed logs and the machines.
+
+30. **Nothing in use is deleted**: a deleted node has left its shard's committed members, or its shard is
+    removed. A removed shard has no slots and can get none, because the log of every owner has closed it.
+31. **One identity**: a node starts only after a log has committed its id, and an id always names the same
+    node.
+32. **A command keeps the shard alive**: new voters are an odd number, have an engine, and survive a zone's
+    loss. No change and no stop relies on dead members, and healthy voters do not leave while dead ones stay.
+33. **Only the requested change**: voters change only from the state for which a request was planned, and
+    learners become voters only with the goal for which they joined.
+34. **Versions of users are unique**: all logs have the same users under one version.
+35. **Emptiness never replaces data**: a shard that has lost all its disks forms only once that is accepted.
+
+sim/operators/random_operators.py checks the exit codes, and that repeating a command finishes it.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.raft.membership import decode_membership
+from azimuth.cluster.raft.messages import Entry, EntryKind, Membership
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.shard import acl
+from azimuth.cluster.shard.routing.members import GONE_VERSION, decode_nodes
+from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
+from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.machine.process import Machine, SimProcess
+from azimuth.cluster.types import NodeId, ShardId
+
+DEAD_TIMEOUTS: Final = 2  # election timeouts without a message, after which a leader must know of a death
+
+
+class OperationCheck:
+    def __init__(self, sim: SimCluster) -> None:
+        self.users: dict[int, acl.Access] = {}  # by version
+        self.unaccepted_losses: set[ShardId] = set()
+        self._sim = sim
+        self._identities = {node.id: _identity(node) for node in sim.topology.nodes}
+        self._requested: dict[ShardId, list[admin_pb2.ChangeMembersRequest]] = defaultdict(list)
+        if sim.safety is not None:
+            sim.safety.on_proposed.add(self._on_proposed)
+            sim.safety.on_committed.add(self._on_committed)
+
+    def record_of(self, shard: ShardId) -> SlotRecord:
+        """Return the last slot record that `shard` has committed."""
+        return self._sim.owners.log_of(shard).last.record
+
+    def is_closed(self, shard: ShardId) -> bool:
+        """Return whether the removal of `shard` has begun in any log."""
+        return shard in self._sim.removed or any(
+            shard in self.record_of(it).closed for it in self._sim.shards
+        )
+
+    # -- the steps of commands --
+
+    def on_request(self, target: SimProcess, request: object) -> None:
+        if isinstance(request, admin_pb2.ChangeMembersRequest):
+            self._requested[target.spec.shard].append(request)
+        elif isinstance(request, admin_pb2.IntroduceRequest) and request.version == GONE_VERSION:
+            self._sim.remove_shard(ShardId(request.shard))
+            self._check_stays_empty(ShardId(request.shard))
+        elif isinstance(request, admin_pb2.AcceptLossRequest):
+            self.unaccepted_losses.discard(target.spec.shard)
+
+    def _check_stays_empty(self, shard: ShardId) -> None:
+        owners = self._sim.owners
+        assert not owners.slot_count(shard), f"shard {shard} is removed with slots (30)"
+        for other in self._sim.shards:
+            is_open = shard not in self.record_of(other).closed and not owners.log_of(other).awaits_owners
+            assert not (is_open and owners.slot_count(other)), (
+                f"shard {shard} is removed, and {other} may still give it slots (30)"
+            )
+
+    def on_start(self, node: NodeSpec) -> None:
+        assert self._identities.get(node.id) == _identity(node), f"{node.id} starts, and no log has it (31)"
+
+    def on_stop(self, machines: Sequence[Machine], began_us: int) -> None:
+        """Check that a command that began at `began_us` leaves a majority when it stops `machines`. Members
+        that have failed since then count as running, because no command can exclude that."""
+        stopping = {machine.id for machine in machines if machine.alive}
+        for shard in self._sim.topology.shards:
+            voters = {node.id for node in shard.nodes}
+            if stopping & voters and not self.is_closed(shard.id):
+                left = voters - stopping - self._down_since(voters, began_us)
+                assert 2 * len(left) > len(voters), (
+                    f"shard {shard.id} has no majority without {min(stopping)} (32)"
+                )
+
+    def on_delete(self, machine: Machine) -> None:
+        assert machine not in self._sim.machines_in_order, f"{machine.id} is deleted, and is a member (30)"
+
+    def _down_since(self, nodes: Iterable[NodeId], since_us: int) -> set[NodeId]:
+        machines = (self._sim.machines[node] for node in nodes)
+        return {it.id for it in machines if not it.alive and it.down_since_us < since_us}
+
+    # -- the logs --
+
+    def _on_proposed(self, shard: ShardId, entry: Entry) -> None:
+        assert shard not in self.unaccepted_losses, f"shard {shard} has formed again without its data (35)"
+        if entry.kind is EntryKind.MEMBERSHIP and self._sim.config.commands and shard in self._sim.shards:
+            membership = decode_membership(entry.payload)
+            if membership.outgoing:
+                self._check_new_voters(shard, membership)
+                self._check_was_requested(shard, membership)
+
+    def _check_new_voters(self, shard: ShardId, joint: Membership) -> None:
+        sim, old, new = self._sim, joint.outgoing, joint.voters
+        what = f"shard {shard} gets the voters {', '.join(sorted(new))}"
+        assert new <= sim.machines.keys(), f"{what}, of which one has never run (32)"
+        specs = [sim.machines[node].spec for node in new]
+        assert len(new) % 2 and not all(it.journal_only for it in specs), f"{what} (32)"
+        assert 2 * max(Counter(it.az for it in specs).values()) < len(new), (
+            f"{what}, which need one zone (32)"
+        )
+        dead = self._down_since(
+            old, sim.world.now - DEAD_TIMEOUTS * sim.config.raft.election_timeout_max_ms * 1000
+        )
+        assert 2 * len(new - dead) > len(new), f"{what}, of which most are dead (32)"
+        assert not (dead & new and len(new) < len(old) and dead <= new), f"{what}, and keeps a dead one (32)"
+
+    def _check_was_requested(self, shard: ShardId, joint: Membership) -> None:
+        old, new = joint.outgoing, joint.voters
+        assert any(
+            old == {*it.expected_voters} and old - new <= {*it.goes} for it in self._requested[shard]
+        ), f"shard {shard} applies a request that was planned for other voters (33)"
+        if (goal := self._sim.goals.get(shard)) is not None:
+            wanted = old.union(it.id for it in goal.comes).difference(it.id for it in goal.goes)
+            assert new == wanted, f"shard {shard} changes its voters, although {goal.description} (33)"
+
+    def _on_committed(self, shard: ShardId, entry: Entry) -> None:
+        if entry.kind is EntryKind.MEMBERSHIP:
+            self._record_identities(decode_membership(entry.payload).details)
+        elif entry.kind is EntryKind.SLOTS:
+            if reservation := decode_record(entry.payload).reservation:
+                self._record_identities(reservation.members)
+            for closed in self.record_of(shard).closed & self._sim.removed:
+                self._check_stays_empty(closed)
+        elif entry.kind is EntryKind.CONTROL:
+            users = acl.decode(entry.payload)
+            assert self.users.setdefault(users.version, users) == users, (
+                f"two users of version {users.version} (34)"
+            )
+
+    def _record_identities(self, members: bytes) -> None:
+        for node in decode_nodes(members).nodes:
+            known = self._identities.setdefault(node.id, _identity(node))
+            assert known == _identity(node), f"two nodes have the id {node.id} (31)"
+
+
+def _identity(node: NodeSpec) -> tuple[object, ...]:
+    return node.az, node.port, node.journal_only

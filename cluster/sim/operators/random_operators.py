@@ -1,0 +1,248 @@
+"""Runs the commands that a seed has planned, and checks their results.
+
+36. **Exit code 0 means that the goal was reached** (commands.py).
+37. **Repeating a command finishes it**: after the healing, the commands that `status` names finish all
+    unfinished operations, dead members can be replaced, and each operator's last failed command succeeds.
+38. **Shared state agrees**: all nodes end with the last users, and with the acknowledged functions.
+"""
+
+import random
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.find_unfinished import unfinished_operations
+from azimuth.cluster.operations.unfinished import Unfinished
+from azimuth.cluster.sim.kernel.config import PlannedCommand
+from azimuth.cluster.sim.machine.process import Ending
+from azimuth.cluster.sim.operators.choices import Choices, name_of
+from azimuth.cluster.sim.operators.commands import Command, Commands
+from azimuth.cluster.sim.operators.meetings import meeting_mark
+from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
+from azimuth.cluster.sim.operators.process import CommandProcess
+from azimuth.cluster.sim.operators.runner import Operators
+from azimuth.cluster.sim.preload import Go
+from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.sim.workloads.history import Violation
+
+FALSE_SUCCESS: Final = "false_success"
+MEETING_US: Final = 100_000  # a command that starts this soon after another's end has met it
+GRACE_US: Final = 1_000_000  # for the commands that still run at the healing
+COMMAND_US: Final = 60_000_000
+SETTLE_US: Final = 1_000_000
+ATTEMPTS_MAX: Final = 4
+
+
+@dataclass(slots=True)
+class _Run:
+    line: str
+    command: Command
+    directory: Directory
+    process: CommandProcess
+    was_reached: bool = False
+    ended_us: int = 1 << 62
+
+
+class RandomOperators:
+    def __init__(self, operators: Operators, go: Go) -> None:
+        sim = self._sim = operators.sim
+        self._operators, self._go = operators, go
+        self._choices = Choices(sim)
+        self._runs: list[_Run] = []
+        self._directories = {0: operators.directory}
+        self._queues: dict[int, deque[PlannedCommand]] = {}  # of the operators that are still working
+        for planned in sim.config.commands:
+            self._directories.setdefault(
+                planned.operator, Directory(f"operator{planned.operator}", sim.topology)
+            )
+            self._queues.setdefault(planned.operator, deque()).append(planned)
+        assert sim.safety is not None
+        sim.safety.on_committed.add(lambda shard, entry: self._poll_goals())
+        sim.on_topology_changed.add(self._poll_goals)
+
+    # -- under faults --
+
+    def start(self) -> None:
+        for operator in list(self._queues):
+            self._schedule_next(operator)
+
+    def are_idle(self) -> bool:
+        return not self._queues
+
+    def _schedule_next(self, operator: int) -> None:
+        if queue := self._queues.get(operator):
+            planned = queue.popleft()
+            self._sim.world.after(planned.delay_us, partial(self._continue, planned, None))
+        else:
+            self._queues.pop(operator, None)
+
+    def _continue(self, planned: PlannedCommand, lines: list[str] | None) -> None:
+        """Run the remaining `lines` of `planned` in turn, or choose them first."""
+        if lines is None:
+            lines = self._choices.choose(planned.kind, random.Random(planned.pick))
+        if lines and planned.operator in self._queues:
+            process = self._start(lines[0], self._directories[planned.operator], planned)
+            process.on_exit.add(partial(self._continue, planned, lines[1:]))
+        else:
+            self._schedule_next(planned.operator)
+
+    def _start(
+        self, line: str, directory: Directory, planned: PlannedCommand | None = None
+    ) -> CommandProcess:
+        sim, name = self._sim, name_of(line)
+        process = CommandProcess(sim, f"{directory.name} `{line}`", planned)
+        run = _Run(line, Commands(self._operators, directory).parse(line), directory, process)
+        for other in self._runs:
+            if sim.world.now < other.ended_us + MEETING_US:
+                sim.trace.marks[meeting_mark(name, name_of(other.line))] += 1
+        self._runs.append(run)
+        self._poll_goals()
+        process.on_exit.add(partial(self._on_exit, run))
+        self._operators.start(process, name, run.command.run, directory)
+        return process
+
+    def _poll_goals(self) -> None:
+        for run in self._runs:
+            if not run.was_reached and run.ended_us > self._sim.world.now:
+                run.was_reached = run.command.is_reached()
+
+    def _on_exit(self, run: _Run) -> None:
+        self._poll_goals()
+        run.ended_us = self._sim.world.now
+        if not run.process.error:
+            self._sim.trace.marks[f"succeeded:{name_of(run.line)}"] += 1
+            if not run.was_reached:
+                self._sim.violate(
+                    Violation(FALSE_SUCCESS, "", f"{run.process.name} has not reached its goal (36)")
+                )
+
+    # -- after the healing --
+
+    def finish(self) -> str:
+        """Finish all operations in the healed cluster. Returns the first failure, or ""."""
+        self._queues.clear()
+        self._go(GRACE_US, lambda: not any(run.process.is_alive for run in self._runs))
+        self._operators.kill_all()
+        failed = {run.directory: run.line for run in self._runs if run.process.error}
+        if failure := self._retry(self._finish_unfinished):
+            return failure
+        for directory, line in failed.items():
+            if failure := self._retry(partial(self._repeat, line, directory)):
+                return failure
+        return self._retry(self._finish_unfinished)
+
+    def _retry(self, attempt: Callable[[], str]) -> str:
+        """Call `attempt` until it returns no failure. The cluster may need some time to recover first."""
+        for _ in range(ATTEMPTS_MAX):
+            self._sim.start_stopped_members()
+            self._go(SETTLE_US, self._all_nodes_serve)
+            if not (failure := attempt()):
+                return ""
+            self._go(SETTLE_US, lambda: False)
+        return f"{failure}, although everything is healed (37)"
+
+    def _all_nodes_serve(self) -> bool:
+        members = self._sim.machines_in_order
+        return self._sim.all_serve() and all(it.gone or (it.node and it.node.settled) for it in members)
+
+    def _await(self, process: CommandProcess) -> str:
+        if not self._go(COMMAND_US, lambda: not process.is_alive):
+            process.kill()
+        self._go(0, lambda: False)
+        return process.error and f"{process.name} fails ({process.error})"
+
+    def _repeat(self, line: str, directory: Directory) -> str:
+        is_possible = Commands(self._operators, directory).parse(line).is_possible
+        return self._await(self._start(line, directory)) if is_possible else ""
+
+    def _finish_unfinished(self) -> str:
+        sim, failures = self._sim, []
+        for directory in self._directories.values():
+            done: list[Unfinished] = []
+            while found := next((it for it in self._read_status(directory) if it not in done), None):
+                done.append(found)
+                failures += self._follow_advice(found, directory)
+            failures += [
+                f"`status` says that {it.description}" for it in done and self._read_status(directory)
+            ]
+        for machine in [it for it in sim.machines_in_order if it.gone]:
+            failures.append(self._await(self._start(f"node replace {machine.id}", self._directories[0])))
+        failures += [f"`status` does not say that {goal.description}" for goal in sim.goals.values()]
+        return next(filter(None, failures), "")
+
+    def _read_status(self, directory: Directory) -> list[Unfinished]:
+        def read(platform: SimPlatform) -> None:
+            found.extend(
+                unfinished_operations(platform, ask(platform.topology, platform.admin(), platform.node_ids()))
+            )
+
+        found, process = list[Unfinished](), CommandProcess(self._sim, f"{directory.name} `status`")
+        self._operators.start(process, "status", read, directory)
+        assert not self._await(process), process.error
+        return sorted(found, key=lambda it: it.shard is None)
+
+    def _follow_advice(self, found: Unfinished, directory: Directory) -> Iterator[str]:
+        """Run the commands that `status` names for `found`, and yield their failures. A change is cancelled
+        if it may depend on a member that is lost for ever, and so is a drain."""
+        is_blocked = found.shard is None or any(it.gone for it in self._sim.members_of(found.shard))
+        for line in (found.undo if is_blocked and found.undo else found.finish).split(" && "):
+            yield self._await(self._start(line.removeprefix("azimuth "), directory))
+
+    def lose_a_shard(self) -> str:
+        """Wipe all disks of a shard, and let each operator accept that beside another command. Returns the
+        first failure, or "". The clients must have ended, because their histories allow no loss."""
+        sim, rng = self._sim, random.Random(f"lost shard {self._sim.config.seed}")
+        shard = rng.choice([sim.shards[0], *sim.shards])
+        sim.trace.fault(f"shard {shard} loses all its disks")
+        for machine in (it for it in sim.machines.values() if it.shard == shard):
+            machine.is_stopped = True
+            machine.end(Ending.POWER)
+            machine.wipe()
+        self._go(MEETING_US, lambda: False)  # its last messages arrive
+        assert sim.safety is not None
+        sim.safety.begin_log(sim.topology.shard(shard))
+        sim.owners.accept_loss(shard)
+        self._operators.check.unaccepted_losses.add(shard)
+        self._sim.start_stopped_members()
+        self._go(rng.randrange(SETTLE_US), lambda: False)
+        line, self._runs = f"shard accept-loss {shard}", [it for it in self._runs if "function" in it.line]
+        for planned in {it.operator: it for it in sim.config.commands}.values():
+            self._queues[planned.operator] = deque([planned])
+            self._continue(planned, [line] if rng.random() < 0.7 else [])
+        self._go(2 * SETTLE_US, self.are_idle)
+        self._queues.clear()
+        self._operators.kill_all()
+
+        def accept() -> str:
+            return "" if sim.primary_of(shard) else self._await(self._start(line, self._directories[0]))
+
+        return self._retry(accept) or self.finish()
+
+    def describe_differences(self) -> str:
+        """Describe a node whose users or functions are wrong (invariant 38), or return ""."""
+        users, first = self._operators.check.users, None
+        for machine in self._sim.machines_in_order:
+            if not isinstance(node := machine.node, AzimuthNode):
+                continue
+            if users and node.inner.users.access != users[max(users)]:
+                return f"{machine.id} lacks the last users (38)"
+            if node.engine is not None:
+                names = {name.decode() for name in node.engine.libraries()}
+                first = names if first is None else first
+                if names != first or any(
+                    (name in names) != exists for name, exists in self._known_libraries()
+                ):
+                    return f"{machine.id} has the wrong libraries {sorted(names)} (38)"
+        return ""
+
+    def _known_libraries(self) -> Iterator[tuple[str, bool]]:
+        """Yield each library whose state an acknowledged command determines, and whether it exists."""
+        runs = [(run, *run.line.split()[1:]) for run in self._runs if run.line.startswith("function")]
+        for run, verb, name in runs:
+            opposite = [other for other, *words in runs if words[1] == name and words[0] != verb]
+            is_last = all(not it.process.error and it.ended_us <= run.process.began_us for it in opposite)
+            if is_last and not run.process.error:
+                yield name, verb == "load"

@@ -1,0 +1,74 @@
+"""Test the simulated operators: they run the real commands, and their checks can fail."""
+
+from dataclasses import replace
+
+import pytest
+
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.operations import replace_node
+from azimuth.cluster.sim import replay
+from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.kernel.config import PlannedCommand, SimConfig
+from azimuth.cluster.sim.operators.choices import COMMANDS
+from azimuth.cluster.sim.operators.meetings import never_met
+from azimuth.cluster.sim.simulation import Simulation
+from tests.sim.regressions.stage import SECOND
+
+SMALL = SimConfig(1, shards=1, replicas=1, starts_empty=True, snapshot_bytes=20_000, resting_keys=6)
+
+
+def run(*kinds, **changes):
+    commands = tuple(PlannedCommand(0, kind, 1) for kind in kinds)
+    return Simulation(replace(SMALL, commands=commands, **changes)).run()
+
+
+def test_shard_is_added_gets_slots_returns_them_and_is_removed_deterministically():
+    first, second = (run("shard add", "slots move", "undo", "shard remove") for _ in range(2))
+    assert first.violations == [] and first.trace_hash == second.trace_hash
+    assert first.marks["succeeded:shard remove"] == 1
+    missing = never_met(first.marks)["operations"]
+    assert ("shard add", "slots move") not in missing and ("failover", "slots move") in missing
+
+
+def refuse(*arguments):
+    raise AzimuthError("refused")
+
+
+@pytest.mark.parametrize(
+    ("command", "invariant"),
+    [
+        (lambda platform, node, _: platform.delete_node(node), 30),
+        (lambda platform, node, _: platform.stop(platform.node_ids()[:2]), 32),
+        (lambda platform, node, _: None, 36),
+        (refuse, 37),
+    ],
+)
+def test_wrong_command_breaks_an_invariant(monkeypatch, command, invariant):
+    monkeypatch.setattr(replace_node, "replace_node", command)
+    assert f"({invariant})" in run("node replace").violations[0].text
+
+
+def test_killed_command_releases_its_lock_and_changes_nothing_more():
+    def command(platform):
+        with platform.locked():
+            try:
+                platform.clock.sleep(60)
+            finally:
+                platform.store_notes({"late": {}})
+
+    sim = Simulation(SMALL)
+    job, directory = sim.operators.run("test", command), sim.operators.directory
+    assert sim.go(SECOND, lambda: directory.is_locked)
+    job.kill()
+    assert (directory.is_locked, directory.notes, job.is_done) == (False, {}, False)
+
+
+def test_half_of_the_seeds_have_operations_and_every_command_is_drawn():
+    runs, planned = (
+        [draw_config(seed) for seed in range(100)],
+        ("move_slots", "empty_shard", "replace", "replace_several"),
+    )
+    assert sum(bool(it.commands) or any(fault.kind in planned for fault in it.faults) for it in runs) >= 50
+    assert {command.kind for it in runs for command in it.commands} >= {*COMMANDS}
+    config = next(it for it in runs if it.commands)
+    assert replay.load(replay.dump(config, "azimuth"), "file") == (config, "azimuth")
