@@ -3,7 +3,7 @@ cluster/shard/ledger.py, which documents the methods."""
 
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import Guarded, Pointer, as_slice, free, locked, size_of, take
-from azimuth.cluster.shard.ledger import CommandId, Marker
+from azimuth.cluster.shard.ledger import CommandId, Hold, Marker
 from azimuth.cluster.types import Offset
 
 _LAST_OFFSET = Offset((1 << 64) - 1)
@@ -29,9 +29,17 @@ class LedgerBinding(Guarded):
     def has_running(self) -> bool:
         return bool(self._ledger.running)
 
+    @property
+    def hold(self) -> Hold:
+        return Hold(self._ledger.hold)
+
     @locked
-    def hold_all(self, is_holding: bool) -> None:
-        lib.ledger_hold_all(self._ledger, is_holding)
+    def set_hold(self, hold: Hold) -> None:
+        lib.ledger_set_hold(self._ledger, hold)
+
+    @locked
+    def may_span(self, offset: Offset) -> bool:
+        return bool(lib.ledger_may_span(self._ledger, offset))
 
     @locked
     def reset(self, offset: Offset) -> None:

@@ -11,9 +11,9 @@ effects of the command. So an entry may end only at a *cut*: an offset that no n
 3. A blocked pop does not count as running until its reply begins to arrive. But the engine may have served it
    before a boundary that another lane has reported. So a *probe* confirms the boundary: one round trip to the
    engine, after which all lanes are read. It is valid if no numbered command has started or woken meanwhile.
-4. An entry may also end before a cut, for a snapshot or because of its size. The commands that may span its
-   end are then recorded as in doubt, and get their replies recorded with a later entry. To avoid that, all
-   numbered commands are held while a snapshot starts.
+4. A snapshot ends an entry between two cuts only if no command may span that offset (snapshot/fork_job.py).
+   The size limit of an entry may end one anywhere. The commands that may span its end are then recorded as in
+   doubt, and get their replies recorded with a later entry.
 5. A command whose lane is lost is recorded as in doubt once a later probe is answered. Until then it counts
    as blocked. If the engine has died, its effects therefore never reach the log, and it can be sent again.
 
@@ -45,6 +45,14 @@ class Marker(IntEnum):
 
     IN_DOUBT = -1
     WAITING = -2  # the command is still blocked, so there is no earlier record of it
+
+
+class Hold(IntEnum):
+    """The commands that a primary's lanes do not send, because a snapshot is starting."""
+
+    NONE = 0
+    NUMBERED = 1
+    ALL = 2
 
 
 class CommandId(NamedTuple):
@@ -88,7 +96,10 @@ class Ledger(Protocol):
     def unlogged_bytes(self) -> int: ...
     @property
     def has_running(self) -> bool: ...
-    def hold_all(self, is_holding: bool, /) -> None: ...
+    @property
+    def hold(self) -> Hold: ...
+    def set_hold(self, hold: Hold, /) -> None: ...
+    def may_span(self, offset: Offset, /) -> bool: ...
     def reset(self, offset: Offset, /) -> None: ...
     def on_boundary(self, offset: Offset, /) -> Offset: ...
     def maybe_start(self, running: int, blocked: int, held_until: int, /) -> int: ...
@@ -121,7 +132,8 @@ class PythonLedger:
         self._boundary = Offset(0)
         self._cuts = 0  # how often `cut` has advanced, or held lanes were released
         self._running = self._blocked = 0
-        self._is_probing = self._holds_all = False
+        self.hold = Hold.NONE
+        self._is_probing = False
         self._probed = Offset(0)  # the boundary that the probe confirms; 0 if it has become invalid
         self._records: deque[_Record] = deque()
         self._lost: list[CommandId] = []  # in doubt, if the engine is still alive
@@ -131,10 +143,14 @@ class PythonLedger:
     def has_running(self) -> bool:
         return self._running > 0
 
-    def hold_all(self, is_holding: bool) -> None:
-        """Begin or stop holding the next numbered commands of all lanes."""
-        self._cuts += self._holds_all and not is_holding
-        self._holds_all = is_holding
+    def set_hold(self, hold: Hold) -> None:
+        """Choose the commands that all lanes hold from now on."""
+        self._cuts += hold < self.hold
+        self.hold = hold
+
+    def may_span(self, offset: Offset) -> bool:
+        """Return whether the effects of a finished command may lie on either side of `offset`."""
+        return any(record.begin < offset < record.end for record in self._records)
 
     def reset(self, offset: Offset) -> None:
         """Drop all records and continue at `offset`, such as where a promoted engine's stream begins."""
@@ -160,7 +176,7 @@ class PythonLedger:
     def maybe_start(self, running: int, blocked: int, held_until: int) -> int:
         """Count a lane's next numbered commands as started and return 0, if the lane may send them now.
         Otherwise return the value of `held_until` for the next attempt. It is 0 for the first."""
-        if self._holds_all:
+        if self.hold:
             return self._cuts + 1
         if self._boundary > self.cut and not 0 < held_until <= self._cuts:
             return self._cuts + 1

@@ -50,7 +50,7 @@ from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.expiry_cleanup import ExpiryCleanup
 from azimuth.cluster.shard.gate import ReplyGate
 from azimuth.cluster.shard.leader_transfer import RETRY_US, LeaderTransfer
-from azimuth.cluster.shard.ledger import TAG, Ledger, PythonLedger
+from azimuth.cluster.shard.ledger import TAG, Hold, Ledger, PythonLedger
 from azimuth.cluster.shard.pipelining import Pipelining
 from azimuth.cluster.shard.replica_host import TRANSITIONS, ReplicaHost, Serving
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
@@ -121,6 +121,7 @@ class ShardReplica:
         self.ledger = ledger or PythonLedger()
         self._on_cut_wanted = on_cut_wanted
         self._wanted_end: Offset | None = None  # where an entry must end, once the ledger allows it
+        self._on_spanned: Callable[[], None] = lambda: None  # see `end_entry_at`
         self.raft = raft
         self.engine = engine
         self.stream = CommittedStream(None if start is None else start.point)
@@ -688,11 +689,12 @@ class ShardReplica:
             self._paused_boundaries = []
         self.raft.reclaim_log()
 
-    def end_entry_at(self, offset: Offset) -> None:
+    def end_entry_at(self, offset: Offset, on_spanned: Callable[[], None]) -> None:
         """Propose the effects up to `offset`, where a command ends, and none after it until `end_pause`. No
-        entry ends at `offset` if later effects were proposed already."""
+        entry ends at `offset` if later effects were proposed already. Neither does one if a numbered command
+        may span `offset`; `on_spanned` is then called in a later turn."""
         self.pause_entries()
-        self._wanted_end = offset
+        self._wanted_end, self._on_spanned = offset, on_spanned
         self.on_boundary(offset, is_awaited=False)
 
     def end_pause(self) -> None:
@@ -700,16 +702,16 @@ class ShardReplica:
         if self._feed_limit is not None:
             self._feed_limit = None
             self._host.call_later(0, self.on_feed_drained)  # the caller may be in a change of state
-        self._release_numbered()
+        self._release_lanes()
         paused, self._paused_boundaries = self._paused_boundaries, None
         for boundary in paused or ():
             self._allow_entry_end(boundary)
         if paused:
             self.on_boundary(paused[-1], is_awaited=True)
 
-    def _release_numbered(self) -> None:
-        """Let the lanes send the numbered commands that were held for a fork."""
-        self.ledger.hold_all(False)
+    def _release_lanes(self) -> None:
+        """Let the lanes send the commands that were held for a fork."""
+        self.ledger.set_hold(Hold.NONE)
         if self.serving is Serving.PRIMARY:
             self._on_cut_wanted()
 
@@ -840,9 +842,12 @@ class ShardReplica:
         wanted = self._wanted_end
         if wanted is not None and cut >= wanted:
             self._wanted_end = None
-            self._release_numbered()
-            for end in [*(earlier for earlier in self._paused_boundaries or () if earlier < wanted), wanted]:
-                self._allow_entry_end(end)
+            self._release_lanes()
+            if self.ledger.may_span(wanted):
+                self._host.call_later(0, self._on_spanned)
+            else:
+                for end in [*(one for one in self._paused_boundaries or () if one < wanted), wanted]:
+                    self._allow_entry_end(end)
         if self._paused_boundaries is None:
             self._allow_entry_end(cut)
         else:

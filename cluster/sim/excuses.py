@@ -47,7 +47,6 @@ class Excuse(Enum):
     )
     LIMIT_FULL_NODE = _REFUSED, "The commands for a primary that has too many clients get an error."
     LIMIT_COMPACTED = _CLOSED, "A compacted log cannot prove the outcome of a command."
-    LIMIT_SNAPSHOT = _CLOSED, "A blocked pop can span the start of a snapshot, and any command a slow start."
     LIMIT_BROKEN_LINK = (
         _CLOSED,
         "A blocked pop, or a command after WATCH, is not settled if only the link to the primary breaks.",

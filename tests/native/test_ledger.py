@@ -111,6 +111,7 @@ def test_entry_ends_beside_a_blocked_pop_only_after_a_probe() -> None:
 def test_commands_that_may_span_the_end_of_an_entry_are_in_doubt() -> None:
     both = BothLedgers()
     finish_all(both, [b":1\r\n", b":2\r\n"])
+    assert [both.may_span(offset) for offset in (0, 15, 20)] == [False, True, False]
     assert outcomes_before(both, 15) == [b":1\r\n", Marker.IN_DOUBT]
     assert outcomes_before(both, 18) == [Marker.IN_DOUBT]
     assert outcomes_before(both, 20) == [b":2\r\n"]

@@ -12,12 +12,9 @@ from azimuth.cluster.front.session.outage_wait import OutageWait
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, Query
 from azimuth.cluster.node.features import PeerFeatures
-from azimuth.cluster.raft.messages import Entry, EntryKind, RequestVote
+from azimuth.cluster.raft.messages import RequestVote
 from azimuth.cluster.router import routing_table
-from azimuth.cluster.shard.envelope import Envelope
-from azimuth.cluster.shard.ledger import TAG, CommandId, Marker, encode_record
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.stream import encode_effects
 from azimuth.cluster.sim.archive.checker import RestoreChecker
 from azimuth.cluster.sim.archive.history import Execution, Write
 from azimuth.cluster.sim.forwarder_checks.caches import BroadcastCacheCheck
@@ -101,29 +98,6 @@ def test_lasting_outage_excuses_an_early_disconnect_only_of_a_blocked_client(com
     follower.process.log.debug(closing.EVENT, address="client-9", reason="no_primary")
     stage.sim.settlement.on_disconnected(follower.id, "client-9", op)
     assert kinds(stage) == [UNSETTLED] * (not is_excused)
-
-
-@pytest.mark.parametrize("difference", [None, "other offset", "other command", "no failover", "quick fork"])
-def test_snapshot_excuses_only_a_command_in_doubt_at_its_offset_after_a_failover(difference):
-    stage = booted(plain_stage())
-    check, primary, effects = stage.sim.settlement, stage.primary(), pack([b"INCR", b"k"])
-    follower, term = stage.others(primary)[0], stage.raft(primary).term - (difference != "no failover")
-    observed_link(stage, follower, b"bound %d 1" % term).on_closed()
-    check.records.on_forked(
-        SHARD, term, len(effects) + (difference == "other offset"), is_slow=difference != "quick fork"
-    )
-    record = encode_record(CommandId(KEY, 2 if difference == "other command" else 1), Marker.IN_DOUBT)
-    for index, kind, payload in (
-        (2, EntryKind.RECORD, Envelope(TAG, record).encode()),
-        (3, EntryKind.EFFECTS, encode_effects(0, 0, effects)),
-    ):
-        check.records.on_committed(SHARD, Entry(index=index, term=term, kind=kind, payload=payload))
-    temporary = check.observe_link(follower.process, primary.id)
-    temporary.on_request(pack([SESSION, b"other"]) + Query(KEY, term, 1, [1]).encode())
-    temporary.on_reply(b"+bound 1 1\r\n*1\r\n:1\r\n")
-    follower.process.log.debug(closing.EVENT, address="client-9", reason="outcome_unknown")
-    check.on_disconnected(follower.id, "client-9", None)
-    assert kinds(stage) == [UNSETTLED] * (difference is not None)
 
 
 @both

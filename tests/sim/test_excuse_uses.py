@@ -83,7 +83,7 @@ def log_in_at_a_node_that_is_behind(seed):
     return SimpleNamespace(violations=stage.play(script), marks=stage.sim.trace.marks)
 
 
-def lose_primary_after_its_snapshot_starts(seed, *, has_pop=True, **settings):
+def lose_primary_after_its_snapshot_starts(seed, *, has_pop, **settings):
     """Run a write, a fork and a push in one turn of the primary's engine, and kill the primary. The push
     serves a forwarded pop if `has_pop`, and is otherwise forwarded itself."""
     stage = Stage(
@@ -128,9 +128,46 @@ def lose_primary_after_its_snapshot_starts(seed, *, has_pop=True, **settings):
 
 
 @pytest.mark.parametrize("is_native", [False, True])
-def test_write_beside_the_start_of_a_snapshot_needs_no_excuse(is_native):
-    run = lose_primary_after_its_snapshot_starts(0, has_pop=False, native=is_native)
-    assert not run.violations and not run.marks["settlement_in_doubt"]
+@pytest.mark.parametrize("has_pop", [False, True])
+def test_write_beside_the_start_of_a_snapshot_needs_no_excuse(is_native, has_pop):
+    for seed in range(DIRECTED_SEEDS_MAX):
+        run = lose_primary_after_its_snapshot_starts(seed, has_pop=has_pop, native=is_native)
+        assert not run.violations and not run.marks["settlement_in_doubt"]
+        if not has_pop or run.marks["snapshot_interrupted"]:
+            return
+    pytest.fail("no pop has spanned a fork")
+
+
+@pytest.mark.parametrize("is_native", [False, True])
+def test_fork_after_a_discarded_one_also_holds_direct_writes(is_native, monkeypatch):
+    stage = Stage("queue", plain=True, snapshot_bytes=1 << 20, fork_us=20 * MS, native=is_native)
+
+    def script():
+        primary, queue, errors = stage.primary(), stage.key("queue"), []
+        snapshots, follower = stage.node(primary).inner.snapshots, stage.others(primary)[0]
+        stage.go(100 * MS)
+        ledger, bytes_after_forks = stage.node(primary).inner.ledger, []
+
+        def spans_first_fork(_, offset):
+            bytes_after_forks.append(ledger.cut - offset)
+            return len(bytes_after_forks) == 1
+
+        monkeypatch.setattr(type(ledger), "may_span", spans_first_fork)
+        for _ in range(40):
+            stage._words("queue", "TAKE", None, ("BLPOP", queue, "1"), follower, None)
+        stage.go(50 * MS)
+        for count in range(40):
+            if count == 3:
+                primary.process.guarded(
+                    lambda: snapshots.take(lambda _, error: errors.append(error), needs_digest=False)
+                )
+            job = stage.sim.unique()
+            stage._words("queue", "PUSH", job, ("RPUSH", queue, job), primary, None)
+            stage.go(3 * MS)
+        stage.until(lambda: errors, "the snapshot")
+        assert errors == [""] and bytes_after_forks[1:] == [0]
+
+    assert stage.play(script) == []
 
 
 def test_lost_large_reply_needs_no_excuse():
@@ -168,7 +205,6 @@ DIRECTED_RUNS = {
         turn_us=300,
         **FOLLOWERS,
     ),
-    Excuse.LIMIT_SNAPSHOT: lose_primary_after_its_snapshot_starts,
     Excuse.LIMIT_BROKEN_LINK: directed(
         *at("reset_links", 200, 400, 600), workloads=work("queue", 6, 100.0), **FOLLOWERS
     ),

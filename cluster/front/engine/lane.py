@@ -478,7 +478,7 @@ class ClientLane:
             self._select()
         if self._roles_pending:
             return  # `_scheduled` stays set, so the reply to ROLE triggers the flush
-        if self.completions and not self.completions.maybe_start(self.flush):
+        if self.completions is not None and not self.completions.maybe_start(self.flush):
             return
         self._scheduled = False
         out = self._out

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from azimuth.cluster.front.engine.client_errors import ErrorOwner, call_for
 from azimuth.cluster.front.engine.memory_meter import DISCARDED
-from azimuth.cluster.shard.ledger import CommandId, Ledger, Marker
+from azimuth.cluster.shard.ledger import CommandId, Hold, Ledger, Marker
 from azimuth.cluster.types import Offset
 
 HOLDS_SHARED_STATE = True
@@ -120,7 +120,8 @@ class LaneCompletions:
 
     def maybe_start(self, flush: Callable[[], None]) -> bool:
         """Return whether the lane's next batch may be sent now. If not, `flush` is called later."""
-        if not self._unsent:
+        if not self._unsent and (self._answered or self._all.ledger().hold is not Hold.ALL):
+            self._held_until = 0
             return True
         blocked = sum(completion.may_block for _, completion in self._unsent)
         ledger = self._all.ledger()

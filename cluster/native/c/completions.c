@@ -4,8 +4,10 @@
 #include "front.h"
 
 bool lane_may_start_numbered(Front *front, Lane *lane) {
-    if (!lane->has_unsent_numbered)
+    if (!lane->has_unsent_numbered && front->ledger.hold != HOLD_ALL) {
+        lane->held_until = 0;
         return true;
+    }
     /* After the engine has refused ROLE, there may be no cut before this lane asks again. */
     bool lacks_offset = lane->replies.stamped < lane->replies.answered;
     if (!lacks_offset && !ledger_may_start(&front->ledger, &lane->held_until)) {

@@ -37,14 +37,25 @@ void ledger_on_boundary(Ledger *ledger, uint64_t offset) {
 
 bool ledger_may_start(const Ledger *ledger, uint64_t *held_until) {
     bool may_start = ledger->boundary == ledger->cut || (*held_until > 0 && ledger->cuts >= *held_until);
-    may_start = may_start && !ledger->holds_all;
+    may_start = may_start && ledger->hold == HOLD_NONE;
     *held_until = may_start ? 0 : ledger->cuts + 1;
     return may_start;
 }
 
-void ledger_hold_all(Ledger *ledger, bool is_holding) {
-    ledger->cuts += ledger->holds_all && !is_holding;
-    ledger->holds_all = is_holding;
+void ledger_set_hold(Ledger *ledger, Hold hold) {
+    ledger->cuts += hold < ledger->hold;
+    ledger->hold = hold;
+}
+
+bool ledger_may_span(const Ledger *ledger, uint64_t offset) {
+    for (size_t at = 0; at < buffer_size(&ledger->records);) {
+        Record record;
+        memcpy(&record, ledger->records.data + ledger->records.begin + at, sizeof record);
+        if (record.begin < offset && offset < record.end)
+            return true;
+        at += sizeof record + (record.size > 0 ? (size_t)record.size : 0);
+    }
+    return false;
 }
 
 void ledger_start(Ledger *ledger, uint32_t running, uint32_t blocked) {

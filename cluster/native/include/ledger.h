@@ -22,12 +22,15 @@ typedef struct {
     uint64_t number;             /* 0 for a command without a number */
 } CommandId;
 
+typedef enum { HOLD_NONE, HOLD_NUMBERED, HOLD_ALL } Hold;
+
 typedef struct {
     uint64_t boundary; /* the newest offset at which a command ends */
     uint64_t cut;      /* the newest offset at which an entry may end */
     uint64_t cuts;     /* how often `cut` has advanced, or held lanes were released */
     uint32_t running, blocked;
-    bool is_probing, holds_all;
+    Hold hold;
+    bool is_probing;
     uint64_t probed;    /* the boundary that the current probe confirms; 0 if the probe has become invalid */
     uint64_t notice_at; /* Python is woken when `cuts` reaches this; 0 if it does not wait */
     Buffer records;     /* those that are not in the log yet */
@@ -40,7 +43,8 @@ void ledger_on_boundary(Ledger *ledger, uint64_t offset);
 /* Return whether a lane may send numbered commands now. `held_until` is the lane's own state, and starts as
  * 0. */
 bool ledger_may_start(const Ledger *ledger, uint64_t *held_until);
-void ledger_hold_all(Ledger *ledger, bool is_holding);
+void ledger_set_hold(Ledger *ledger, Hold hold);
+bool ledger_may_span(const Ledger *ledger, uint64_t offset);
 void ledger_start(Ledger *ledger, uint32_t running, uint32_t blocked);
 void ledger_wake(Ledger *ledger); /* counts a blocked command as running */
 /* Record a reply, which consists of `head` and `rest`. The command has ended at or before the offset `end`.

@@ -13,6 +13,9 @@
    takes longer than `PAUSE_US_MAX`. Rule 1 does not rely on it.
 4. A file is published only after a check has shown that an engine can load all of it. One that fails is
    quarantined and reported. One that cannot be checked is removed and reported.
+5. A numbered command that spans the end of an entry would be in doubt after a failover (shard/ledger.py). So
+   a primary holds numbered commands while it forks. One may still span the fork, for example a blocked pop
+   that a direct client serves. That fork is discarded, and the node's later forks hold all commands.
 """
 
 from collections.abc import Callable
@@ -20,6 +23,7 @@ from dataclasses import replace
 from functools import partial
 
 from azimuth.cluster.engine.forks import ENDED_BY_COMMAND, EngineForks
+from azimuth.cluster.shard.ledger import Hold
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.job import JobServices, Phase, SnapshotJob, Target
@@ -28,6 +32,7 @@ from azimuth.cluster.types import Offset
 
 OFFSET_POLL_US = 1_000
 PAUSE_US_MAX = 1_000_000
+DRAIN_US = 10_000  # lets the commands in flight finish before a fork that holds all commands
 
 
 def can_fork(replica: ShardReplica) -> bool:
@@ -49,11 +54,14 @@ class ForkJob(SnapshotJob):
         replica: ShardReplica,
         committed: Callable[[], Target],
         expected_bytes: int,
+        hold: Hold,
     ) -> None:
-        """Create the job. `committed` returns the shard's state at the end of the committed stream."""
+        """Create the job. `committed` returns the shard's state at the end of the committed stream. `hold`
+        names the commands that a primary holds."""
         assert can_fork(replica), f"a fork while {replica.serving.value}"
         super().__init__(services, Phase.FORK, replica.stream.whole_index)
         self.was_interrupted = False  # ended by a new serving state or by a command, which is no failure
+        self.hold = hold  # raised if the next job must hold more
         self._forks = forks
         self._replica = replica
         self._committed = committed
@@ -73,7 +81,7 @@ class ForkJob(SnapshotJob):
             self._replica.pause_feed()
             self._fork_when_applied(self._target.point.offset)
         else:
-            self._replica.ledger.hold_all(True)
+            self._replica.ledger.set_hold(Hold.NUMBERED)
             self._fork_when_recorded()
 
     def _stop_engine(self) -> None:
@@ -102,15 +110,18 @@ class ForkJob(SnapshotJob):
             self._call_later(OFFSET_POLL_US, partial(self._fork_when_applied, offset))
 
     def _fork_when_recorded(self) -> None:
-        """Fork a primary's engine once no numbered command is running. Such a command could span the fork,
-        and would then be in doubt after a failover (shard/ledger.py)."""
+        """Fork a primary's engine once no numbered command is running."""
         if self.over:
             return
         if self._replica.ledger.has_running:
             self._call_later(OFFSET_POLL_US, self._fork_when_recorded)
         else:
             self._replica.pause_entries()
-            self._fork()
+            self._replica.ledger.set_hold(self.hold)
+            if self.hold is Hold.ALL:
+                self._call_later(DRAIN_US, self._fork)
+            else:
+                self._fork()
 
     def _fork(self) -> None:
         if not self.over:  # taking the log back from the C extension may reveal a newer leader
@@ -131,9 +142,15 @@ class ForkJob(SnapshotJob):
         self.phase = Phase.DUMP
         self._offset = offset
         if self._serving is Serving.PRIMARY:
-            self._replica.end_entry_at(offset)
+            self._replica.end_entry_at(offset, self._on_spanned)
             self._end_pause_later()
         self.on_committed()
+
+    def _on_spanned(self) -> None:
+        if not self.over:
+            end = self._fail if self.hold is Hold.ALL else self._interrupt
+            self.hold = Hold.ALL
+            end("a forwarded command ran while the engine forked")
 
     def on_committed(self) -> None:
         """Match the file's offset with the committed stream. Call this after each batch of committed entries

@@ -56,6 +56,7 @@ from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.raft.recovery import VOTERS_MIN
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
+from azimuth.cluster.shard.ledger import Hold
 from azimuth.cluster.shard.messages import (
     PeerMessage,
     SnapshotChunk,
@@ -249,6 +250,7 @@ class ShardSnapshots:
         self._next_offer_us = 0
         self._next_transfer_us = 0
         self._next_fallback_us = 0
+        self._fork_hold = Hold.NUMBERED
         self._failed_forks = 0  # since the last snapshot or replay
         self._copy: Snapshot | None = None  # the copy that was last accepted for download
         self._avoided: Snapshot | None = None  # an engine died loading it, and none has loaded it before
@@ -573,6 +575,7 @@ class ShardSnapshots:
             replica=self._replica,
             committed=self._committed_target,
             expected_bytes=self._expected_bytes(),
+            hold=self._fork_hold,
         )
         self._start(job)
 
@@ -699,6 +702,7 @@ class ShardSnapshots:
         job, self.job = self.job, None
         assert job is not None
         if isinstance(job, ForkJob) and job.was_interrupted:
+            self._fork_hold = job.hold
             self._wanted, self._joining = self._joining + self._wanted, []
             return
         if isinstance(job, CopyCheck):

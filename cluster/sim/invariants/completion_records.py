@@ -17,8 +17,8 @@ import hiredis
 
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import decode_envelope
-from azimuth.cluster.shard.ledger import REPLY_LOST, TAG, CommandId, Marker, decode_records
-from azimuth.cluster.shard.stream import HEADER_BYTES, decode_header
+from azimuth.cluster.shard.ledger import REPLY_LOST, TAG, CommandId, decode_records
+from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.types import ShardId, Subscribers
@@ -34,7 +34,6 @@ class _Term:
     number: int
     recorded: set[CommandId] = field(default_factory=set)
     expected: list[Effect] = field(default_factory=list)  # in the term's next entry with effects
-    in_doubt: list[CommandId] = field(default_factory=list)  # recorded since the last entry with effects
 
 
 class CompletionRecords:
@@ -43,10 +42,6 @@ class CompletionRecords:
     def __init__(self, marks: Counter[str]) -> None:
         """Start with an empty log. The checked effects are counted in `marks`."""
         self.on_value_committed = Subscribers[[str]]()  # with the token of each argument of an effect
-        # The commands that are recorded as in doubt for an entry that ends where its primary has forked.
-        # Unless that fork was slow, only blocking pops count.
-        self.in_doubt_at_fork: set[CommandId] = set()
-        self._forks: dict[tuple[ShardId, int, int], bool] = {}  # whether it was slow; by term and offset
         self._marks = marks
         self._commands: dict[CommandId, Sequence[Sequence[bytes]]] = {}
         self._lists: defaultdict[bytes, deque[bytes]] = defaultdict(deque)  # as committed; by key
@@ -66,10 +61,6 @@ class CompletionRecords:
         for token in tokens_in(block):
             Excuse.WRITE_WITHOUT_NUMBER.count(self._marks, self._senders.pop(token, None) is not None)
 
-    def on_forked(self, shard: ShardId, term: int, offset: int, *, is_slow: bool) -> None:
-        """Record that the primary of `term` has started a snapshot at `offset` of its replication stream."""
-        self._forks[shard, term, offset] = is_slow
-
     def on_committed(self, shard: ShardId, entry: Entry) -> None:
         """Check the next committed entry of `shard`. Raises AssertionError if it lacks the effects of a
         record, or has the effects of a numbered command without a record."""
@@ -84,8 +75,6 @@ class CompletionRecords:
                 term.recorded.add(command)
                 if isinstance(outcome, bytes):
                     term.expected += _effects_shown(self._commands.get(command, ()), outcome)
-                elif outcome is Marker.IN_DOUBT:
-                    term.in_doubt.append(command)
         elif entry.kind is EntryKind.EFFECTS:
             commands = [args for args, _ in cut_whole(entry.payload[HEADER_BYTES:]) or ()]
             for token in tokens_in(commands):
@@ -100,12 +89,7 @@ class CompletionRecords:
                     f"the {action} of {value.decode()} is not in entry {entry.index}, behind its record (21)"
                 )
             self._marks["settlement_effects_checked"] += len(term.expected)
-            if (is_slow := self._forks.get((shard, entry.term, decode_header(entry.payload)[2]))) is not None:
-                self.in_doubt_at_fork.update(one for one in term.in_doubt if is_slow or self._blocks(one))
-            term.expected, term.in_doubt = [], []
-
-    def _blocks(self, command: CommandId) -> bool:
-        return [args[0] for args in self._commands.get(command, ())] == [b"BLPOP"]
+            term.expected = []
 
     def _apply(self, commands: Sequence[Sequence[bytes]]) -> list[Effect]:
         """Apply replicated commands to the lists, and return their pushes and pops."""

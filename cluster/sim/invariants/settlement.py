@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import dropwhile
 from string import digits
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, Literal
 
 import hiredis
 
@@ -38,7 +38,6 @@ from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
 from azimuth.cluster.sim.invariants.subscription_requests import SubscriptionRequest
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess
-from azimuth.cluster.sim.machine.process_forks import FORKED_EVENT
 from azimuth.cluster.sim.machine.router import ROUTER
 from azimuth.cluster.sim.model.parser import CommandReader
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
@@ -71,7 +70,6 @@ _EVIDENCE: Final = {
     CloseReason.OUTCOME_UNKNOWN: (
         Excuse.LIMIT_BROKEN_LINK,
         Excuse.LIMIT_COMPACTED,
-        Excuse.LIMIT_SNAPSHOT,
     ),
     CloseReason.CANNOT_SETTLE: (Excuse.LIMIT_UNBOUND, Excuse.LIMIT_UNBOUND_BUFFER),
     CloseReason.OWN_ENGINE_LOST: (Excuse.LIMIT_OWN_PRIMARY, Excuse.LIMIT_OWN_ENGINE),
@@ -164,16 +162,11 @@ class SettlementCheck:
             self.subscriptions[node, address] = request
 
     def _on_log_event(self, node: NodeId, event: str, fields: dict[str, object]) -> None:
-        """Record the reason for which `node` has given up on a client, or the start of its snapshot."""
+        """Record the reason for which `node` has given up on a client."""
         if event == closing.EVENT:
             address, reason = str(fields["address"]), CloseReason[str(fields["reason"]).upper()]
             self._stated.setdefault((node, address), []).append((self.sim.world.now, reason))
             self._sample_own_state(node, address)
-        elif event == FORKED_EVENT:
-            machine = self._machines[node]
-            if isinstance(machine.node, AzimuthNode) and machine.node.serves:
-                offset, is_slow = cast(int, fields["offset"]), bool(fields["is_slow"])
-                self.records.on_forked(machine.shard, machine.node.raft.term, offset, is_slow=is_slow)
 
     def may_be_large(self, key: str) -> bool:
         """Return whether the values that clients have sent for `key` exceed the size of a recorded reply."""
@@ -694,12 +687,7 @@ class _ObservedLink(LinkObserver):
             lost.on_closed_at_leader()  # the query has closed it, but a stream's end is sent after the answer
         if has_own_lane and lost._ended_in_term:
             return Excuse.LIMIT_BROKEN_LINK
-        if is_compacted:
-            return Excuse.LIMIT_COMPACTED
-        has_failed_over = node.raft.term > query.term
-        if has_failed_over and CommandId(query.key, number) in self._check.records.in_doubt_at_fork:
-            return Excuse.LIMIT_SNAPSHOT
-        return None
+        return Excuse.LIMIT_COMPACTED if is_compacted else None
 
     def _apply(self, limit: Excuse, until_us: int = 0) -> None:
         self._check.on_limit(self._forwarder, self._address, limit, until_us)

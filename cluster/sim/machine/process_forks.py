@@ -11,8 +11,6 @@ from azimuth.cluster.sim.model import snapshot as model_snapshot
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.types import Offset
 
-FORKED_EVENT = "engine_forked"
-SLOW_US = 950_000  # the node may have ended its pause for the fork
 LATE_US = 1_200_000  # longer than the node pauses for a fork
 FAULTS = ("late", "refused", "abandoned", "truncated", "flipped")
 
@@ -61,14 +59,11 @@ class SimForks:
         is_faulty &= not self._process.sim.faults_are_permanent  # the liveness phase has no new faults
         fault = self.fault or (rng.choice(FAULTS) if is_faulty else "")
 
-        slow_us = self._process.now_us() + SLOW_US
-
         def later(delay_us_max: int, step: Callable[[], None], *, extra_us: int = 0) -> None:
             delay_us = extra_us + rng.randint(0, delay_us_max)
             self._process.after(delay_us, lambda: step() if attempt == self._attempt else None)
 
         def report(offset: Offset, data: bytes) -> None:
-            self._process.log.debug(FORKED_EVENT, offset=offset, is_slow=self._process.now_us() >= slow_us)
             on_forked(offset)
             later(self._config.dump_us, partial(write, data))
 
