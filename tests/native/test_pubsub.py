@@ -8,6 +8,7 @@ from azimuth.cluster.front.session.order_release import OrderRelease
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.native.native_world import NativePlainWorld, NativeWorld, fallbacks, pipeline, replies
+from tests.router.router_world import WorldRouter
 from tests.support.node_world import Client, Member, text_code
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
@@ -154,3 +155,22 @@ def test_large_message_for_many_subscribers_needs_far_less_than_a_copy_for_each(
     assert world.client(primary).call("PUBLISH", "news", message) == 60
     world.run_until(lambda: budget.evicted or all(client.replies for client in subscribers))
     assert not budget.evicted and all(texts(client) == [message] for client in subscribers)
+
+
+@pytest.mark.nightly
+def test_routers_subscribers_share_large_messages_while_they_arrive() -> None:
+    world, start = NativeWorld(), bytes(range(250)) * 4000
+    messages = {"a": start + b"a" * 500_000, "b": start + b"b" * 500_000}  # they differ only late
+    publisher, router = world.client(world.primary()), WorldRouter(world)
+    subscribers = {router.client(): channel for channel in "ab" * 20}
+    for client, channel in subscribers.items():
+        client.call("SUBSCRIBE", channel)
+        client.replies.clear()
+    budget = router.router.memory_budget
+    budget.bytes_max = 16 << 20
+    world.run(1_100_000)
+    for channel, message in messages.items():
+        publisher.send("PUBLISH", channel, message)
+    world.run_until(lambda: budget.evicted or all(client.replies for client in subscribers))
+    assert not budget.evicted
+    assert all(texts(client) == [messages[channel]] for client, channel in subscribers.items())

@@ -30,7 +30,7 @@ static size_t upstream_memory(const Upstream *upstream) {
     const Lane *lane = &upstream->lane;
     /* The part of the output that was sent stays in memory until the buffer shrinks. */
     return lane->out.end + buffer_size(&lane->received) + buffer_size(&lane->gathered.commands) +
-           buffer_size(&upstream->for_python) + wire_memory(&lane->wire);
+           buffer_size(&upstream->for_python) + wire_memory(&lane->wire) + partial_message_memory(upstream);
 }
 
 static size_t sharded_memory(const ShardedClient *sharded) {

@@ -73,6 +73,12 @@ static bool maybe_send(Front *front, Upstream *upstream, Slice reply) {
     return true;
 }
 
+/* Free an empty buffer that has held a large message, or each subscriber would keep the memory of one copy. */
+static void free_if_empty(Buffer *buffer) {
+    if (buffer_size(buffer) == 0 && buffer->capacity > 2 * SHARED_BYTES_MIN)
+        buffer_free(buffer);
+}
+
 bool pubsub_deliver(Front *front, Client *client) {
     Upstream *upstream = client->upstreams[UPSTREAM_SUBSCRIPTIONS];
     if (upstream == NULL || upstream->awaits_python)
@@ -84,6 +90,7 @@ bool pubsub_deliver(Front *front, Client *client) {
     Buffer *received = &upstream->lane.received;
     if (buffer_size(received) > 0 && pubsub_awaits_replies(client))
         return false;
+    partial_message_continue(upstream);
     for (size_t size; (size = (size_t)reply_length(&upstream->lane.scan, buffer_start(received), buffer_size(received)));) {
         message_reads_release(front, upstream);
         if (maybe_send(front, upstream, (Slice){buffer_start(received), size})) {
@@ -92,6 +99,11 @@ bool pubsub_deliver(Front *front, Client *client) {
             upstream->awaits_python = true;
             upstream_pass_to_python(front, upstream, size);
         }
+    }
+    if (upstream->lane.wire.stream != NULL) {
+        partial_message_begin(front, upstream);
+        free_if_empty(received);
+        free_if_empty(&upstream->lane.wire.stream->received);
     }
     if (upstream->has_ended && !upstream->reports_end) {
         upstream->reports_end = true;

@@ -68,6 +68,15 @@ Upstream *message_reads_admit_next(Front *front); /* returns a waiting upstream 
 bool message_reads_can_continue(const Front *front);         /* whether there is room for a waiting upstream */
 void message_reads_release(Front *front, Upstream *upstream); /* ends its reservation, if it has one */
 
+/* -- partial_messages.c -- */
+/* Move the start of a large incomplete string out of the input of a forwarder's subscription upstream, which must have
+   just been scanned. */
+void partial_message_begin(Front *front, Upstream *upstream);
+/* Move the new bytes of that string out too, or restore the string if it is complete. Call this before each scan. */
+void partial_message_continue(Upstream *upstream);
+void partial_message_release(Upstream *upstream);        /* discards the bytes that were moved, if any */
+size_t partial_message_memory(const Upstream *upstream); /* the upstream's share */
+
 /* -- stream_positions.c -- */
 /* Send the queries for the IDs of a forwarded blocking XREAD with `$`. Returns false if the request needs none. */
 bool stream_positions_maybe_ask(Front *front, Client *client, const Request *request);

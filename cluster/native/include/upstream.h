@@ -52,6 +52,8 @@ typedef struct {
     uint64_t handled_bytes; /* of all that C has passed to Python */
 } BatchHandoff;
 
+typedef struct PartialMessage PartialMessage;
+
 struct Upstream {
     uint64_t id; /* the client's id, with the place at UPSTREAM_PLACE_SHIFT */
     UpstreamKind kind;
@@ -70,6 +72,8 @@ struct Upstream {
     Delivery delivery;
     size_t reserved_bytes;   /* for the messages that it is reading from the engine (message_reads.c) */
     bool awaits_reservation; /* queued in `unreserved` */
+    PartialMessage *partial; /* has the start of the incomplete string in `lane.received`, or is NULL */
+    size_t partial_bytes;    /* the size of that start */
     Buffer position;       /* of the last batch that the client has got; empty if Python alone knows it */
     MessageBatch batch;    /* for DELIVERY_COMMITTED, like the next two */
     int protocol;          /* the subscriber's RESP version; also set if `is_at_replica` */
@@ -95,5 +99,6 @@ typedef struct {
     Buffer unreserved;      /* the ids of those that are not read until they get a reservation, oldest first */
     size_t reserved_bytes;  /* the sum of the reservations */
     Buffer last_messages;   /* the last large output for a subscriber, which the next ones may share */
+    PartialMessage *partial_messages; /* a list of those that a forwarder is receiving */
     uint64_t seen_scripts[SEEN_SCRIPTS_MAX]; /* hashes of the scripts that Python has had the chance to cache */
 } Upstreams;
