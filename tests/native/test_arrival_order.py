@@ -51,7 +51,8 @@ def test_later_command_does_not_overtake_a_delayed_one(make_world):
 
 
 @pytest.mark.parametrize("make_world", WORLDS)
-def test_write_waits_for_one_in_the_engine_connection_of_a_client_that_has_gone(make_world, monkeypatch):
+@pytest.mark.parametrize("end", ["hangup", "kill", "loss of all lanes"])
+def test_write_waits_for_one_in_an_engine_connection_that_has_ended(make_world, end, monkeypatch):
     world = make_world()
     leaving, staying = connect(world, 2)
     assert leaving.call("WATCH", "other") == b"OK"  # it gets its own engine connection
@@ -68,7 +69,12 @@ def test_write_waits_for_one_in_the_engine_connection_of_a_client_that_has_gone(
     monkeypatch.setattr(world.primary().engine, "ping", unread.append)
     pipeline(leaving, "MULTI", "SET k " + "old" * 6_000, "EXEC")
     world.run_until(lambda: bool(unread))
-    leaving.hang_up()
+    if end == "hangup":
+        leaving.hang_up()
+    elif end == "kill":
+        assert staying.call("CLIENT", "KILL", "ID", leaving.session.id) == 1
+    else:
+        world.primary().node.lose_lanes()
     world.run(1_000)
     staying.send("SET", "k", "new")
     world.run(5_000)

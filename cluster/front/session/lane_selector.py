@@ -467,6 +467,8 @@ class LaneSelector:
         """Handle the loss of the dedicated lane, and retry a command that waits for its handshake. Commands
         in flight on a shared lane are not affected."""
         was_connecting = self.awaits_leader
+        if self.dedicated is not None and self.is_at_primary and self._pipeline.stall is Stall.CLOSING:
+            self.dedicated.close()  # or it would be kept for replies that never come
         if self._replies.lane is self.dedicated:
             self._on_lanes_lost()
         else:
@@ -479,7 +481,8 @@ class LaneSelector:
         self._lacks_settings = False
         if self.dedicated is not None:
             self._watch.on_lane_closed()
-            if self._client.closed and self.awaits_primary and self._replies.blocked_in is None:
+            is_leaving = self._client.closed or self._pipeline.stall is Stall.CLOSING
+            if is_leaving and self.awaits_primary and self._replies.blocked_in is None:
                 engine_of(self._host).lanes.abandon(self.dedicated)
             else:
                 self.dedicated.close()

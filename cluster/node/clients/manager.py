@@ -92,6 +92,8 @@ HOLDS_SHARED_STATE = False
 
 # Limit on uncommitted replies and effects. Above it, new commands wait.
 PARKED_BYTES_MAX = 64 << 20
+# The engine needs at most this many turns to read all input of a closed connection, at 16 kB in each.
+CLOSED_LANE_TURNS = 16
 NAME_CHARS_MAX = 200  # of the user name logged for a refused login
 UNBOUND_US = 10_000_000  # how often lanes that cannot settle writes are replaced
 # Work that grows with the number of sessions requests a grace period (grace.py), as if each session were this
@@ -168,6 +170,7 @@ class Clients(Part):
         self.monitors = Monitors(context.wall_ms)
         self._ids = ClientIds(number_of(context.node_id) if is_plain else None, context.wall_ms, sessions)
         self._pause = Pause()
+        self._lane_loss: object = None  # identifies a loss of lanes that the engine may still be reading
         self._client_pause = ClientPause(users.engine)
         self._expiry_pacing = ExpiryPacing()
         self._long_name_expiry: LongNameExpiry | None = None  # only for an engine that needs it
@@ -640,14 +643,14 @@ class Clients(Part):
         return self._context.replica.draining_to not in (None, self.node_id)
 
     def _holds_back(self, *, write: bool) -> bool:
-        """Return whether a client command must be delayed by CLIENT PAUSE or by backpressure from uncommitted
-        data. `write` is whether the command is a write."""
+        """Return whether a client command must be delayed by CLIENT PAUSE, by commands in lost lanes, or by
+        backpressure from uncommitted data. `write` is whether the command is a write."""
         if self._pause.until_us:
             if self.now_us() >= self._pause.until_us:
                 self._end_pause()
             elif write or self._pause.holds_reads:
                 return True
-        return self.waiting_bytes > PARKED_BYTES_MAX
+        return self._lane_loss is not None or self.waiting_bytes > PARKED_BYTES_MAX
 
     @property
     def waiting_bytes(self) -> int:
@@ -838,6 +841,9 @@ class Clients(Part):
         """Close all client connections to the local engine (lanes). Returns the error text for
         `fail_lost_commands`, which is "" unless a client's command has caused an engine restart."""
         context = self._context
+        self._lane_loss = object() if self.is_primary and not context.installing else None
+        if self._lane_loss is not None:
+            self._await_lost_lanes(self._lane_loss, CLOSED_LANE_TURNS)
         self.lanes.close()
         self._order.on_outage()
         self._unblock_queue.forget()
@@ -846,6 +852,18 @@ class Clients(Part):
             undone_from, error = context.replica.undone_from, context.replica.undone_error
             self.native_path.lose(why, None if undone_from is None else (undone_from, error))
         return why
+
+    def _await_lost_lanes(self, loss: object, turns: int) -> None:
+        """Let commands run again after `turns` round trips to the engine. It still executes the commands in a
+        closed lane, and those would otherwise overwrite later ones."""
+        if loss is not self._lane_loss:
+            return
+        if turns:
+            self._ping_engine(partial(self._await_lost_lanes, loss, turns - 1))
+        else:
+            self._lane_loss = None
+            self.update_native_path()
+            self.retry_soon()
 
     def _ping_engine(self, on_answer: Callable[[], None]) -> None:
         if (engine := self._context.replica.engine) is not None:
