@@ -64,6 +64,10 @@ class ChangeAuthority:
     def knows_users(self) -> bool:
         return self._context.users.is_known
 
+    @property
+    def users_version(self) -> int:
+        return self._context.users.access.version
+
     def rules_of(self, user: str) -> str:
         """Return the access string that is in effect for `user`, or "" if no login is required."""
         return self._context.users.rules_of(user)

@@ -7,7 +7,8 @@ usually needs no such check (login_links.py).
 A node that is cut off has outdated users, so AZIMUTH.CONFIRM precedes each check:
 
 1. Accepting a login needs the confirmation of any shard's primary, so that the other shards stay usable while
-   the first one is down.
+   the first one is down. But a node whose users are older than the router has seen needs that of the first
+   shard's primary. A login without a ticket is provisional until that primary has checked it (tickets.py).
 2. Refusing a login needs that of the first shard's primary, which commits the changes of users. Such checks
    have their own connection, so that they delay no valid login.
 3. Nodes of releases up to 0.6.0 cannot confirm their users. A refusal then needs `NODES_ASKED_MAX` nodes.
@@ -86,6 +87,7 @@ class Candidate(NamedTuple):
     is_ticket_primary: bool = False  # it is a primary that accepts tickets
     # If the router lacks a login with which to poll the node, this receives those that the node accepts.
     on_accepted: Callable[[Login], None] | None = None
+    users_version_min: int = 0  # with older users, the node is certainly behind
 
 
 def _issues_tickets(candidate: Candidate | None) -> bool:
@@ -209,7 +211,7 @@ class LoginChecker:
                 on_reply = partial(_pass_if_accepted, login, on_accepted)
                 lane.submit(ReplyTo(on_reply), encode_command([b"AUTH", *login]))
         if logins:
-            words = [CONFIRM, b"ALL"] if self._rank else [CONFIRM]
+            words = [CONFIRM, b"ALL"] if self._rank else [CONFIRM, b"%d" % self._asked.users_version_min]
             lane.submit(ReplyTo(partial(self._on_confirmation, lane)), encode_command(words))
         for check in checks:
             raw = check.with_ticket if check.with_ticket and _issues_tickets(self._asked) else check.raw

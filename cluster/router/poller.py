@@ -123,6 +123,7 @@ class Poller:
         self._log = log
         self._on_report = on_report
         self._ticket_command = ticket_command
+        self._users_version = 0  # the newest that a node has reported
         self._polls: dict[_Target, _Poll] = {}
         self._reporting: dict[NodeId, _Poll] = {}  # the source of each report in the routing table
         self._connect_errors: dict[Address, str] = {}  # the causes of failures that are not yet handled
@@ -170,6 +171,7 @@ class Poller:
                 is_ticket_primary=poll.target.node in primaries
                 and routes.reports[poll.target.node].accepts_tickets,
                 on_accepted=self._logins.add if poll.needs_login else None,
+                users_version_min=0 if poll.target.node == routes.first_primary else self._users_version,
             )
             for poll in [*polls, *(poll for poll in self._polls.values() if poll.needs_login)]
         ]
@@ -381,6 +383,9 @@ class Poller:
         self._routes.add_report(poll.target.address, report, poll.asked_us)
         is_certain = report.node == self._routes.first_primary
         self.login_requirement.on_report(report, poll.reported, is_certain=is_certain)
+        if (version := report.users_version) is not None:  # the loss of the first shard can lower it
+            is_current = is_certain and report.login_lease_us > 0
+            self._users_version = version if is_current else max(version, self._users_version)
         poll.reported.add(report.needs_login)
         if self._needs_commands(report):
             self._ask(poll, [COMMANDS], partial(self._on_commands, poll, report))

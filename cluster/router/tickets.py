@@ -59,6 +59,7 @@ class _Entry:
     due_us: int  # when to renew the ticket, or to ask for one
     number: int = 0  # the client's id in C, if it had no session when this entry was made
     users_version: int | None = None  # as the router knew it before the client's own AUTH was checked
+    is_provisional: bool = False  # only a shard that may be cut off has accepted the login
 
 
 class ClientTickets:
@@ -120,6 +121,8 @@ class ClientTickets:
             if reply[:1] == b"+" and not session.closed:
                 entry = self._add(session.id, login, ticket_in(reply), _login_of(session))
                 entry.users_version = users_version
+                has_one_shard = len(self._routes.shards) == 1
+                entry.is_provisional = not (entry.ticket or has_one_shard)
             on_done(OK if reply[:1] == b"+" else reply)
 
         if not (may_open_link and self._links.maybe_open(session, login, self._digest, on_reply)):
@@ -268,11 +271,13 @@ class ClientTickets:
 
     def _on_checked_again(self, entry: _Entry, reply: bytes) -> None:
         if is_refusal(reply):
+            if entry.is_provisional:
+                self._end(entry)
             self._remove(entry)
         elif not (ticket := ticket_in(reply)):
             entry.due_us = 0
         else:
-            entry.ticket, entry.received_us = ticket, self._now_us()
+            entry.ticket, entry.received_us, entry.is_provisional = ticket, self._now_us(), False
 
     def _end(self, entry: _Entry) -> None:
         if entry.number:

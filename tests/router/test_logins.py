@@ -208,6 +208,29 @@ def test_other_shard_accepts_logins_but_refuses_none_while_the_first_is_down():
     assert codes(unknown.replies) == ["LOADING"]
 
 
+@pytest.mark.parametrize("has_seen_change", [False, True])
+def test_shard_that_is_cut_off_gives_no_final_verdict_on_a_password(has_seen_change):
+    world = with_shards(2)
+    set_passwords(world, app="secret", reader="other")
+    seeds = tuple(node.client_address for node in world.topology.nodes)
+    router = WorldRouter(world, seeds=seeds, primary_wait_us=2 * SECOND)
+    assert not has_seen_change or router.client().call("AUTH", "reader", "other") == b"OK"
+    first, second = ([node.id for node in shard.nodes] for shard in world.topology.shards)
+    world.cut |= {frozenset((one, other)) for one in first for other in second}
+    set_passwords(world, app="new", reader="other")
+    world.run(SECOND)
+    for node in first:
+        world.pause(node)
+    world.run(3 * SECOND)
+    client = router.client()
+    assert codes([client.call("AUTH", "app", "secret")]) == ["LOADING" if has_seen_change else b"OK"]
+    for node in first:
+        world.resume(node)
+    world.run(SECOND)
+    assert router.client().call("AUTH", "app", "new") == b"OK"  # with which the router polls the first shard
+    world.run_until(lambda: has_seen_change or client.closed, 5 * SECOND)
+
+
 def test_router_finds_the_cluster_through_a_seed_that_is_cut_off(world):
     seed = followers_of(world)[0].id
     world.isolate(seed)

@@ -14,8 +14,8 @@ HOLDS_SHARED_STATE = False
 LOGIN: Final = b"AZIMUTH.LOGIN"  # arguments: client id, digest of the renewal secret, those of AUTH
 RESUME: Final = b"AZIMUTH.RESUME"  # arguments: ticket (and renewal secret after a space), user, password
 RENEW: Final = b"AZIMUTH.RENEW"  # arguments: renewal secret, tickets separated by spaces
-# The reply is OK once the node has the current users of its shard's primary, or with the argument ALL those
-# of the first shard's primary, and otherwise LOADING.
+# The reply is OK once the node has the current users of its shard's primary, and otherwise LOADING. The first
+# shard's primary must confirm them if the argument is ALL, or a newer version of the users than the node has.
 CONFIRM: Final = b"AZIMUTH.CONFIRM"
 # The reply to AZIMUTH.RENEW has one of these words in place of a ticket that is not valid.
 VOID: Final = b"void"  # the client depends on its password again

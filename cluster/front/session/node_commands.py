@@ -33,6 +33,7 @@ from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.settlement.protocol import SESSION, UNBOUND, parse_query
 
+_VERSION_DIGITS_MAX = 20
 _UNCONFIRMED = "no primary has confirmed that this node has the current users"
 
 
@@ -228,8 +229,11 @@ class NodeCommands:
 
     def _maybe_confirm_users(self, command: Command) -> bool:
         """Start the request to a primary for an AZIMUTH.CONFIRM. Returns False if none is needed."""
-        authority, all_shards = self._host.server_state.authority, command.args[1:] == [b"ALL"]
-        if authority is None or authority.is_confirmed(all_shards=all_shards):
+        if (authority := self._host.server_state.authority) is None:
+            return False
+        wanted = command.args[-1][:_VERSION_DIGITS_MAX]
+        all_shards = wanted == b"ALL" or (wanted.isdigit() and int(wanted) > authority.users_version)
+        if authority.is_confirmed(all_shards=all_shards):
             return False
         self._pipeline.request(
             command,
