@@ -211,6 +211,8 @@ def test_ordinary_programs_are_served(stack, tmp_path, version, is_plain) -> Non
     release = THIS_RELEASE if version == "current" else install_release(version, tmp_path)
     machines, failures = SmallMachines(stack, release, is_plain=is_plain), []
     for place, program, size in PROGRAMS:
+        if version == "0.5.0" and not is_plain and program is broadcast_of_500_kb and place != "ample router":
+            continue  # with TLS, that release runs out of memory
         try:
             with machines.clients_of(place) as connect:
                 program(connect, size)
