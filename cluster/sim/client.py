@@ -265,14 +265,22 @@ class Connection:
     def _check_error(self, reply: object) -> None:
         if self._settlement is not None and isinstance(reply, hiredis.ReplyError) and (op := self._oldest_op):
             cause = str(reply).rpartition(" replied: ")[2]  # of a command that has run for only some slots
-            follows_outage = self._was_outage and " failed before it" in cause
-            if cause.startswith("REFUSED ") and (follows_outage or _OUTAGE_TEXT.search(cause)):
-                cause = "LOADING"  # it has another code behind a write, but needs the same reason
+            if cause.startswith("REFUSED "):
+                cause = self._replaced_code(cause) or cause
             if not cause.startswith("ERR "):  # such as a command between them that is too large
                 self._was_outage = cause.startswith("LOADING")
             self._settlement.on_error(
                 self.machine.id, self._address, op, cause.partition(" ")[0], self._unanswered_commands
             )
+
+    def _replaced_code(self, refusal: str) -> str:
+        """Return the code that REFUSED replaces in a pipeline, or "". Such an error needs the same reason."""
+        if "a later command for its slot" in refusal:
+            return "TRYAGAIN"
+        if "has no serving primary" in refusal and not self._sim.config.plain:
+            return "CLUSTERDOWN"
+        follows_outage = self._was_outage and " failed before it" in refusal
+        return "LOADING" if follows_outage or _OUTAGE_TEXT.search(refusal) else ""
 
     def _unanswered_commands(self) -> tuple[list[list[bytes]], int]:
         """Return the commands of the unanswered operations, and the position of the next to be answered."""

@@ -7,7 +7,8 @@ from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST
 from azimuth.cluster.shard.publications import COPY, publications_in
-from tests.router.forwarders import FOLLOWERS, ROUTERS, Forwarding, every_forwarder, every_router
+from tests.node.sharded_world import key_of
+from tests.router.forwarders import FOLLOWERS, PATHS, ROUTERS, Forwarding, every_forwarder, every_router
 from tests.router.router_world import SECOND, RouterClient, WorldRouter
 from tests.support.node_world import text_code
 
@@ -99,6 +100,41 @@ def test_outage_gives_refused_only_behind_a_write_of_the_same_pipeline(kind, is_
     assert outcomes(client, 3) == [1, *["REFUSED" if is_pipelined else "LOADING"] * 2]
     if is_pipelined:
         assert text_code(client.call("INCR", "n")) == "LOADING"
+
+
+@every_plain_forwarder
+@pytest.mark.parametrize(
+    ("sizes", "delay_s", "code"),
+    [((6_000, 1), 2, "REFUSED"), ((1, 6_000), 2, "REFUSED"), ((6_000, 1), 11, "LOADING")],
+)
+def test_pipeline_continues_after_its_first_piece_is_answered(kind, sizes, delay_s, code, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    client = setup.client()
+    assert client.call("RPUSH", "list", bytes(sizes[0])) == 1
+    setup.world.run(delay_s * SECOND)
+    lose_quorum(setup)
+    setup.world.run(50_000)
+    client.replies.clear()
+    client.send("RPUSH", "list", bytes(sizes[1]))
+    assert outcomes(client, 1) == [code]
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_first_reply_is_refused_if_another_shard_runs_a_write_of_the_pipeline(path, monkeypatch):
+    setup = Forwarding(f"sharded_router-{path}", monkeypatch)
+    setup.acceptor = WorldRouter(setup.world, primary_wait_us=SECOND // 2)
+    client, dead, healthy = setup.client(), ("GET", setup.key), ("INCR", key_of(setup.world, "0002"))
+    lose_quorum(setup)
+    setup.world.run(50_000)
+    for commands, expected in (
+        ([dead, dead, healthy], ["REFUSED", "CLUSTERDOWN", 1]),
+        ([dead, healthy], ["REFUSED", 2]),
+        ([healthy, dead, healthy], [3, "CLUSTERDOWN", 4]),
+        ([dead], ["CLUSTERDOWN"]),
+    ):
+        client.replies.clear()
+        client.send_all(*commands)
+        assert outcomes(client, len(commands)) == expected
 
 
 @every_plain_forwarder

@@ -57,7 +57,8 @@ def test_pipeline_waits_once_for_several_shards(request_kind, path, order, monke
     )
     step = len(replies) // 40
     assert replies[step - 1 :: step] == list(range(1, 41))
-    assert {text_code(reply) for reply in replies[step - 2 :: step]} == {"CLUSTERDOWN"} and waits == 1
+    first, *later = map(text_code, replies[step - 2 :: step])
+    assert (first, set(later), waits) == ("REFUSED" if step == 2 else "CLUSTERDOWN", {"CLUSTERDOWN"}, 1)
 
 
 @pytest.mark.parametrize("path", PATHS)
@@ -67,7 +68,8 @@ def test_reads_in_flight_when_their_shard_fails_wait_once(path, fault, monkeypat
     setup.stop_all_but_last(fault)
     began_us = setup.world.now
     replies = setup.client.pipeline(*[("GET", key) for key in setup.keys * 30])
-    assert [text_code(reply) for reply in replies] == ["CLUSTERDOWN", "CLUSTERDOWN", ""] * 30
+    assert text_code(replies[0]) in ("CLUSTERDOWN", "REFUSED")  # the latter if unparsed input follows
+    assert [text_code(reply) for reply in replies[1:]] == (["CLUSTERDOWN", "CLUSTERDOWN", ""] * 30)[1:]
     assert setup.world.now - began_us < max(DETECTION_US[fault], WAIT_US) + WAIT_US // 4
 
 

@@ -132,8 +132,8 @@ def test_refused_commands_are_sent_again_in_their_order(world, keys, monkeypatch
     [
         ("INCR {}", "GET {}", [1, b"1"], b"1"),
         ("GET {}", "GET {}", [None, None], None),
-        ("SET {} 5", "INCR {}", ["TRYAGAIN", 1], b"1"),
-        ("GET {}", "INCR {}", ["TRYAGAIN", 1], b"1"),
+        ("SET {} 5", "INCR {}", ["REFUSED", 1], b"1"),
+        ("GET {}", "INCR {}", ["REFUSED", 1], b"1"),
         ("FLUSHALL", "INCR {}", ["INDOUBT", 1], b"1"),  # the first shard is flushed
     ],
 )

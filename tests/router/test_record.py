@@ -102,5 +102,5 @@ def test_watch_that_has_timed_out_fails_its_transaction_but_no_later_one(world, 
     client, (healthy, dead) = WorldRouter(world).client(), keys
     world.pause(world.primary(SECOND_SHARD).id)
     watched, *_, executed = client.pipeline(("WATCH", dead), ("MULTI",), ("INCR", healthy), ("EXEC",))
-    assert (text_code(watched), executed) == ("CLUSTERDOWN", None)
+    assert (text_code(watched), executed) == ("REFUSED", None)
     assert client.pipeline(("WATCH", healthy), ("MULTI",), ("INCR", healthy), ("EXEC",))[-1] == [1]

@@ -142,7 +142,7 @@ def test_other_shards_serve_while_one_has_no_primary(world, keys):
         world.crash(node.id)
     world.run(SECOND // 10)
     replies = client.pipeline(("INCR", keys[1]), ("INCR", keys[0]), ("DBSIZE",))
-    assert [text_code(replies[0]), replies[1], text_code(replies[2])] == ["CLUSTERDOWN", 1, "CLUSTERDOWN"]
+    assert [text_code(replies[0]), replies[1], text_code(replies[2])] == ["REFUSED", 1, "CLUSTERDOWN"]
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_wait_at_a_node_counts_toward_the_routers_timeout(monkeypatch):
     monkeypatch.setattr(world.primary().node.clients, "route", lambda *args, **options: Route.WAIT)
     client.send_all(*[("INCR", key_of(world, FIRST))] * 3)
     world.run(9 * SECOND // 2)
-    assert list(map(text_code, client.replies)) == ["CLUSTERDOWN"] * 3
+    assert list(map(text_code, client.replies)) == ["REFUSED", "CLUSTERDOWN", "CLUSTERDOWN"]
 
 
 def test_watch_behind_a_write_in_one_pipeline_guards_only_its_transaction(router, keys):

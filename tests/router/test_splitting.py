@@ -163,7 +163,7 @@ def test_write_does_not_begin_while_one_of_its_shards_has_no_primary(world, keys
     names = *keys, key_of(world, FIRST, "other")
     client.send_all(*[mset(names, 1), ("EXISTS", names[0], names[2])] * 3)
     world.run(3 * SECOND // 2)
-    assert [text_code(reply) or reply for reply in client.replies] == ["CLUSTERDOWN", 0] * 3
+    assert [text_code(reply) or reply for reply in client.replies] == ["REFUSED", 0, *["CLUSTERDOWN", 0] * 2]
 
 
 def test_write_stays_in_doubt_if_one_part_does(world, keys):

@@ -10,6 +10,10 @@ from azimuth.cluster.front.engine.client_record import ClientRecord
 
 HOLDS_SHARED_STATE = False
 
+# Input from an idle client continues its last pipeline within these limits (session/pipeline_writes.py).
+PIECES_BYTES_MIN = 4 << 10  # of that input and the previous one together
+PIECE_DELAY_US_MAX = 10_000_000  # since the pipeline's last write
+
 
 @dataclass(eq=False)
 class ConnectionRecord:
@@ -31,7 +35,9 @@ class ConnectionRecord:
     bytes_out: int = 0
     received_us: int = 0  # when input last arrived
     fresh_input_us: int = 0  # when input last arrived while C had no input and no command in flight
-    has_run_write: bool = False  # a write has been answered since then (session/pipeline_writes.py)
+    piece_start: int = 0  # `bytes_in` before that input
+    replies_start: int = 0  # `bytes_out` at that time
+    last_write_us: int = 0  # when a write of the current pipeline was last answered; 0 if none was
 
     # The session derives these for C, each time before it returns the client (`prepare_native_path`):
     needs_login: bool = False
@@ -46,7 +52,10 @@ class ConnectionRecord:
         """Count `size` bytes that the session has just received."""
         self.bytes_in += size
         self.received_us = self.fresh_input_us = now_us
-        self.has_run_write = False
+        is_short = self.bytes_in - self.piece_start < PIECES_BYTES_MIN
+        if is_short or now_us - self.last_write_us > PIECE_DELAY_US_MAX:
+            self.last_write_us = 0
+        self.piece_start, self.replies_start = self.bytes_in - size, self.bytes_out
 
     def count_output(self, size: int) -> None:
         """Count `size` bytes that the session has written."""

@@ -153,7 +153,7 @@ class ReplyQueue:
     def write(self, data: bytes) -> None:
         """Write replies to the client now, unless CLIENT REPLY suppresses them."""
         if data and not self.mode.is_suppressing:
-            self._output.write(data)
+            self._output.write(self.writes.convert_first(data))
 
     def complete(self, data: bytes, count: int) -> None:
         """Send `data`, the replies to the `count` oldest commands, and then the push messages that waited for

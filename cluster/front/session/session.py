@@ -117,7 +117,7 @@ class Session:
         self.memory = MemoryMeter(partial(budget.on_growth, self), budget.flow)
         self.output = Output(transport, self.memory, record)
         self.input = CommandQueue(transport, budget.flow, command_bytes_max, record)
-        self.replies = ReplyQueue(self, self.output, PipelineWrites(self))
+        self.replies = ReplyQueue(self, self.output, PipelineWrites(self, host.now_us, self._may_write_later))
         self.pipeline = Pipeline(
             self, host, self.input, self.replies, self.output, partial(budget.maybe_reserve, self)
         )
@@ -290,6 +290,11 @@ class Session:
     def routes_to_shards(self) -> bool:
         """Whether the client is connected to a router in front of a sharded cluster."""
         return self._host.server_state.routes_to_shards()
+
+    def _may_write_later(self) -> bool:
+        """Return whether another shard may run a write behind the oldest unanswered command."""
+        has_input = self.input.buffered or self.input.has_deferred or self.native.has_unread_input
+        return self.routes_to_shards and bool(has_input or Effect.WRITE in self.replies.entries[1:])
 
     @property
     def needs_python(self) -> bool:

@@ -36,3 +36,15 @@ void client_record_free(ClientRecord *record) {
     free_text(&record->address);
     free_text(&record->token);
 }
+
+void client_record_begin_piece(ClientRecord *record, size_t size, int64_t now_us) {
+    enum { PIECES_BYTES_MIN = 4 << 10, PIECE_DELAY_US_MAX = 10000000 }; /* as in connection_record.py */
+    record->fresh_input_us = now_us;
+    if (size == 0)
+        return;
+    if (record->bytes_in - record->piece_start < PIECES_BYTES_MIN ||
+        now_us - record->last_write_us > PIECE_DELAY_US_MAX)
+        record->last_write_us = 0;
+    record->piece_start = record->bytes_in - size;
+    record->replies_start = record->bytes_out;
+}

@@ -2,6 +2,7 @@
    if the command was refused or its reply is lost. */
 
 #include "forward.h"
+#include "system.h"
 
 static const char ABORTED[] = "-EXECABORT Transaction discarded because of: ";
 
@@ -121,8 +122,9 @@ static Slice begin_delivery(Front *front, const Lane *lane, Reply *reply) {
     Slice text = reply_translate(front, lane, reply, &client->out);
     /* cluster/front/session/pipeline_writes.py explains the rule. */
     if (!is_error(text, "-LOADING The shard has no serving primary")) {
-        client->record.has_run_write |= reply->writes && reply->kind != REPLY_WATCH;
-    } else if (client->record.has_run_write && !client->is_forwarded) {
+        if (reply->writes && reply->kind != REPLY_WATCH)
+            client->record.last_write_us = turn_us();
+    } else if (client->record.last_write_us != 0 && !client->is_forwarded) {
         append_text(&client->out, "-REFUSED");
         return (Slice){text.data + strlen("-LOADING"), text.size - strlen("-LOADING")};
     }
@@ -190,7 +192,8 @@ static void lose_reply(Front *front, Reply *reply, uint64_t begin, const LostRep
     } else {
         bool gets_no_error = client->is_bound ? !lost->is_refusal : lost->disconnects && !client->accepts_indoubt;
         client->must_close = client->must_close || gets_no_error;
-        client->record.has_run_write |= reply->writes;
+        if (reply->writes)
+            client->record.last_write_us = turn_us();
         finish(front, reply, reply->writes ? lost->in_doubt : lost->try_again);
     }
 }

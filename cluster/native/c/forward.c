@@ -349,7 +349,8 @@ static void add_shards_reply(Front *front, Upstream *upstream, const Reply *repl
         append_slice(&aborted, reply_translate(front, &upstream->lane, reply, &aborted));
         text = buffer_slice(&aborted);
     }
-    upstream->client->record.has_run_write |= reply->writes;
+    if (reply->writes)
+        upstream->client->record.last_write_us = turn_us();
     sharding_add_reply(front, upstream, text);
     buffer_free(&aborted);
 }

@@ -143,10 +143,8 @@ static void receive(DataThread *thread, Client *client) {
     WireState state = wire_receive(&client->wire, &client->input, client->large.input_bytes > 0 ? LARGE_REQUEST_BYTES : READ_BYTES_MAX);
     client->record.bytes_in += buffer_size(&client->input) - before;
     client->record.received_us = turn_us();
-    if (before == 0 && client->inflight == 0) {
-        client->record.fresh_input_us = turn_us();
-        client->record.has_run_write = false;
-    }
+    if (before == 0 && client->inflight == 0)
+        client_record_begin_piece(&client->record, buffer_size(&client->input), turn_us());
     client->ended = state == WIRE_ENDED;
     client->order.input_end += (int64_t)(buffer_size(&client->input) - before);
     if (state == WIRE_BROKEN)

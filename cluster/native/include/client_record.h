@@ -33,7 +33,9 @@ typedef struct {
     uint64_t bytes_in, bytes_out;
     int64_t received_us;    /* when data last arrived */
     int64_t fresh_input_us; /* when data last arrived while C had no input and no command in flight */
-    bool has_run_write;     /* a write has been answered since `fresh_input_us`, and may have run */
+    uint64_t piece_start;   /* `bytes_in` before that data */
+    uint64_t replies_start; /* `bytes_out` at that time */
+    int64_t last_write_us;  /* when a write of the current pipeline was last answered; 0 if none was */
     uint64_t waited_bytes;  /* `bytes_in` at the last reply for which the client has had to wait */
 } ClientRecord;
 
@@ -52,3 +54,7 @@ void client_record_set_field(ClientRecord *record, ClientField field, Slice valu
 /* Set the fields that a command sets when C repeats it. */
 void client_record_apply(ClientRecord *record, const RecordChange *change);
 void client_record_free(ClientRecord *record);
+
+/* Record that the last `size` bytes of input have found the client idle. They begin a new pipeline, unless
+   they may be a piece of the last one (cluster/front/session/pipeline_writes.py). */
+void client_record_begin_piece(ClientRecord *record, size_t size, int64_t now_us);

@@ -47,7 +47,8 @@ class OutageCheck(DialogueClient):
         waited_us, self._last_reply_us = now_us - self._last_reply_us, now_us
         assert isinstance(process, RouterProcess), "this check needs a router"
         owners_before, self._owners = self._owners, process.router.routes.owners
-        if error_code(reply) not in ("CLUSTERDOWN", "LOADING") or not process.router.routes.shards:
+        is_outage = error_code(reply) in ("CLUSTERDOWN", "LOADING") or "no serving primary" in str(reply)
+        if not is_outage or not process.router.routes.shards:
             return
         shard = self._owners[slot := key_slot(words[1].encode())]
         if shard not in self._timed_out:
