@@ -205,3 +205,18 @@ def test_clients_in_python_with_quiet_lanes_need_no_round_trip_between_them(fron
     front.core.release_others(first, 0, Release.WRITTEN)
     front.turn()
     assert (b"INCR" in front.unread[second]) == (not obstacle)
+
+
+def test_tracking_clients_of_one_key_do_not_need_a_turn_each(front, monkeypatch):
+    clients, turns, pass_news = [front.client() for _ in range(40)], [], front.core.pass_news
+    lanes = [front.core.adopt_lane(client, -1, 77) for client in clients]
+    for client, lane in reversed(list(zip(clients, lanes, strict=True))):
+        front.send(client, "GET a")
+        front.answer(lane, b"$-1\r\n" + role())
+        front.sent(lane)
+    for client in clients:
+        front.core.receive(client, encode("INCR k"))
+    monkeypatch.setattr(front.core, "pass_news", lambda: turns.append(pass_news()))
+    front.turn()
+    assert all(front.sent(lane) for lane in lanes)
+    assert len(turns) < 10

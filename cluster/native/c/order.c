@@ -615,6 +615,7 @@ static bool advance_unsent(Front *front, Arrival *arrival) {
     if (is_forwarder(front) && client->order.advanced_in == front->order.advances)
         return true; /* its stream is already queued for the next flush, perhaps ahead of the blocker's */
     client->order.advanced_in = front->order.advances;
+    front->order.has_follower |= is_unblocked && client->holder == HERE && client->has_settings;
     set_blocker(&front->order, arrival, NULL);
     if (has_expired)
         order_exempt(front, client, has_outage ? RELEASE_OUTAGE : RELEASE_DONE);
@@ -638,6 +639,7 @@ bool order_advance(Front *front) {
     bool has_advanced = false, is_awaited = false;
     uint32_t unconfirmed = 0;
     order->advances++;
+    order->has_follower = false;
     for (Arrival *arrival = order->oldest, *newer; arrival != NULL; arrival = newer) {
         if (arrival->state == ARRIVAL_UNSENT) {
             has_advanced |= advance_unsent(front, arrival);

@@ -430,6 +430,8 @@ static bool needs_python(const DataThread *thread) {
            buffer_size(&front->strays.keys) > 0 || front->received_bytes + buffer_size(&thread->log.effects) >= LARGE_BYTES;
 }
 
+enum { FOLLOWERS_PER_TURN_MAX = 64 };
+
 static void end_turn(DataThread *thread) {
     Front *front = &thread->front;
     bool has_log = thread->log.runs;
@@ -448,6 +450,11 @@ static void end_turn(DataThread *thread) {
     write_lanes(thread);
     if (order_advance(front))
         thread_wake(thread);
+    /* Each write lets the next client of the same key follow. Without this loop, each would need a turn. */
+    for (int count = 0; front->order.has_follower && count < FOLLOWERS_PER_TURN_MAX; count++) {
+        write_lanes(thread);
+        order_advance(front);
+    }
     if (needs_python(thread) || has_awaited_commits(thread) || proxy_needs_python(&thread->proxy, front))
         wake_python(thread);
     if (proxy_has_work(&thread->proxy, front))

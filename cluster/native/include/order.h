@@ -52,6 +52,7 @@ typedef struct {
     Arrival *oldest, *newest;       /* including the finished ones that are not freed yet */
     uint64_t numbered;              /* the arrivals so far */
     uint64_t advances;              /* the calls of `order_advance` so far */
+    bool has_follower;              /* the last call has resumed a client whose lane has settings */
     uint32_t waiting;               /* the arrivals that wait for another */
     uint32_t of_kind[ACCESS_KINDS]; /* the unfinished arrivals that have each kind of access */
     /* Commands on one lane keep their order, so they are marked only when another lane is used. */
