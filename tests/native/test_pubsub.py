@@ -166,11 +166,9 @@ def test_routers_subscribers_share_large_messages_while_they_arrive() -> None:
     for client, channel in subscribers.items():
         client.call("SUBSCRIBE", channel)
         client.replies.clear()
-    budget = router.router.memory_budget
-    budget.bytes_max = 16 << 20
     world.run(1_100_000)
     for channel, message in messages.items():
         publisher.send("PUBLISH", channel, message)
-    world.run_until(lambda: budget.evicted or all(client.replies for client in subscribers))
-    assert not budget.evicted
+    world.run_until(lambda: all(client.replies for client in subscribers))
+    assert router.router.memory_budget.peak_bytes < 20 * len(messages["a"])  # for 40 subscribers
     assert all(texts(client) == [messages[channel]] for client, channel in subscribers.items())

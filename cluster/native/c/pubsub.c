@@ -100,11 +100,13 @@ bool pubsub_deliver(Front *front, Client *client) {
             upstream_pass_to_python(front, upstream, size);
         }
     }
-    if (upstream->lane.wire.stream != NULL) {
+    Stream *stream = upstream->lane.wire.stream;
+    if (stream != NULL || is_router(front)) { /* so it does not lead to the node's own engine */
         partial_message_begin(front, upstream);
         free_if_empty(received);
-        free_if_empty(&upstream->lane.wire.stream->received);
     }
+    if (stream != NULL)
+        free_if_empty(&stream->received);
     if (upstream->has_ended && !upstream->reports_end) {
         upstream->reports_end = true;
         upstream_note(front, upstream);
