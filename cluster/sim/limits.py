@@ -1,6 +1,7 @@
 """The product's limits for buffers and batches that a run may lower, so that its short commands reach them.
 
-Each limit only divides work into steps or selects the code that does it, so no checker depends on its value.
+Each limit only divides work into steps, selects the code that does it, or shortens a wait, so no checker
+depends on its value.
 The limits are not settings of a node, and a run changes them for its whole Python process.
 """
 
@@ -86,6 +87,8 @@ JOB_LIMITS: Final[dict[str, tuple[int, ...]]] = {
     "shard.slot_moves.source.OFFER_US": (3_000_000,),
     "shard.slot_moves.source.SCAN_KEYS": (1, 4, 30),
     "shard.slot_moves.source.STEP_KEYS": (1, 4),
+    "shard.slot_moves.target.QUESTION_INTERVAL_US": (30_000,),
+    "shard.slot_moves.target.SILENCE_US": (10_000, 100_000),
     "shard.snapshot.store.VALIDATION_STEP_BYTES": (100, 1_000),
     "wal.group_commit.GROUP_BYTES_MAX": (500, 4_000),
 }

@@ -30,6 +30,7 @@ ARRIVAL_ORDER_TESTS = "tests/sim/test_arrival_order.py::"
 DATA_LOOP_TESTS = "tests/sim/test_data_loop.py::"
 RARE_PATH_TESTS = "tests/sim/test_rare_paths.py::"
 ROUTER_TESTS = "tests/sim/test_routers.py::"
+SLOT_JOB_TESTS = "tests/sim/invariants/test_slot_jobs.py::"
 SUBSCRIBER_TESTS = "tests/sim/test_subscribers.py::"
 ZONE_READ_TESTS = "tests/sim/test_zone_reads.py::"
 
@@ -59,6 +60,7 @@ class Mutant:
                 DATA_LOOP_TESTS,
                 RARE_PATH_TESTS,
                 ROUTER_TESTS,
+                SLOT_JOB_TESTS,
                 SUBSCRIBER_TESTS,
                 ZONE_READ_TESTS,
             )

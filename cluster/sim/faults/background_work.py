@@ -50,7 +50,7 @@ def draw_background_work(config: SimConfig, phases: Sequence[str] = ()) -> SimCo
 def _draw_limits(config: SimConfig) -> Iterator[LoweredLimit]:
     for name, values in JOB_LIMITS.items():
         rng = random.Random(f"job limit {name} {config.seed}")  # so that a new limit changes no other
-        share = 0.85 if name.endswith("_KEYS") else 0.4
+        share = 0.8 if "slot_moves" in name else 0.4
         if rng.random() < share and not ("BYTES" in name and has_large_values(config)):
             yield LoweredLimit(name, rng.choice(values))
 

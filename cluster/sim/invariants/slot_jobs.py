@@ -131,7 +131,8 @@ class _NodeJobs:
 
     def _on_send(self, send: Callable[..., None], to: NodeId, message: SlotMessage) -> None:
         if not isinstance(message, SlotUpdate) and message is not self._last_request:
-            self._jobs.recent_messages[shard_of(to)].append((self._id, message))
+            if (self._id, message) not in (recent := self._jobs.recent_messages[shard_of(to)]):
+                recent.append((self._id, message))
             if isinstance(message, MoveRequest):
                 self._on_new_request(message, shard_of(to))
         send(to, message)
@@ -145,7 +146,8 @@ class _NodeJobs:
             self._count_batch("copy")
         elif isinstance(request.body, MoveOver):
             self._check_end(request)
-        self._sim.phases.reach(_PHASES[type(request.body)], self._shard, self._id, target)
+        if request.number:  # otherwise it answers a question
+            self._sim.phases.reach(_PHASES[type(request.body)], self._shard, self._id, target)
 
     def _check_end(self, request: MoveRequest) -> None:
         """Check that no decision can commit for the move whose end `request` reports.

@@ -6,7 +6,9 @@ exists throughout the scan, regardless of other changes. Its MATCH and TYPE opti
 """
 
 import zlib
+from bisect import bisect_left
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 import msgpack
@@ -22,6 +24,12 @@ _WRONG: Final = Refused("ERR DUMP payload version or checksum are wrong")
 _COUNT: Final = 10
 
 
+@lru_cache(maxsize=8)  # most steps of a scan see the same keys
+def _scan_order(keys: tuple[bytes, ...]) -> list[tuple[int, bytes]]:
+    """Return `keys` with their cursors, in the order of a scan."""
+    return sorted((zlib.crc32(key) + 1, key) for key in keys)
+
+
 def _scan(db: Keyspace, argv: Sequence[bytes]) -> Reply:
     if not argv[1].isdigit():
         raise Refused("ERR invalid cursor")
@@ -35,10 +43,12 @@ def _scan(db: Keyspace, argv: Sequence[bytes]) -> Reply:
             raise SYNTAX
     if count < 1:
         raise SYNTAX
-    places = sorted((zlib.crc32(key) + 1, key) for key in db.data if not db.is_expired(key))
-    left = [place for place in places if place[0] >= int(argv[1])]
+    places = _scan_order(tuple(db.data))
+    left = places[bisect_left(places, (int(argv[1]), b"")) :]
+    if expired := set(filter(db.is_expired, db.expires)):
+        left = [place for place in left if place[1] not in expired]
     end = left[count][0] if len(left) > count else 0
-    named: list[Reply] = [key for place, key in left if not end or place < end]
+    named: list[Reply] = [key for place, key in left[:count] if not end or place < end]
     if end and not named:  # keys with the same checksum are returned together
         return [b"%d" % (end + 1), [key for place, key in left if place == end]]
     return [b"%d" % end, named]
