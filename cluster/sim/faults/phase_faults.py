@@ -17,7 +17,8 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.types import ShardId
 
 TARGET_SHARE: Final = 0.35  # of the faults in a slot move, which affect its target instead of its source
-DUPLICATES_MAX: Final = 400  # for one fault, because a duplicate can cause further phases
+FAILOVER_SHARE_MAX: Final = 0.4  # of the phases at which messages are duplicated
+DUPLICATES_MAX: Final = 1_500  # for one fault, because a duplicate can cause further phases
 
 
 def wait_for_phase(sim: SimCluster, fault: PlannedFault) -> Undo:
@@ -103,7 +104,8 @@ def _delay_messages(sim: SimCluster, leader: Machine, fault: PlannedFault) -> Un
 
 def _duplicate_messages(sim: SimCluster, leader: Machine, fault: PlannedFault) -> Undo:
     """Repeat recent messages about slot moves now, and whenever a shard reaches another phase. A duplicate
-    goes to the current leader of its shard, like a request that was resent and then delayed."""
+    goes to the current leader of its shard, like a request that was resent and then delayed. Some
+    leaders hand over at that time, because only their successors have not seen the original."""
     rng, left = random.Random(f"duplicates {sim.config.seed} {fault.amount}"), DUPLICATES_MAX
 
     def repeat(shard: ShardId) -> None:
@@ -115,6 +117,9 @@ def _duplicate_messages(sim: SimCluster, leader: Machine, fault: PlannedFault) -
             if left and rng.random() < 0.5 and (sender, receiver.id) in sim.network.links:
                 left -= 1
                 sim.network.send(sender, receiver.id, message)
+        if left and rng.random() < fault.amount * FAILOVER_SHARE_MAX:
+            sim.trace.fault(f"transfer {receiver.id}")
+            sim.world.after(0, partial(sim.faults.transfer, receiver))
 
     def stop() -> None:
         nonlocal left
