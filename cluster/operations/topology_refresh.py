@@ -33,11 +33,15 @@ def using_real_topology(
     unfinished = {shard for words in begun if words.startswith(command) for shard in begun[words]}
     with platform.admin(allow_expired_certificate=True) as admin:
         replies = _request_layouts(platform, admin)
-        topology = current_topology(admin, platform.topology, unfinished, replies)
-        # A removed shard whose files are still here has an unfinished removal too.
-        here = {node.shard for node in platform.topology.nodes if node.id in with_files}
-        if command.startswith("shard") and (removed := here - {shard.id for shard in topology.shards}):
-            topology = current_topology(admin, platform.topology, unfinished | removed, replies)
+        topology = current_topology(admin, platform.topology, replies=replies)
+        removed = {it.id for it in platform.topology.shards} - {it.id for it in topology.shards}
+        if command == "shard remove":  # it is also unfinished while a removed shard has files here
+            unfinished |= removed & {node.shard for node in platform.topology.nodes if node.id in with_files}
+        else:
+            unfinished -= removed
+        if unfinished:
+            with suppress(ConfigError):  # newer nodes may have the ports that the file gives to former ones
+                topology = current_topology(admin, platform.topology, unfinished, replies)
     # A directory with the nodes' data needs no answer: its cluster may just be stopped.
     is_unverified = not replies and not with_files
     for node in topology.nodes:

@@ -19,7 +19,7 @@ GROUPS: Final = {
 }
 COMMANDS: Final = tuple(sorted({name for group in GROUPS.values() for name in group}))
 KINDS: Final = (*COMMANDS, "repeat", "undo")
-SHARDS_MAX: Final = 5
+SHARDS_MAX: Final = 4
 _OPPOSITES: Final = {
     "add": "remove",
     "remove": "add",
@@ -63,6 +63,8 @@ class Choices:
     def _choose_new(self, kind: str, rng: random.Random) -> list[str]:
         sim = self._sim
         match kind.split():
+            case ["slots", _] | ["shard", "remove"] if len(sim.shards) == 1:
+                return ["shard add"]
             case ["slots", "move"]:
                 slots = self._choose_slots(rng)
                 owner = sim.owner(Slot(int(slots.partition("-")[0])))

@@ -38,14 +38,18 @@ def has_operators(seed: int) -> bool:
 def draw_operators(config: SimConfig) -> SimConfig:
     """Return the default `config` of a seed with a random cluster, operators and faults."""
     rng = random.Random(f"operators {config.seed}")
-    groups = rng.choices(list(_GROUP_WEIGHTS), list(_GROUP_WEIGHTS.values()), k=rng.choice((1, 1, 2, 3)))
-    shards = rng.choice((2, 2, 3) if "slots" in groups or "shared state" in groups else (1, 1, 2))
+    groups = rng.choices(
+        list(_GROUP_WEIGHTS), list(_GROUP_WEIGHTS.values()), k=rng.choice((1, 1, 1, 2, 2, 3))
+    )
+    needs_two = "slots" in groups or "shared state" in groups
+    shards = (2 if needs_two else 1) + (rng.random() < 0.3 and not (needs_two and len(set(groups)) > 1))
+    is_small = shards == 1 and "shards" not in groups  # the CPU time of a run grows with its nodes
     kinds = rng.sample(("register", "list", "counter", "chain", "set", "transaction"), 2)
     config = replace(
         config,
         plot=f"operators ({', '.join(dict.fromkeys(groups))})",
         shards=shards,
-        replicas=rng.choice((1, 2, 3, 3, 4) if "members" in groups else (1, 1, 2)),
+        replicas=rng.choice((1, 2, 3, 3, 4) if "members" in groups and is_small else (1, 1, 2)),
         read_mode=rng.choice(("lease", "lease", "quorum")),
         raft=RaftConfig(tick_ms=20),
         workloads=tuple(WorkloadConfig(kind, 1, 10.0, 2) for kind in kinds),
