@@ -214,7 +214,8 @@ def check_plan(nodes: Sequence[NodeSpec], plan: Plan, regions: Regions = NO_REGI
     ((az, voters),) = Counter(member.az for member in members).most_common(1)
     if 2 * voters > len(members):
         raise ConfigError(
-            f"shard {nodes[0].shard} would not survive the loss of {az}: choose another zone with --az"
+            f"shard {nodes[0].shard} would not survive the loss of {az}: choose another zone with --az, or "
+            "first add a replica in a zone that has none"
         )
 
 

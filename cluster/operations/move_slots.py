@@ -4,7 +4,7 @@ A single move transfers some slots from one shard to one other shard. This modul
 such moves. A repeated command resumes where it was interrupted, and does nothing if the slots are in place.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Final
@@ -33,6 +33,7 @@ from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 NO_PROGRESS_TIMEOUT_S: Final = 60.0  # timeout without any slot moving
 REFUSALS_MAX: Final = 3  # consecutive refusals without any slot moving
 PLANS_MAX: Final = 3  # of one rebalancing, while other commands move slots too
+CONFIRM_S: Final = 10.0
 POLL_S: Final = 0.02
 Report = Callable[[int, int], None]  # called with (done, total)
 
@@ -62,6 +63,19 @@ def read_owners(platform: Platform, client: Admin, nodes: Sequence[NodeId] | Non
     if not answers:
         raise ConfigError(f"no node of the cluster in {platform.directory} answers")
     return _newest(platform, answers.values())
+
+
+def _confirm_owners(platform: Platform, client: Admin, owners: ShardMap, shards: Iterable[ShardId]) -> None:
+    """Update `owners` with all slots that `shards` had given away when the call began. Other nodes
+    than their confirmed primaries may not know of that. Raises AzimuthError if one has no primary."""
+    primaries = {shard: find_primary(client, platform, shard) for shard in shards}
+    answers = client.slots([node for node in primaries.values() if node is not None], CONFIRM_S)
+    for shard, node in primaries.items():
+        if node not in answers:
+            raise AzimuthError(
+                f"shard {shard} has no primary to confirm its slots: see `azimuth status`, then try again"
+            )
+    owners.learn_slots(_newest(platform, answers.values()).ownership)
 
 
 def _newest(platform: Platform, answers: Collection[admin_pb2.SlotsReply]) -> ShardMap:
@@ -97,6 +111,8 @@ def move_slots(
     deadline, refusals, trouble = Deadline(NO_PROGRESS_TIMEOUT_S, clock=platform.clock), 0, ""
     while True:
         owners = read_owners(platform, client)
+        if not subtract_ranges(slots, owners.slots_of(to)):
+            _confirm_owners(platform, client, owners, [to])
         missing = subtract_ranges(slots, owners.slots_of(to))
         total = count_slots(missing) if total < 0 else total
         report(total - count_slots(missing), total)
@@ -237,6 +253,10 @@ def rebalance_slots(
 def _plan_from_reports(platform: Platform, admin: Admin, without: Collection[ShardId]) -> list[Planned]:
     """Return the moves that a rebalance needs now. Raises ConfigError if an unknown shard has slots."""
     owners = read_owners(platform, admin)
+    if not plan_rebalance(owners, without):
+        _confirm_owners(
+            platform, admin, owners, (it.id for it in owners.topology.shards if owners.slots_of(it.id))
+        )
     listed = (slots for shard in owners.topology.shards for slots in owners.slots_of(shard.id))
     for slots in complement_ranges(listed):
         _check_owner_is_known(owners, slots.first)

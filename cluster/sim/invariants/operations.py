@@ -118,12 +118,15 @@ class OperationCheck:
             old, sim.world.now - DEAD_TIMEOUTS * sim.config.raft.election_timeout_max_ms * 1000
         )
         assert 2 * len(new - dead) > len(new), f"{what}, of which most are dead (32)"
+        engines = {node for node in old | new if not sim.machines[node].spec.journal_only}
+        loses_replica = len(new & engines) < len(old & engines) and dead & engines and dead & engines <= new
+        assert not loses_replica, f"{what}, and keeps a dead replica (32)"
         assert not (dead & new and len(new) < len(old) and dead <= new), f"{what}, and keeps a dead one (32)"
 
     def _check_was_requested(self, shard: ShardId, joint: Membership) -> None:
         old, new = joint.outgoing, joint.voters
         assert any(
-            old == {*it.expected_voters} and old - new <= {*it.goes} for it in self._requested[shard]
+            old == {*(it.expected_voters or old)} and old - new <= {*it.goes} for it in self._requested[shard]
         ), f"shard {shard} applies a request that was planned for other voters (33)"
         if (goal := self._sim.goals.get(shard)) is not None:
             wanted = old.union(it.id for it in goal.comes).difference(it.id for it in goal.goes)

@@ -53,6 +53,7 @@ class PlannedCommand:
     pick: int  # the seed of its arguments and of the times of its interruptions
     delay_us: int = 0  # after the end of that operator's previous command
     interruption: Interruption = "none"
+    is_old: bool = False  # like a command of release 0.6.0, it does not name the voters that it expects
 
 
 @dataclass(frozen=True, slots=True)

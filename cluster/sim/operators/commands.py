@@ -184,7 +184,13 @@ class Commands:
             counts.add(self._replicas(shard))
             return self._replicas(shard) - by in counts
 
-        is_possible = not az and self._is_added(shard) and 0 <= self._replicas(shard) + by <= REPLICAS_MAX
+        zones = {it.az for it in self._voters() if it.shard == shard and not it.spec.journal_only}
+        is_spread = len(zones) >= min(
+            self._replicas(shard) + 1, len(self._sim.config.azs)
+        )  # unless --az was used
+        is_possible = (
+            is_spread and not az and self._is_added(shard) and 0 <= self._replicas(shard) + by <= REPLICAS_MAX
+        )
         return Command(
             lambda it: [*replicas.change_each(it, [shard], by, az, ignore, None)], has_changed, is_possible
         )

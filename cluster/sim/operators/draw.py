@@ -72,12 +72,15 @@ def draw_operators(config: SimConfig) -> SimConfig:
 
 def _draw_commands(rng: random.Random, kinds: Sequence[str]) -> Iterator[PlannedCommand]:
     interruptions: list[Interruption] = ["none", "none", "pause", *rng.sample(get_args(Interruption), 3)]
-    for operator in range(rng.choice((1, 2, 2, OPERATORS_MAX, OPERATORS_MAX))):
+    is_old = rng.random() < 0.35
+    for operator in range(rng.choice((1, 2, 2, OPERATORS_MAX, OPERATORS_MAX, OPERATORS_MAX))):
         for number in range(rng.randint(4, 8)):
             is_reaction = bool(number) and rng.random() < 0.4
             kind = rng.choice(("repeat", "undo", "undo") if is_reaction else kinds)
             delay_us = int(rng.choice((0, 0, 30_000, 600_000)) * rng.random())
-            yield PlannedCommand(operator, kind, rng.getrandbits(32), delay_us, rng.choice(interruptions))
+            yield PlannedCommand(
+                operator, kind, rng.getrandbits(32), delay_us, rng.choice(interruptions), is_old
+            )
 
 
 def _draw_faults(rng: random.Random, *, loses_members: bool) -> Iterator[PlannedFault]:

@@ -30,6 +30,7 @@ from azimuth.cluster.sim.workloads.history import Violation
 
 FALSE_SUCCESS: Final = "false_success"
 MEETING_US: Final = 100_000  # a command that starts this soon after another's end has met it
+OUTAGE_US: Final = 300_000
 GRACE_US: Final = 1_000_000  # for the commands that still run at the healing
 COMMAND_US: Final = 60_000_000
 SETTLE_US: Final = 1_000_000
@@ -85,7 +86,11 @@ class RandomOperators:
             lines = self._choices.choose(planned.kind, random.Random(planned.pick))
         if lines and planned.operator in self._queues:
             process = self._start(lines[0], self._directories[planned.operator], planned)
-            process.on_exit.add(partial(self._continue, planned, lines[1:]))
+            go_on = partial(self._continue, planned, lines[1:])
+            # Otherwise one outage would make all remaining commands fail at once.
+            process.on_exit.add(
+                lambda: self._sim.world.after(0 if self._sim.all_serve() else OUTAGE_US, go_on)
+            )
         else:
             self._schedule_next(planned.operator)
 
@@ -159,7 +164,7 @@ class RandomOperators:
         return self._await(self._start(line, directory)) if is_possible else ""
 
     def _finish_unfinished(self) -> str:
-        sim, failures = self._sim, []
+        sim, failures = self._sim, list[str]()
         for directory in self._directories.values():
             done: list[Unfinished] = []
             while found := next((it for it in self._read_status(directory) if it not in done), None):
@@ -240,9 +245,10 @@ class RandomOperators:
 
     def _known_libraries(self) -> Iterator[tuple[str, bool]]:
         """Yield each library whose state an acknowledged command determines, and whether it exists."""
-        runs = [(run, *run.line.split()[1:]) for run in self._runs if run.line.startswith("function")]
-        for run, verb, name in runs:
-            opposite = [other for other, *words in runs if words[1] == name and words[0] != verb]
+        for run in (it for it in self._runs if it.line.startswith("function")):
+            _, verb, name = run.line.split()
+            undo = f"function {'delete' if verb == 'load' else 'load'} {name}"
+            opposite = [other for other in self._runs if other.line == undo]
             is_last = all(not it.process.error and it.ended_us <= run.process.began_us for it in opposite)
             if is_last and not run.process.error:
                 yield name, verb == "load"

@@ -2,6 +2,7 @@
 which pass here can fail."""
 
 import pytest
+from azimuth.cluster.sim.faults.resharding import tag_slot
 
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.routing.gossip import MembersRecord
@@ -10,7 +11,6 @@ from azimuth.cluster.shard.routing.slot_ownership import Incoming, MoveId, Owner
 from azimuth.cluster.shard.slot_moves import manager, source
 from azimuth.cluster.shard.slot_moves.messages import Item, MovePiece
 from azimuth.cluster.sim.faults import swarm
-from azimuth.cluster.sim.faults.resharding import tag_slot
 from azimuth.cluster.sim.kernel.config import PlannedFault
 from azimuth.cluster.sim.kernel.phases import MOVE_PHASES
 from tests.sim.regressions.stage import MS, SECOND, Stage
