@@ -129,6 +129,7 @@ def _flushes_in(payload: bytes) -> Iterator[tuple[str, int]]:
         return
     position = HEADER_BYTES
     for effect in commands_in(payload):
-        position += len(hiredis.pack_command(tuple(effect)))  # effects are encoded in the strict form
+        # Effects are encoded in the strict form. The stub allows only tuples of one element.
+        position += len(hiredis.pack_command(tuple(effect)))  # type: ignore[arg-type]
         if (name := effect[0].upper()) in (b"FLUSHALL", b"FLUSHDB"):
             yield name.decode(), position
