@@ -3,7 +3,7 @@
 30. **Nothing in use is deleted**: a deleted node has left its shard's committed members, or its shard is
     removed. A removed shard has no slots and can get none, because the log of every owner has closed it.
 31. **One identity**: a node starts only after a log has committed its id, and an id always names the same
-    node.
+    node. A log keeps its history id.
 32. **A command keeps the shard alive**: new voters are an odd number, have an engine, and survive a zone's
     loss. No change and no stop relies on dead members, and healthy voters do not leave while dead ones stay.
 33. **Only the requested change**: voters change only from the state for which a request was planned, and
@@ -27,6 +27,7 @@ from azimuth.cluster.shard.routing.members import GONE_VERSION, decode_nodes
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
+from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.types import NodeId, ShardId
 
 DEAD_TIMEOUTS: Final = 2  # election timeouts without a message, after which a leader must know of a death
@@ -38,6 +39,7 @@ class OperationCheck:
         self.unaccepted_losses: set[ShardId] = set()
         self._sim = sim
         self._identities = {node.id: _identity(node) for node in sim.topology.nodes}
+        self._history_ids = defaultdict[tuple[ShardId, bool], set[int]](set)  # before and after a loss
         self._requested: dict[ShardId, list[admin_pb2.ChangeMembersRequest]] = defaultdict(list)
         if sim.safety is not None:
             sim.safety.on_proposed.add(self._on_proposed)
@@ -140,6 +142,11 @@ class OperationCheck:
                 self._record_identities(reservation.members)
             for closed in self.record_of(shard).closed & self._sim.removed:
                 self._check_stays_empty(closed)
+        elif entry.kind is EntryKind.RECORD:
+            nodes = (it.node for it in self._sim.members_of(shard))
+            ids = self._history_ids[shard, self._sim.owners.log_of(shard).lost is None]
+            ids |= {it.inner.history.record.history_id for it in nodes if isinstance(it, AzimuthNode)} - {0}
+            assert len(ids) <= 1, f"the history id of shard {shard} has changed (31)"
         elif entry.kind is EntryKind.CONTROL:
             users = acl.decode(entry.payload)
             assert self.users.setdefault(users.version, users) == users, (

@@ -98,7 +98,7 @@ class Choices:
             return rng.choice(list(self._sources))
         busy = [tag_slot(self._sim, shard) for shard in self._sim.tags]
         slot, width = (
-            rng.choice(rng.choice((busy, self._sim.owners.resting.slots or busy))),
+            rng.choice(rng.choice((busy, self._sim.owners.resting.slots[::10] or busy))),
             rng.choice((0, 2, 400)),
         )
         return f"{max(0, slot - width)}-{min(SLOT_COUNT - 1, slot + width)}"

@@ -3,7 +3,7 @@
 36. **Exit code 0 means that the goal was reached** (commands.py).
 37. **Repeating a command finishes it**: after the healing, the commands that `status` names finish all
     unfinished operations, dead members can be replaced, and each operator's last failed command succeeds.
-38. **Shared state agrees**: all nodes end with the last users, and with the acknowledged functions.
+38. **Shared state agrees**: all nodes end with the last members and users, and the acknowledged functions.
 """
 
 import random
@@ -212,6 +212,9 @@ class RandomOperators:
         sim.owners.accept_loss(shard)
         self._operators.check.unaccepted_losses.add(shard)
         self._sim.start_stopped_members()
+        others = [it for it in sim.machines_in_order if it.shard != shard]
+        if rng.random() < 0.4:  # they have the state that the lost shard needs
+            sim.world.after(rng.randrange(2 * SETTLE_US), sim.faults.kill(others, lose_unsynced=True))
         self._go(rng.randrange(SETTLE_US), lambda: False)
         line, self._runs = f"shard accept-loss {shard}", [it for it in self._runs if "function" in it.line]
         for planned in {it.operator: it for it in sim.config.commands}.values():
@@ -227,13 +230,15 @@ class RandomOperators:
         return self._retry(accept) or self.finish()
 
     def describe_differences(self) -> str:
-        """Describe a node whose users or functions are wrong (invariant 38), or return ""."""
+        """Describe a node whose members, users or functions are wrong (invariant 38), or return ""."""
         users, first = self._operators.check.users, None
         for machine in self._sim.machines_in_order:
             if not isinstance(node := machine.node, AzimuthNode):
                 continue
             if users and node.inner.users.access != users[max(users)]:
                 return f"{machine.id} lacks the last users (38)"
+            if {it.id for it in node.inner.topology.nodes} != {it.id for it in self._sim.topology.nodes}:
+                return f"{machine.id} knows the wrong members (38)"
             if node.engine is not None:
                 names = {name.decode() for name in node.engine.libraries()}
                 first = names if first is None else first
