@@ -80,4 +80,11 @@ MUTANTS = (
         new="if True:",
         test="tests/operations/test_removals.py",
     ),
+    Mutant(
+        why="a shard waits for ever for the end of a move whose source was removed",
+        file="cluster/shard/slot_moves/target.py",
+        old="self._host.is_removed(source) and",
+        new="False and",
+        test="tests/operations/test_removals.py",
+    ),
 )

@@ -48,6 +48,7 @@ def empty_second_shard(monkeypatch, other_targets):
     monkeypatch.setattr(move_slots, "move_slots", move)
     monkeypatch.setattr(move_slots, "read_owners", lambda *_: owners)
     monkeypatch.setattr(move_slots, "recorded_rebalance", lambda *_: nullcontext())
+    monkeypatch.setattr(move_slots, "_confirm_owners", Mock())
     return move_slots.rebalance_slots(Mock(admin=nullcontext), ["0002"], 0)
 
 

@@ -4,13 +4,17 @@ from dataclasses import replace
 
 import pytest
 
+from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import replace_node
+from azimuth.cluster.operations.shards import add_shard, remove_shard
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.kernel.config import PlannedCommand, SimConfig
 from azimuth.cluster.sim.operators.choices import COMMANDS
 from azimuth.cluster.sim.operators.meetings import never_met
+from azimuth.cluster.sim.operators.platform import Directory
+from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import SECOND
 
@@ -22,6 +26,7 @@ def run(*kinds, **changes):
     return Simulation(replace(SMALL, commands=commands, **changes)).run()
 
 
+@pytest.mark.process
 def test_shard_is_added_gets_slots_returns_them_and_is_removed_deterministically():
     first, second = (run("shard add", "slots move", "undo", "shard remove") for _ in range(2))
     assert first.violations == [] and first.trace_hash == second.trace_hash
@@ -72,3 +77,39 @@ def test_half_of_the_seeds_have_operations_and_every_command_is_drawn():
     assert {command.kind for it in runs for command in it.commands} >= {*COMMANDS}
     config = next(it for it in runs if it.commands)
     assert replay.load(replay.dump(config, "azimuth"), "file") == (config, "azimuth")
+
+
+def booted(**changes):
+    sim = Simulation(replace(SMALL, **changes))
+    sim._boot()
+    return sim
+
+
+def first_error(job, sim):
+    assert sim.go(30 * SECOND, lambda: job.is_done or job.error)
+    return job.error
+
+
+@pytest.mark.process
+def test_move_does_not_succeed_because_an_outdated_node_says_that_the_slot_is_in_place():
+    sim = booted(shards=2)
+    *others, outdated = sim.machines_in_order
+    sim.go(SECOND)
+    sim.faults.isolate([outdated])
+    assert not first_error(sim.planned.move([SlotRange(0, 0)], "0002"), sim)
+    sim.faults.kill(others, lose_unsynced=False)
+    assert "no primary to confirm" in first_error(sim.planned.move([SlotRange(0, 0)], "0001"), sim)
+
+
+@pytest.mark.process
+def test_shard_can_be_added_after_another_directory_has_cancelled_an_addition():
+    sim = booted()
+    other = Directory("other", sim.topology)
+    job = sim.operators.run("shard add", lambda it: add_shard(it, ignore))
+    assert sim.go(5 * SECOND, lambda: "0002" in sim.shards)
+    job.kill()
+    assert not first_error(
+        sim.operators.run("shard remove", lambda it: remove_shard(it, "0002", ignore), other), sim
+    )
+    assert not first_error(sim.operators.run("shard add", lambda it: add_shard(it, ignore)), sim)
+    assert sim.shards == ["0001", "0003"]
