@@ -92,6 +92,11 @@ JOB_LIMITS: Final[dict[str, tuple[int, ...]]] = {
     "shard.snapshot.store.VALIDATION_STEP_BYTES": (100, 1_000),
     "wal.group_commit.GROUP_BYTES_MAX": (500, 4_000),
 }
+# Replay files keep the former names of these constants.
+_MOVED: Final = {
+    "shard.publications._PIECE_BYTES": "shard.stream._PARSE_PIECE_BYTES",
+    "shard.slot_moves.source._FEED_BYTES": "shard.stream._PARSE_PIECE_BYTES",
+}
 
 
 @contextmanager
@@ -99,7 +104,7 @@ def lowered(limits: Sequence[LoweredLimit]) -> Iterator[None]:
     """Apply `limits` until the `with` block ends. Those of C are skipped if the extension is missing."""
     with ExitStack() as stack:
         for limit in limits:
-            module, _, name = limit.name.rpartition(".")
+            module, _, name = _MOVED.get(limit.name, limit.name).rpartition(".")
             if module != IN_C:
                 owner = import_module(f"azimuth.cluster.{module}")
             elif native.core is not None:
