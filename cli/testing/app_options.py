@@ -9,7 +9,7 @@ import click
 from azimuth.cli.options import module_option
 from azimuth.cli.testing.run_options import NumberRange
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.sim.scenario.schema import TARGETS, Scenario
+from azimuth.cluster.sim.scenario.schema import NEEDS_SHARDS, TARGETS, Scenario
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -114,7 +114,7 @@ class AppSettings:
         for step in scenario.steps:
             targets = (it for it in step.targets if not it.selector)
             shards = {it.name.partition("-")[0] for it in targets if shard.id in TARGETS[it.kind].form}
-            if shards - {shard.id} or step.action == "empty":
+            if shards - {shard.id} or step.action in NEEDS_SHARDS:
                 raise ConfigError(
                     f"{scenario.name}: line {step.line}: {step.action} needs several shards, and --plain has "
                     f"only {shard.id}"

@@ -294,6 +294,8 @@ def facts(scenario: Scenario) -> Table:
     loads = [f"{each.kind} {each.ops_per_second}/s" for each in scenario.workloads]
     clients = sum(each.clients for each in scenario.workloads)
     table.add_row("workloads", f"{', '.join(loads)}; {counted(clients, 'client')}")
+    if scenario.preload_keys:
+        table.add_row("preloaded", counted(scenario.preload_keys, "key"))
     table.add_row("subjects", ", ".join(scenario.subjects))
     table.add_row("can run on", RUNS_ON)
     return table

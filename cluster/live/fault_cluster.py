@@ -24,8 +24,10 @@ from azimuth.cluster.sim.scenario.effects import REPAIRS, StepDone, Undo
 from azimuth.cluster.sim.scenario.schema import (
     ACTIONS,
     APP,
+    CHANGES_NODES,
     DURATION_MS_MAX,
     KEY_PREFIX,
+    MOVES_SLOTS,
     Options,
     Scenario,
     Step,
@@ -34,8 +36,10 @@ from azimuth.cluster.sim.scenario.steps import StepRunner
 from azimuth.cluster.sim.scenario_document import parse_document
 from azimuth.cluster.sim.workloads.base import Setup
 
-# `empty` and `replicas` would change the cluster that all tests share.
-FAULTS: Final = tuple(action for action in ACTIONS if action not in (*REPAIRS, "empty", "replicas"))
+# Most operations would change the cluster that all tests share.
+FAULTS: Final = tuple(
+    action for action in ACTIONS if action not in (*REPAIRS, *MOVES_SLOTS, *CHANGES_NODES, "interrupt")
+)
 TIMING_KEYS: Final = frozenset({"at_ms", "when", "after_ms", "for_ms", "repeat", "every_ms", "optional"})
 TIMER_INTERVAL_S: Final = 0.01
 

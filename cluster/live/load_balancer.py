@@ -67,7 +67,7 @@ class Tls:
 
 
 class LoadBalancer:
-    """A listener on a free loopback port that forwards connections to the nodes. Always call `close`.
+    """A listener on a loopback port that forwards connections to the nodes. Always call `close`.
 
     `backends` returns the nodes' current addresses, and `tls` the contexts for a new connection. Both are
     called from another thread. Without `rotates`, every connection goes to the first node that accepts it.
@@ -80,13 +80,14 @@ class LoadBalancer:
         tls: Callable[[], Tls] | None = None,
         *,
         rotates: bool = True,
+        port: int = 0,
     ) -> None:
         self._backends = backends
         self._observers = observers
         self._rotates = rotates
         self._tls = tls
         self._accepted = 0
-        self._listener = socket.create_server((HOST, 0), backlog=BACKLOG)
+        self._listener = socket.create_server((HOST, port), backlog=BACKLOG)
         self._listener.setblocking(False)
         self.address: Address = self._listener.getsockname()
         self._stop_sender, self._stop_receiver = socket.socketpair()

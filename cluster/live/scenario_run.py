@@ -54,7 +54,8 @@ from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.kernel.environment import BUG
 from azimuth.cluster.sim.result.evaluate import preload_check
 from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState
-from azimuth.cluster.sim.scenario.schema import Scenario, Step
+from azimuth.cluster.sim.scenario.operations import StepOperations
+from azimuth.cluster.sim.scenario.schema import OPERATOR_ACTIONS, Scenario, Step
 from azimuth.cluster.sim.scenario.steps import StepRunner
 from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, Violation
 from azimuth.cluster.types import NodeId, ShardId, Subscribers
@@ -95,6 +96,9 @@ class Application(Protocol):
 
     def start(self, cluster: LiveCluster, on_phase: Callable[[str], None]) -> object:
         """Start the program, and wait for its first commands. The workloads and steps begin afterwards."""
+
+    def has_deleted_keys(self) -> bool:
+        """Return whether the program has sent a command such as FLUSHALL, as tests do at their start."""
 
     def busiest_shard(self) -> ShardId | None:
         """Return the shard that the program has used most, or None if it has used none."""
@@ -150,6 +154,7 @@ class LiveScene:
         self.is_open = False
         self._cluster = cluster
         self._watch = watch
+        self._operations = StepOperations(cluster.commands)
         self._is_caught_up = False
         self._goals: dict[ShardId, int] = {}
         self._goals_us = 0
@@ -223,8 +228,9 @@ class LiveScene:
 
     def node_states(self) -> dict[NodeId, NodeState]:
         cluster = self._cluster
+        down = cluster.down | self._operations.drained
         states: dict[NodeId, NodeState] = {
-            node.id: "stopped" if node.id in cluster.down else "restarting" for node in self.topology.nodes
+            node.id: "stopped" if node.id in down else "restarting" for node in self.topology.nodes
         }
         states.update(dict.fromkeys(cluster.launcher.running(), "running"))
         states.update(dict.fromkeys(cluster.launcher.paused(), "paused"))
@@ -245,6 +251,9 @@ class LiveScene:
         return result
 
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Applied:
+        if step.action in OPERATOR_ACTIONS:
+            self.acted_us = now_us()
+            return self._operations.begin(step, nodes, self.topology)
         # Concurrent actions must not change the random choices of later steps.
         chance = (
             random.Random(self.chance.random()) if step.action in ("corrupt", "engine_slow") else self.chance
@@ -255,14 +264,10 @@ class LiveScene:
     def _act(self, step: Step, nodes: Sequence[NodeId], chance: random.Random) -> Applied:
         cluster = self._cluster
         match step.action:
-            case "empty" if len(self.topology.shards) == 1:
-                return Applied(refusal="there is no other shard to take the slots")
             case "lossy" if not step.options.drop_percent:
                 return Applied(refusal="TCP delivers no duplicates; only the simulator does")
             case _ if step.action in NEEDS_ENGINE and not self._has_engine(nodes):
                 return Applied(refusal="its nodes have no engine")
-            case "empty" | "drain" | "upgrade" | "replicas":
-                return cluster.begin_operation(step, nodes)
             case "restart":
                 return Applied(cluster.kill(nodes, lose_unsynced=False))
             case "lose_disk":
@@ -326,7 +331,7 @@ def resources_of(step: Step, nodes: Sequence[NodeId]) -> list[str]:
         return ["links", *(nodes if step.options.silent else ())]  # a silent fault first waits for a write
     if step.action.startswith(("disk_", "clock_")):
         return [f"disk and clock of {node}" for node in nodes]
-    is_operation = step.action in ("empty", "upgrade", "replicas")
+    is_operation = step.action in OPERATOR_ACTIONS and step.action != "drain"
     return [] if is_operation else [*nodes]  # an operation has its own thread
 
 
@@ -440,6 +445,8 @@ class LiveRun:
             self._add_event(f"{scenario.preload_keys:,} keys are loaded")
         if self._application is not None:
             self._application.start(cluster, self._set_phase)
+            if self._preloaded is not None and self._application.has_deleted_keys():
+                self._preloaded.load()
         workers.start()
         self._set_phase("waiting for the clients")
         workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
@@ -474,7 +481,7 @@ class LiveRun:
         if self._application is not None:
             self._application.finish(cluster, record, self._set_phase)
         if scenario.preload_keys:
-            record.extra_checks.append(preload_check(record, changed_keys))
+            record.extra_checks.append(preload_check(record, scenario.preload_keys, changed_keys))
         if unread and not record.why_unverifiable:  # the program may have given a key another type
             text = f"{unread} keys could not be read back in {FINAL_TIMEOUT_S * slowness():.0f} s"
             record.violations.append(Violation(LIVENESS, "", text))
@@ -485,6 +492,8 @@ class LiveRun:
         record.violations += [Violation(BUG, node, f"{node} {text}") for node, text in cluster.bugs()]
         if workers.router is not None:
             record.violations += [Violation(BUG, "", f"the router {text}") for text in workers.router.bugs()]
+        record.violations += [Violation(BUG, "", text) for text in cluster.commands.crashes]
+        record.removed_us = cluster.removed_us
         record.versions = versions(watch.answers)
 
     def _run_steps(self, scene: LiveScene, cluster: LiveCluster, record: Record, end_us: int) -> None:
@@ -554,6 +563,7 @@ class LiveRun:
 
     def _heal(self, cluster: LiveCluster, scene: LiveScene, record: Record) -> None:
         self._set_phase("healing everything")
+        cluster.commands.kill_all()  # their steps are unfinished, and the final checks need fixed members
         cluster.heal_everything()
         began = scene.acted_us = now_us()
         for done in record.steps:
@@ -574,7 +584,7 @@ class LiveRun:
 
     def _compare_digests(self, cluster: LiveCluster, record: Record) -> None:
         for shard in cluster.topology.shards:
-            nodes = [node.id for node in shard.nodes if not node.journal_only]
+            nodes = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
             for _ in Waiter(DIGEST_TIMEOUT_S * slowness(), poll_s=POLL_S, clock=time).polls():
                 found = cluster.admin.digests(nodes)
                 if len(found) == len(nodes) and len({reply.offset for reply in found.values()}) == 1:
@@ -600,7 +610,10 @@ class LiveRun:
             self.on_change.notify(self.view)
 
     def _add_step_event(self, step: Step, nodes: Sequence[NodeId]) -> None:
-        self._add_event(f"{step.action} {' '.join(nodes)}".rstrip())
+        is_on_shard = (
+            step.action in OPERATOR_ACTIONS and step.target is not None and step.target.kind == "shard"
+        )
+        self._add_event(f"{step.action} {step.target if is_on_shard else ' '.join(nodes)}".rstrip())
 
     def _set_phase(self, text: str) -> None:
         self.view.phase = text

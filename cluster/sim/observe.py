@@ -27,6 +27,7 @@ def observe(sim: SimCluster, scenario: Scenario, began_us: int, ended_us: int) -
         shard_of={op.number: shards[op.key] for op in sim.history},
         answered_by=sim.answered_by,
         known={machine.id: machine.spec for machine in sim.machines.values() if machine.incarnations},
+        removed_us={it.id: it.down_since_us for it in sim.machines.values() if it.gone},
         minority_acked=sim.minority_acked,
         no_primary_ms=max(sim.availability.outages_ms(), default=0),
     )

@@ -8,26 +8,28 @@ healed, the replicas must agree, and every key is read.
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 
+from azimuth import __version__
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.operations.drain import drain, undrain
+from azimuth.cluster.operations.platform import Platform
+from azimuth.cluster.operations.upgrade import Upgraded, upgrade_nodes
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS
 from azimuth.cluster.shard.snapshot.transfer import CHUNK_BYTES
 from azimuth.cluster.sim.checkers.coverage import TRANSIENT_WORKLOADS, keeps_every_write
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Machine, Subject
+from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.observe import observe
-from azimuth.cluster.sim.operators.commands import run_upgrade
-from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.outcome import Outcome
 from azimuth.cluster.sim.probes import Probes
+from azimuth.cluster.sim.result.evaluate import preload_check
 from azimuth.cluster.sim.result.observations import Observations
 from azimuth.cluster.sim.result.verdict import StepOutcome
 from azimuth.cluster.sim.scenario import schema as files
-from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState, Progress, Undo, nothing
+from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState, Undo, nothing
+from azimuth.cluster.sim.scenario.operations import Job, StepOperations
 from azimuth.cluster.sim.scenario.steps import StepRunner, is_minority
 from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
 from azimuth.cluster.sim.simulation import Simulation
@@ -36,7 +38,9 @@ from azimuth.cluster.sim.workloads.values import ValueSizes
 from azimuth.cluster.types import NodeId, ShardId
 
 POLL_US = 5_000
+LATE_US_MAX = 60_000_000
 PROBE_WRITES_PER_SECOND = 20  # for each shard
+PRELOAD_KEYS_MAX = 2_000  # a simulated key costs much more CPU time than a real one
 SNAPSHOT_BYTES = 20_000  # a node that lost its disk can recover only if snapshots are enabled
 
 
@@ -57,6 +61,7 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
         workloads=_workloads_of(scenario),
         duration_us=scenario.duration_ms * 1_000,
         snapshot_bytes=SNAPSHOT_BYTES if needs_frequent_snapshots(scenario) else 0,
+        resting_keys=min(scenario.preload_keys, PRELOAD_KEYS_MAX),
         users=scenario.setup.users,
         plain=scenario.setup.plain,
         command_bytes_max=scenario.setup.command_bytes_max,
@@ -67,7 +72,9 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
     )  # fmt: skip
     if (return_after_s := scenario.cluster.primaries_return_after_s) is not None:
         config = replace(config, primaries_return_after_us=return_after_s * 1_000_000)
-    if any(work.value_bytes for work in scenario.workloads):
+    if any(step.action == "add_shard" for step in scenario.steps):
+        config = replace(config, starts_empty=True, functions=True, snapshot_bytes=SNAPSHOT_BYTES)
+    if scenario.preload_keys or any(work.value_bytes for work in scenario.workloads):
         config = replace(config, chunk_bytes=CHUNK_BYTES)  # small chunks suit only snapshots of a few kB
     if (router := scenario.router) is not None:  # no workload has keys in several slots
         config = replace(
@@ -114,8 +121,8 @@ class ScenarioSimulation(Simulation):
         self, scenario: files.Scenario, seed: int, *, subject: Subject | None = None, sink: Sink | None = None
     ) -> None:
         super().__init__(config_of(scenario, seed), subject=subject, sink=sink)
-        if scenario.client_features and not self.is_azimuth:
-            feature = scenario.client_features[0]
+        if scenario.azimuth_features and not self.is_azimuth:
+            feature = scenario.azimuth_features[0]
             raise ConfigError(f"{scenario.name}: only the subject azimuth can run a file with {feature}")
         self.scenario = scenario
         self._probes = Probes(self)
@@ -133,6 +140,18 @@ class ScenarioSimulation(Simulation):
         super()._safety_phase()
         self._step_outcomes = self._steps.outcomes()  # before healing lets an operation go on
 
+    def _await_late_steps(self) -> None:
+        """If an operation is under way, continue as a live run does, until the steps are over or a command
+        fails."""
+        steps, end_us = self._steps, self.world.now + LATE_US_MAX
+        if any(it.is_running and it.is_fault for it in steps.done):
+            while (
+                self.world.now < end_us
+                and not steps.is_over()
+                and not any(it.is_running and it.error for it in steps.done)
+            ):
+                self.go(POLL_US)
+
     def _liveness_phase(self) -> None:
         """Do nothing. A scenario run skips the usual repair of faults and liveness check, because its own
         steps decide which faults end."""
@@ -142,6 +161,9 @@ class ScenarioSimulation(Simulation):
         run.steps, run.step_outcomes = self._steps.done, self._step_outcomes or self._steps.outcomes()
         run.probe_writes_us = {shard: probe.acked_us for shard, probe in self._probes.writers.items()}
         run.probe_reads_us = {shard: probe.acked_us for shard, probe in self._probes.readers.items()}
+        if self.config.resting_keys and self._replicas_compared:  # otherwise the run has ended early
+            differences = "; ".join(self.owners.resting.differences(self.machines_in_order))
+            run.extra_checks.append(preload_check(run, self.config.resting_keys, differences))
         return run
 
 
@@ -151,6 +173,7 @@ class SimScene:
     def __init__(self, sim: Simulation, probes: Probes) -> None:
         self._sim = sim
         self._probes = probes
+        self._operations = StepOperations(SimCommands(sim))
         self.chance = sim.fault_rng
         self.is_azimuth = sim.is_azimuth
 
@@ -199,7 +222,10 @@ class SimScene:
             self._sim.trace.fault(f"{step.action} {' '.join(nodes)} (line {step.line})")
 
     def node_states(self) -> Mapping[NodeId, NodeState]:
-        return {machine.id: _state_of(machine) for machine in self._sim.machines_in_order}
+        return {
+            machine.id: _state_of(machine, self._operations.drained)
+            for machine in self._sim.machines_in_order
+        }
 
     def await_turn(self, step: files.Step, nodes: Sequence[NodeId]) -> None:
         """Do nothing, because a simulated action takes no time."""
@@ -208,8 +234,8 @@ class SimScene:
         machines = self._machines(nodes)
         if refusal := _refusal(self._sim, machines, step):
             return Applied(refusal=refusal)
-        if step.action in OPERATIONS:
-            return OPERATIONS[step.action](self._sim, machines, step)
+        if step.action in files.OPERATOR_ACTIONS:
+            return self._operations.begin(step, nodes, self.topology)
         return Applied(ACTIONS[step.action](self._sim, machines, step))
 
     def cut(self, step: files.Step, senders: Sequence[NodeId], receivers: Sequence[NodeId]) -> Undo:
@@ -225,19 +251,21 @@ class SimScene:
 # -- actions -----------------------------------------------------------------------------------------------
 
 
-def _state_of(machine: Machine) -> NodeState:
+def _state_of(machine: Machine, drained: set[NodeId]) -> NodeState:
     if machine.process is not None:
         return "paused" if machine.process.paused else "running"
-    return "restarting" if machine.wanted and not machine.is_stopped else "stopped"
+    return (
+        "restarting" if machine.wanted and not (machine.is_stopped and machine.id in drained) else "stopped"
+    )
 
 
 def _refusal(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> str:
     """Return why the simulator cannot apply `step` to `machines`, or "" if it can."""
     match step.action:
-        case "empty" | "replicas" | "corrupt" if not sim.is_azimuth:
+        case _ if step.action in (*files.MOVES_SLOTS, *files.CHANGES_NODES, "corrupt") and not sim.is_azimuth:
             return f"{sim.subject.name} does not support it"
-        case "empty" if len(sim.shards) == 1:
-            return "there is no other shard to take the slots"
+        case "add_shard" if not all(machine.keeps_snapshots for machine in machines):
+            return "the simulator supports it only with shards of at least three nodes"
         case "lose_disk" | "corrupt" if not all(machine.keeps_snapshots for machine in machines):
             return "the simulator supports it only in Azimuth's shards of at least three nodes"
         case "corrupt" if not any(_log_file(machine) for machine in machines):
@@ -313,6 +341,8 @@ def _resume(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> U
 
 
 def _start(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:
+    for machine in machines:  # also those that a command has stopped
+        machine.is_stopped = False
     sim.faults.start(machines)
     return nothing
 
@@ -398,44 +428,21 @@ ACTIONS: dict[str, Act] = {
 # -- operations, which take time ---------------------------------------------------------------------------
 
 
-def _empty(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Applied:
-    count = partial(sim.owners.slot_count, machines[0].shard)
-    before = count()
-    return Applied(
-        sim.planned.empty_shard(machines[0].shard), progress=lambda: Progress(count() < before, not count())
-    )
+class SimCommands:
+    """The simulator's implementation of `CommandRunner`."""
 
+    def __init__(self, sim: Simulation) -> None:
+        self._sim = sim
 
-def _drain(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Applied:
-    job = sim.operators.run("az drain", lambda platform: drain(platform, machines[0].az, ignore))
+    def run(self, name: str, operation: Callable[[Platform], object]) -> Job:
+        return self._sim.operators.run(name, operation)
 
-    def come_back() -> None:
-        job.kill()
-        sim.faults.start(machines)
-        sim.operators.run("az undrain", lambda platform: undrain(platform, machines[0].az, ignore, 0))
+    def upgrade(self, platform: Platform, on_progress: Callable[[str], None]) -> None:
+        self._sim.operators.directory.engine_version = NEWER_VERSION
+        upgrade_nodes(platform, Upgraded(__version__, NEWER_VERSION), on_progress, all_nodes=True)
 
-    return Applied(come_back, progress=lambda: Progress(job.is_done, not job.is_running))
-
-
-def _upgrade(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Applied:
-    reports: list[str] = []
-    job = sim.operators.run("upgrade", partial(run_upgrade, on_progress=reports.append))
-    return Applied(progress=lambda: Progress(bool(reports), job.is_done))
-
-
-def _replicas(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Applied:
-    shard = machines[0].shard
-    before = sim.topology.shard(shard).nodes
-    job = sim.planned.scale(shard, step.options.count)
-    return Applied(progress=lambda: Progress(sim.topology.shard(shard).nodes != before, not job.is_running))
-
-
-OPERATIONS: dict[str, Callable[[Simulation, Sequence[Machine], files.Step], Applied]] = {
-    "empty": _empty,
-    "drain": _drain,
-    "upgrade": _upgrade,
-    "replicas": _replicas,
-}
+    def allow_start(self, nodes: Sequence[NodeId]) -> None:
+        self._sim.faults.start([it for it in self._sim.machines_in_order if it.id in nodes])
 
 
 def run_scenario(

@@ -173,6 +173,9 @@ def _fewer_shards(document: Document) -> Candidates:
 
 
 def _less_load(document: Document) -> Candidates:
+    if keys := document.get("preload_keys"):
+        yield "without preloaded keys", _without(document, "preload_keys")
+        yield f"{keys // 2} preloaded keys", {**document, "preload_keys": keys // 2}
     for index, workload in enumerate(document["workloads"]):
         for key in ("clients", "keys", "ops_per_second"):
             for value in (1, workload[key] // 2):

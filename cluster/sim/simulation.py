@@ -239,12 +239,16 @@ class Simulation(OperatedCluster):
             self.world.at(self._work_began + fault.at_us, lambda number=number: self._begin_fault(number))  # type: ignore[misc]
         if self._random_operators is None:
             self.go(self.config.duration_us)
+            self._await_late_steps()
         else:
             self._random_operators.start()
             self.go(self.config.duration_us, self._random_operators.are_idle)
         self.planned.stop_moves()
         self._work_ended = self.world.now
         self.faults_are_permanent = True
+
+    def _await_late_steps(self) -> None:
+        """Do nothing. A scenario continues here until its operations have ended."""
 
     def _begin_fault(self, number: int) -> None:
         if not self.accepting or self.world.now > self._work_began + self.config.duration_us:

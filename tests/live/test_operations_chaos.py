@@ -82,7 +82,8 @@ def test_false_success_or_crash_of_a_command_breaks_the_run(ending, error, tmp_p
 @pytest.mark.e2e
 @pytest.mark.feature("use/scenarios")
 def test_operations_during_faults_reach_their_goals_and_keep_200000_keys():
-    words = ["chaos", "--operations", "--minutes", "2", "--seed", "10", "--json"]
+    """The run takes about three minutes, because loading the keys and the last step come on top."""
+    words = ["chaos", "--operations", "--minutes", "1.2", "--seed", "10", "--json"]
     done = subprocess.run([*AZIMUTH, *words], capture_output=True, text=True, check=False)
     assert done.stdout, done.stderr
     result = json.loads(done.stdout)

@@ -279,6 +279,15 @@ def test_planned_operation_scenarios_pass_on_real_processes(short_path: Path, na
 
 
 @pytest.mark.e2e
+@pytest.mark.parametrize("name", ["scale_out_az_loss", "scale_in_az_loss"])
+def test_scaling_during_a_zone_loss_keeps_the_preloaded_keys(short_path: Path, name: str) -> None:
+    done = run(short_path, "scenario", "run", name, "--json")
+    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert "preload" in {check["name"] for check in json.loads(done.stdout)["expectations"]}
+    assert_nothing_left(short_path)
+
+
+@pytest.mark.e2e
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_an_interrupt_leaves_nothing_behind(short_path: Path, number: signal.Signals) -> None:
     path = write(short_path, SHORT.replace("duration_ms = 5000", "duration_ms = 60000") + FULL_DISK)

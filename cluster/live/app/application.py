@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import redis
 
-from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError, LaunchError
 from azimuth.cluster.front.protocol.command_table import CommandTable
@@ -40,6 +40,7 @@ from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.waiting import Waiter
+from azimuth.cluster.runtime.config import bus_port
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.sim.kernel.environment import BUG
 from azimuth.cluster.sim.result.verdict import Check, Verdict
@@ -101,17 +102,29 @@ class UserApplication:
         self._observers = NodeObservers(cluster, self._meter)
         self._tls = cache(partial(tls_of, cluster)) if cluster.scenario.setup.tls else None
 
-        def port_of(node: NodeSpec) -> int:
-            return self._listen(lambda: [(node.host, node.port)])[1]
+        backends: dict[int, Address] = {}  # by announced port, which a later node may get again
+
+        def listen_for(node: NodeSpec, port: int) -> int:
+            if port not in backends:
+                self._listen(lambda: [backends[port]], port)
+            backends[port] = node.host, node.port
+            return port
+
+        def on_topology(topology: Topology) -> None:
+            for node in topology.nodes:
+                listen_for(node, node.announce_port)
 
         if not self._has_router:  # otherwise each command would be counted twice
-            cluster.announce_ports(port_of)
+            # An added node announces the next port, so these must not be ephemeral. Only a stock cluster
+            # uses the bus ports.
+            cluster.announce_ports(lambda node: listen_for(node, bus_port(node)))
+            cluster.commands.before_saving.add(on_topology)
 
     def _kind_of(self, args: Sequence[bytes]) -> CommandKind:
         return CommandKind(args[0].lower()) if self._classify is None else self._classify(args)
 
-    def _listen(self, backends: Callable[[], Sequence[Address]]) -> Address:
-        proxy = LoadBalancer(backends, self._observers, self._tls, rotates=False)
+    def _listen(self, backends: Callable[[], Sequence[Address]], port: int = 0) -> Address:
+        proxy = LoadBalancer(backends, self._observers, self._tls, rotates=False, port=port)
         self._cleanup.callback(proxy.close)
         return proxy.address
 
@@ -137,6 +150,9 @@ class UserApplication:
             if self._meter.count("answered"):
                 return
         self._early_exit = program.finish(0)
+
+    def has_deleted_keys(self) -> bool:
+        return self._meter.count("flushes") > 0
 
     def busiest_shard(self) -> ShardId | None:
         return self._meter.busiest_shard()

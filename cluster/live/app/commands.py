@@ -13,6 +13,7 @@ from typing import Final, Literal
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.live.preload import PREFIX
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.scenario.schema import WORKLOADS
 from azimuth.cluster.types import ShardId
@@ -96,7 +97,7 @@ def _interference(name: bytes, args: Sequence[bytes], written: Sequence[bytes]) 
     """Return how a command that writes the keys `written` affects the scenario's keys, or None."""
     if name in FLUSHES or (name == b"eval" and _FLUSH_IN_SCRIPT.search(args[1])):
         return "flushes"
-    if any(map(_WORKLOAD_KEY.fullmatch, written)):
+    if any(_WORKLOAD_KEY.fullmatch(key) or key.startswith(PREFIX) for key in written):
         return "changes"
     if name in (*SCRIPTS, b"script", b"function") and any(map(_SEARCH_IN_SCRIPT.search, args[1:])):
         return "searches"

@@ -27,7 +27,7 @@ import random
 import socket
 import ssl
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple, Protocol
@@ -269,15 +269,15 @@ class RawClient:
         timeout_s: float,
         rng: random.Random,
         security: Security = OPEN,
-        direct_ports: Mapping[int, int] | None = None,
+        own_port: Callable[[int], int] = lambda port: port,
         *,
         are_forwarders: bool = False,
     ) -> None:
-        """Create a client. `direct_ports` maps the ports that nodes announce to their own ports. With
+        """Create a client. `own_port` maps the ports that nodes announce to their own ports. With
         `are_forwarders`, the addresses are those of a router or of a plain cluster."""
         assert addresses
         self._are_forwarders = are_forwarders
-        self._direct_ports = direct_ports or {}
+        self._own_port = own_port
         self._security = security
         self._addresses = list(addresses)
         self._timeout_s = timeout_s
@@ -395,7 +395,7 @@ class RawClient:
         return connection.exchange(data, request.replies + 1, deadline)[1:]
 
     def _target_of(self, redirect: Redirect, sender: Address) -> Address:
-        return redirect.host or sender[0], self._direct_ports.get(redirect.port, redirect.port)
+        return redirect.host or sender[0], self._own_port(redirect.port)
 
     def _presumed_primary(self, shard: ShardId) -> Address:
         if shard not in self._primaries:

@@ -16,7 +16,7 @@ stdin.
 | `final_timeout_s` | how long `final` keeps retrying; default 60 |
 | `setup` | the fields of `Setup` (cluster/sim/workloads/base.py); optional |
 | `authority` | the path of the CA certificate, in a cluster with TLS |
-| `direct_ports` | `[[announced, own], …]`: ports to use instead of announced ones; optional |
+| `config` | the path of cluster.toml, if clients must use the nodes' own ports, not the announced ones |
 
 *work*: each client picks a random operation, waits for its reply, and pauses as the simulator's `Driver`
 does: intervals are exponential, one operation is in flight at a time, and operations that become due
@@ -47,14 +47,17 @@ import time
 import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 
 import redis
 
+from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.clients.oplog import OpLog
 from azimuth.cluster.live.clients.raw_client import Address, Answer, Caller, RawClient, Security
 from azimuth.cluster.live.clients.stock_client import StockClient
+from azimuth.cluster.runtime.config import load
 from azimuth.cluster.sim.workloads.base import Request, Setup, Workload
 from azimuth.cluster.sim.workloads.history import Op, Result
 from azimuth.cluster.sim.workloads.kinds import KINDS, find_tags, make_workload
@@ -108,7 +111,7 @@ class Job:
     final_timeout_s: float
     setup: Setup
     authority: str | None
-    direct_ports: dict[int, int]
+    config: Path | None
     router: Address | None
 
     @classmethod
@@ -144,7 +147,7 @@ class Job:
                 final_timeout_s=float(raw.get("final_timeout_s", 60)),
                 setup=Setup(**raw.get("setup", {})),
                 authority=raw.get("authority"),
-                direct_ports={int(announced): int(own) for announced, own in raw.get("direct_ports", ())},
+                config=Path(raw["config"]) if raw.get("config") else None,
                 router=(str(raw["router"][0]), int(raw["router"][1])) if raw.get("router") else None,
             )
         except KeyError as error:
@@ -153,6 +156,11 @@ class Job:
             raise BadJob(f"the job is invalid: {error}") from None
         job.check()
         return job
+
+    def own_port(self, announced: int) -> int:
+        """Return the port of the node that announces the port `announced`. Nodes may be added at any time."""
+        nodes = () if self.config is None else _nodes_in(self.config, self.config.read_bytes())
+        return next((node.port for node in nodes if node.announce_port == announced), announced)
 
     def check(self) -> None:
         if self.via not in VIAS or self.mode not in MODES:
@@ -168,6 +176,12 @@ class Job:
                 raise BadJob(f"client {client.client}: no such shard")
             if client.ops_per_second <= 0 or client.keys < 1:
                 raise BadJob(f"client {client.client}: ops_per_second and keys must be positive")
+
+
+@lru_cache(maxsize=1)
+def _nodes_in(config: Path, contents: bytes) -> Sequence[NodeSpec]:
+    """Return the nodes in the file `config`. It is parsed again only if its `contents` have changed."""
+    return load(config).topology.nodes
 
 
 class Scene:
@@ -261,8 +275,8 @@ class Client(threading.Thread):
             forwarders = job.addresses if job.router is None else [job.router]
             return RawClient(forwarders, job.op_timeout_s, self.rng, security, are_forwarders=True)
         # Not every supported redis-py applies its `address_remap` to redirects.
-        if job.via == "raw" or job.direct_ports or isinstance(self.workload, Pipeline):
-            return RawClient(job.addresses, job.op_timeout_s, self.rng, security, job.direct_ports)
+        if job.via == "raw" or job.config or isinstance(self.workload, Pipeline):
+            return RawClient(job.addresses, job.op_timeout_s, self.rng, security, job.own_port)
         while not self.over():
             addresses = self.rng.sample(job.addresses, len(job.addresses))
             try:

@@ -98,7 +98,7 @@ class Workers(ClientProcesses):
             "setup": asdict(self._cluster.scenario.setup),
             "authority": self._cluster.security.authority,
             # What passes the announced ports is counted as the traffic of the user's program.
-            "direct_ports": [(n.announce_port, n.port) for n in launcher.topology.nodes if n.announce_port],
+            "config": str(launcher.config_path) if launcher.topology.nodes[0].announce_port else None,
         }
         self.begin(self._cluster.client_argv(ARGV), job)
 

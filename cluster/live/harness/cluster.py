@@ -6,7 +6,8 @@
 | isolate, cut, slow, lossy | a proxy between the nodes (`faults/links.py`), or `faults/netns.py` |
 | power_cut, disk_full, disk_stall, disk_slow, clock faults | a shim in the node (`faults/shim.py`) |
 | disk_full, if mounting is allowed | also a small file system that is filled (`faults/tmpfs.py`) |
-| transfer, empty, drain | the admin service |
+| transfer | the admin service |
+| operations | the operator's commands, in threads (`commands.py`) |
 | the option `silent` | the proxies of a user's program (`faults/silence.py`) |
 
 Only the tools that the scenario needs are set up: there is no proxy without link faults or distant
@@ -35,6 +36,7 @@ from azimuth.cluster.control.local.processes import ProcessRef, identify, is_ali
 from azimuth.cluster.control.local.up import HOST, free_base_port, without_journals
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.clients.raw_client import Address, Security
 from azimuth.cluster.live.faults.engine_clock import compile_library
 from azimuth.cluster.live.faults.links import Links, ProxyLinks
@@ -45,10 +47,9 @@ from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.faults.shim_control import ShimControl
 from azimuth.cluster.live.faults.silence import Silence
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
+from azimuth.cluster.live.harness.commands import LiveCommands
 from azimuth.cluster.live.harness.crashes import logged_bugs, unreported_crash
 from azimuth.cluster.live.harness.launcher import LiveLauncher
-from azimuth.cluster.live.harness.maintenance import Draining, Scaling, Upgrading, Work
-from azimuth.cluster.live.harness.resharding import Emptying
 from azimuth.cluster.live.harness.setup import configured, create_users, with_announced_ports
 from azimuth.cluster.live.harness.timeouts import Timeouts, timeouts_for
 from azimuth.cluster.operations.admin import Unreachable
@@ -69,8 +70,8 @@ from azimuth.cluster.runtime.config import (
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.shard.routing.slots import parse_slot_range
-from azimuth.cluster.sim.scenario.effects import REPAIRS, Applied
-from azimuth.cluster.sim.scenario.schema import ACTIONS, Action, Scenario, Step
+from azimuth.cluster.sim.scenario.effects import REPAIRS
+from azimuth.cluster.sim.scenario.schema import ACTIONS, CHANGES_NODES, Action, Scenario, Step
 from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -151,9 +152,9 @@ def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) 
     for step in scenario.steps:
         if (why := why_not(step, durability=durability, netns=netns)) is not None:
             raise ConfigError(f"{scenario.name}: line {step.line}: {step.action}: {why}")
-    if durability == "async" and scenario.client_features:
+    if durability == "async" and scenario.azimuth_features:
         raise ConfigError(
-            f"{scenario.name}: only Azimuth can run a file with {scenario.client_features[0]}; leave "
+            f"{scenario.name}: only Azimuth can run a file with {scenario.azimuth_features[0]}; leave "
             "--compare out"
         )
     if scenario.router is not None and netns:
@@ -172,7 +173,7 @@ def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) 
         proxy=bool(actions & LINK_ACTIONS or round_trip_ms) and not netns,
         namespaces=netns,
         shim=journal and (bool(actions & SHIM_ACTIONS) or loses or full),
-        small_disks=journal and full and can_mount(),
+        small_disks=journal and full and actions.isdisjoint(CHANGES_NODES) and can_mount(),
         engine_clock="clock_jump" in actions and any(work.kind == "session" for work in scenario.workloads),
         round_trip_ms=round_trip_ms,
         frequent_snapshots=journal and needs_frequent_snapshots(scenario),
@@ -189,7 +190,7 @@ def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
         return "disk and clock faults cannot be injected into stock Valkey without persistence"
     if step.options.clients and not netns:
         return "clients can only be cut off with --netns"
-    if netns and step.action in PROXY_ONLY:
+    if netns and step.action in (*PROXY_ONLY, "add_shard", "replace"):
         return "is not possible with network namespaces; leave --netns out"
     if netns and step.action in LINK_ACTIONS:
         kinds = {end.kind for end in step.targets}
@@ -231,8 +232,8 @@ class LiveCluster:
         self.known: dict[NodeId, NodeSpec] = {}  # every node that has ever been a member
         self.admin: AdminClient
         self._admin_lock = threading.Lock()  # steps run in several threads
-        self._works: list[Work] = []
-        self._scalings: dict[ShardId, Scaling] = {}
+        self.commands = LiveCommands(self.launcher, self.down)
+        self.removed_us: dict[NodeId, int] = {}  # when nodes left cluster.toml
         self._topology: Topology | None = None
         self._topology_lock = threading.Lock()
         self._config_bytes = b""
@@ -250,19 +251,20 @@ class LiveCluster:
                 self._topology = replace(load(path).topology, regions=self.scenario.cluster.regions)
                 self._config_bytes = contents
                 self.known.update({node.id: node for node in self._topology.nodes})
+                gone = self.known.keys() - {node.id for node in self._topology.nodes}
+                self.removed_us = {node: self.removed_us.get(node, now_us()) for node in gone}
             return self._topology
 
     @property
     def works(self) -> bool:
-        """Whether a maintenance task (drain, scaling or upgrade) is still running. Such tasks have no fixed
-        duration."""
-        return self.has_operator or any(work.is_alive() for work in self._works)
+        """Whether an operator's command may be running."""
+        return self.has_operator or self.commands.is_busy
 
     # -- startup and shutdown ------------------------------------------------------------------------------
 
     def announce_ports(self, port_of: Callable[[NodeSpec], int]) -> None:
-        """Make each node that serves clients announce the port `port_of(node)`, such as that of a proxy. Call
-        this before `up`."""
+        """Make each node announce the port `port_of(node)`, such as that of a proxy. Call this
+        before `up`."""
         self._announced_port_of = port_of
 
     def up(self, say: Progress) -> None:
@@ -388,20 +390,9 @@ class LiveCluster:
             if self.launcher.exists():
                 undo.callback(self._read_logs)
                 undo.callback(self._kill_all)
-                undo.callback(self._end_works)
+                undo.callback(self.commands.kill_all)
             if hasattr(self, "admin"):
                 undo.callback(self.admin.close)
-
-    def _end_works(self) -> None:
-        """Stop the background maintenance tasks (drain, scaling, upgrade), by killing all nodes if necessary.
-
-        A running task cannot be interrupted directly. Killing the nodes makes it fail and release the cluster
-        directory's lock.
-        """
-        for work in self._works:
-            work.stop()
-        if self.works:
-            self.launcher.strike(list(self.known))
 
     def _kill_all(self) -> None:
         nodes = sorted({*self.launcher.reloaded().node_ids(), *self.known})
@@ -675,7 +666,7 @@ class LiveCluster:
         undoes it.
 
         The caller performs `cut`, `transfer`, `restart`, `lose_disk`, `corrupt` and `engine_slow` itself, and
-        starts operations with `begin_operation`.
+        starts operations through `commands`.
         """
         if not step.options.silent:
             return self._apply(step, nodes)
@@ -726,28 +717,6 @@ class LiveCluster:
             case _:
                 raise AssertionError(f"{step.action} is done elsewhere")
         return nothing
-
-    def begin_operation(self, step: Step, nodes: Sequence[NodeId]) -> Applied:
-        """Start a `drain`, `replicas`, `upgrade` or `empty` step in the background."""
-        first = self.topology.node(nodes[0])
-        if step.action == "empty":
-            emptying = Emptying(self.launcher, first.shard)
-            return Applied(emptying.come_back, progress=emptying.progress)
-        if step.action == "drain":
-            self.down.update(nodes)
-            draining = Draining(self.launcher, first.az, lambda: self.down.difference_update(nodes))
-            self._works.append(draining)
-            return Applied(draining.come_back, progress=draining.progress)
-        work: Work
-        if step.action == "replicas":
-            before = self._scalings.get(first.shard)
-            work = self._scalings[first.shard] = Scaling(
-                self.launcher, first.shard, step.options.count, before
-            )
-        else:
-            work = Upgrading(self.launcher)
-        self._works.append(work)
-        return Applied(work.stop, progress=work.progress)
 
 
 def async_links(topology: Topology) -> dict[str, object]:

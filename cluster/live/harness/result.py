@@ -13,6 +13,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
+from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.live.harness.timeouts import Timeouts
 from azimuth.cluster.sim.checkers.common.findings import bounded
 from azimuth.cluster.sim.result import figures
@@ -148,7 +149,16 @@ class Record(Observations):
             "proof": proof_lines(self, violation),
         }
 
+    def _lifetime(self, node: NodeId, first: Topology) -> dict[str, int]:
+        """Return when `node` was added, unless it is in the `first` topology, and when it was removed."""
+        times = {"removed_ms": self.at_ms(self.removed_us[node])} if node in self.removed_us else {}
+        if first.find(node) is None:
+            first_us = next((event.at_us for event in self.events if event.node == node), self.began_us)
+            times["added_ms"] = max(0, self.at_ms(first_us))
+        return times
+
     def as_json(self) -> dict[str, Any]:
+        first = self.scenario.cluster.topology()
         ops = self.worked
         result = self.result()
         unmet = [each for each in result.violations if each.kind in (EXPECTATION, NOT_VERIFIED)]
@@ -171,7 +181,9 @@ class Record(Observations):
                     {
                         "id": shard,
                         "nodes": [
-                            {"id": node.id, "az": node.az} for node in self.nodes() if node.shard == shard
+                            {"id": node.id, "az": node.az, **self._lifetime(node.id, first)}
+                            for node in self.nodes()
+                            if node.shard == shard
                         ],
                     }
                     for shard in sorted({node.shard for node in self.nodes()})
@@ -188,6 +200,7 @@ class Record(Observations):
                     "nodes": list(done.nodes),
                     "line": done.step.line,
                     "hit": list(done.hit),
+                    **({"label": done.label} if done.label else {}),
                     "had_effect": not done.why_no_effect,
                 }
                 for done in self.steps

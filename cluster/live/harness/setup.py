@@ -30,10 +30,11 @@ def configured(config: ClusterConfig, setup: Setup, directory: Path) -> ClusterC
 
 
 def with_announced_ports(topology: Topology, port_of: Callable[[NodeSpec], int]) -> Topology:
-    """Return a copy of `topology` in which each node that serves clients announces `port_of(node)`."""
+    """Return a copy of `topology` in which each node announces `port_of(node)`. That includes journal-only
+    nodes, because a new node derives its ports from those of any other."""
 
     def announcing(node: NodeSpec) -> NodeSpec:
-        return node if node.journal_only else replace(node, announce_port=port_of(node))
+        return replace(node, announce_port=port_of(node))
 
     shards = tuple(replace(shard, nodes=tuple(map(announcing, shard.nodes))) for shard in topology.shards)
     return replace(topology, shards=shards)

@@ -42,7 +42,7 @@ from azimuth.cluster.sim.workloads.users import PASSWORD
 from azimuth.cluster.types import ShardId
 
 COMMAND: Final = (sys.executable, "-P", "-m", "azimuth.cli.testing.chaos_command")
-COMMAND_S: Final = 300.0
+COMMAND_S: Final = 900.0  # a rebalance moves a third of the keys
 EVIDENCE_S: Final = 90.0  # for the nodes to serve again
 REPETITIONS_MAX: Final = 3  # a busy machine causes elections, and another unfinished task may be in the way
 STATUS_S: Final = 2.0

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Final
 
-from azimuth.cluster.sim.scenario.schema import ACTIONS
+from azimuth.cluster.sim.scenario.schema import ACTIONS, OPERATOR_ACTIONS
 
 Result = Mapping[str, Any]
 
@@ -150,8 +150,11 @@ def faults_of(run: Result) -> list[Fault]:
         action = str(step.get("action", ""))
         nodes = tuple(str(node) for node in step.get("nodes") or ())
         began = _within(step.get("at_ms"), end)
-        until = _end_of(step, steps[number + 1 :], nodes, end) if action in STATE_OF else began
-        faults.append(Fault(action, target_text(nodes, run), nodes, began, max(began, until)))
+        lasts = action in STATE_OF or action in OPERATOR_ACTIONS
+        until = _end_of(step, steps[number + 1 :], nodes, end) if lasts else began
+        faults.append(
+            Fault(action, step.get("label") or target_text(nodes, run), nodes, began, max(began, until))
+        )
     for command in run.get("commands") or ():
         words = str(command["command"]).split()
         details = [*words[2:], *([] if command["outcome"] == "done" else [f"({command['outcome']})"])]
@@ -250,7 +253,7 @@ def _deaths(run: Result) -> dict[str, list[Interval]]:
 
 def states_of(run: Result) -> dict[str, list[Interval]]:
     """Return each node's state over time (such as primary, replica, paused or dead), as contiguous intervals
-    that cover the whole run."""
+    that cover its time in the cluster."""
     end = duration_of(run)
     deaths = _deaths(run)
     marks: dict[str, list[Interval]] = {node: list(deaths.get(node, ())) for _, _, node in nodes_of(run)}
@@ -269,13 +272,21 @@ def states_of(run: Result) -> dict[str, list[Interval]]:
     for period in primary_periods(run):
         if period.node in marks:
             marks[period.node].append(Interval(period.from_ms, period.until_ms, PRIMARY))
-    return {node: list(_flattened(intervals, end)) for node, intervals in marks.items()}
+    lifetimes = {
+        str(node.get("id", "")): (
+            _within(node.get("added_ms"), end),
+            _within(node.get("removed_ms", end), end),
+        )
+        for shard in (run.get("cluster") or {}).get("shards") or ()
+        for node in shard.get("nodes") or ()
+    }
+    return {node: list(_flattened(intervals, *lifetimes[node])) for node, intervals in marks.items()}
 
 
-def _flattened(intervals: Sequence[Interval], end: float) -> Iterator[Interval]:
-    edges = sorted({0.0, end, *(edge for each in intervals for edge in (each.from_ms, each.until_ms))})
+def _flattened(intervals: Sequence[Interval], begin: float, end: float) -> Iterator[Interval]:
+    edges = sorted({begin, end, *(edge for each in intervals for edge in (each.from_ms, each.until_ms))})
     current: Interval | None = None
-    for from_ms, until_ms in pairwise(edges):
+    for from_ms, until_ms in pairwise(edge for edge in edges if begin <= edge <= end):
         over = [each for each in intervals if each.from_ms <= from_ms and each.until_ms >= until_ms]
         state = min((each.state for each in over), key=STATES.index, default=REPLICA)
         leads = state != DEAD and any(each.state == PRIMARY for each in over)

@@ -25,6 +25,7 @@ from azimuth.cluster.live.report.figure import (
     plain,
 )
 from azimuth.cluster.live.report.text import name_of, number_text, seconds_text
+from azimuth.cluster.sim.scenario.schema import MOVES_SLOTS
 
 STEPS_NAMED_MAX: Final = 14  # more labels would overlap
 GAPS_NAMED_MAX: Final = 3  # labels per shard, for gaps at least half as long as the longest of the run
@@ -313,8 +314,9 @@ def add_counts(sheet: Sheet, run: Result) -> str:
 
 def add_shards(sheet: Sheet, run: Result, top: float) -> str:
     shards = lanes.shards_of(run) or sorted((run.get("timeline") or {}).get("by_shard") or {})
+    moves_slots = run.get("commands") or any(it.action in MOVES_SLOTS for it in lanes.faults_of(run))
     axis = sheet.panel(
-        "Each shard, in the colour of its primary's zone",
+        f"Each shard{' with its original keys' if moves_slots else ''}, in the colour of its primary's zone",
         max(len(shards), 1) * SHARD_PX,
         tickvals=[0.4 - number for number in range(len(shards))],
         ticktext=[plain(shard) for shard in shards],

@@ -155,9 +155,9 @@ def _guarantees(
         yield check("invariants", "the nodes keep their invariants and reply correctly", others)
 
 
-def preload_check(run: Observations, differences: str) -> Check:
-    """Return the check of the scenario's preloaded keys. `differences` describes those that have changed."""
-    what = f"all {run.scenario.preload_keys:,} preloaded keys are intact"
+def preload_check(run: Observations, count: int, differences: str) -> Check:
+    """Return the check of `count` preloaded keys. `differences` describes those that have changed."""
+    what = f"all {count:,} preloaded keys are intact"
     if differences and run.why_unverifiable:
         return Check("preload", what, Verdict.NOT_VERIFIED, run.why_unverifiable)
     return Check("preload", what, Verdict.BROKEN if differences else Verdict.HELD, differences)

@@ -87,6 +87,7 @@ class Observations:
     answered_by: Mapping[int, NodeId] = field(default_factory=dict)  # by operation number, if known
     violations: list[Violation] = field(default_factory=list)  # all that the checkers found
     known: Mapping[NodeId, NodeSpec] = field(default_factory=dict)  # also added and removed nodes
+    removed_us: Mapping[NodeId, int] = field(default_factory=dict)  # when nodes left the cluster
     handed_over: list[tuple[int, ShardId]] = field(default_factory=list)  # start times of planned failovers
     elected_itself: bool = False  # an unplanned election began
     replicas_compared: bool = False  # the run got as far as comparing the replicas' digests

@@ -43,6 +43,7 @@ class Progress(NamedTuple):
 
     has_effect: bool
     is_finished: bool
+    error: str = ""  # of the last attempt at its command
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,8 @@ class StepDone:
     why_no_effect: str = ""
     why_missed: str = ""  # it had an effect, but not at the moment that the file asks for
     is_running: bool = False  # an operation that has neither finished nor been undone
+    error: str = ""  # of the last attempt at the operation's command
+    shard: str = ""  # the id of the shard, if the target is one
     senders: tuple[NodeId, ...] = ()  # the ends of a cut
     receivers: tuple[NodeId, ...] = ()
     repaired: set[NodeId] = field(default_factory=set)  # the nodes on which later steps have ended the fault
@@ -77,6 +80,12 @@ class StepDone:
     def lasts(self) -> bool:
         """Whether the step has a duration. For example, a pause has a duration and a clock jump does not."""
         return self.step.action not in INSTANT
+
+    @property
+    def label(self) -> str:
+        """The shard and slots on which an operation acts, or "" if its nodes describe it."""
+        slots = self.step.options.slots
+        return self.shard and f"{slots and f'{slots} to '}shard {self.shard}"
 
     @property
     def is_fault(self) -> bool:
@@ -182,6 +191,10 @@ def outcome_of(step: Step, repetitions: Sequence[StepDone], times: int) -> StepO
         status, detail = StepStatus.DONE, f"{times - len(idle)} of {times} repetitions"
     else:
         status, detail = StepStatus.DONE, " ".join(repetitions[0].nodes)
+        if step.action in ("add_shard", "move_slots"):  # their nodes are all nodes
+            detail = repetitions[0].label
+    if status is not StepStatus.DONE and (errors := [done.error for done in repetitions if done.error]):
+        detail += f" ({errors[-1]})"
     return StepOutcome(step.line, step.action, status, detail, step.optional, *_lateness(step, repetitions))
 
 

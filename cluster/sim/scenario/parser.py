@@ -9,7 +9,7 @@ I/O: the caller reads the file.
 """
 
 from collections.abc import Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import get_args
 
 from azimuth.cluster.az.regions import default_replicas, read_regions
@@ -25,6 +25,7 @@ from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.forwarder.caches.option import LOST_TRACKING_CHOICES
 from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX, ROUND_TRIP_MS_MAX, RaftConfig
 from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder, ReadFrom
+from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.sim.scenario.schema import (
     ACTIONS,
     APP,
@@ -35,8 +36,12 @@ from azimuth.cluster.sim.scenario.schema import (
     KEY_BYTES_MAX,
     KEY_PREFIX,
     KEYS_MAX,
+    MOVES_SLOTS,
+    NEEDS_SHARDS,
     NO_OVERRIDE,
+    OPERATIONS,
     OPS_PER_SECOND_MAX,
+    PRELOAD_KEYS_MAX,
     PRIMARY_WAIT_MS_MAX,
     REGION_TARGETS,
     REPEAT_MAX,
@@ -84,7 +89,7 @@ def parse_scenario(text: str, file: str, size: SizeOverride = NO_OVERRIDE) -> Sc
     root = read_toml(text, file)
     root.only(
         "title", "story", "duration_ms", "subjects", "cluster", "raft", "router", "workloads", "steps",
-        "expect",
+        "expect", "preload_keys",
     )  # fmt: skip
     title, story = _prose(root, "title"), _prose(root, "story")
     duration_ms = root.number("duration_ms", 1_000, DURATION_MS_MAX)
@@ -109,6 +114,7 @@ def parse_scenario(text: str, file: str, size: SizeOverride = NO_OVERRIDE) -> Sc
     scenario = Scenario(
         name, title, story, duration_ms, cluster, raft, workloads, steps, expect, subjects, setup, router,
         states_timeouts=bool(root.table("raft").values), size_override=size,
+        preload_keys=root.number("preload_keys", 0, PRELOAD_KEYS_MAX, 0),
     )  # fmt: skip
     _check_client_features(root, scenario)
     return scenario
@@ -156,11 +162,11 @@ def _read_router(table: Table, azs: Sequence[Az]) -> RouterPart:
 
 def _check_client_features(root: Table, scenario: Scenario) -> None:
     """Raise ConfigError if another part of the file is impossible with the way in which clients connect."""
-    if scenario.client_features and len(scenario.subjects) > 1:
-        root.fail(f"only azimuth can run a file with {scenario.client_features[0]}", "subjects")
+    if scenario.azimuth_features and len(scenario.subjects) > 1:
+        root.fail(f"only azimuth can run a file with {scenario.azimuth_features[0]}", "subjects")
     for table, step in zip(root.tables("steps"), scenario.steps, strict=True):
-        if scenario.setup.plain and step.action == "empty":
-            table.fail("empty needs several shards, and a plain cluster has one", "action")
+        if scenario.setup.plain and step.action in NEEDS_SHARDS:
+            table.fail(f"{step.action} needs several shards, and a plain cluster has one", "action")
     if scenario.router is None:
         return
     for table, work in zip(root.tables("workloads"), scenario.workloads, strict=True):
@@ -332,7 +338,7 @@ class _StepReader:
             line=table.line,
             trigger=self._trigger(table),
             action=action,
-            target=self._target(table, spec),
+            target=self._add_shard(table) if action == "add_shard" else self._target(table, spec),
             options=self._options(table, action),
             for_ms=self._for_ms(table, action),
             repeat=table.number("repeat", 1, REPEAT_MAX, 1),
@@ -343,8 +349,31 @@ class _StepReader:
         self._check_end(table, step)
         self._check_same(table, step)
         self._check_drift(table, step)
+        self._check_operation(table, step)
         self._remember(step)
         return step
+
+    def _add_shard(self, table: Table) -> Target:
+        """Return the shard that an `add_shard` step adds, and let later steps name it and its nodes."""
+        if (count := len(self._topology.shards) + 1) > SHARDS_MAX:
+            table.fail(f"a cluster has at most {SHARDS_MAX} shards", "action")
+        self._topology = replace(self._cluster, shards=count).topology()
+        return Target("shard", self._topology.shards[-1].id)
+
+    def _check_operation(self, table: Table, step: Step) -> None:
+        first = self._topology.shards[0].id
+        if step.action in ("add_shard", "remove_shard") and step.repeat > 1:
+            table.fail(f"{step.action} cannot be repeated; write one step for each shard", "repeat")
+        if step.action == "remove_shard" and step.target == Target("shard", first):
+            table.fail(f"shard {first} keeps the users and functions, so it cannot be removed", "target")
+        if step.action == "interrupt":
+            self._check_earlier(table, "action", step.action, OPERATIONS)
+            if step.for_ms is None:
+                table.fail("interrupt needs for_ms, the time until the commands are run again")
+
+    def _check_earlier(self, table: Table, key: str, name: str, actions: Sequence[Action]) -> None:
+        if self._actions.isdisjoint(actions):
+            table.fail(f"{name} needs an earlier step with the action {' or '.join(actions)}", key)
 
     def _remember(self, step: Step) -> None:
         self._previous = step
@@ -365,8 +394,8 @@ class _StepReader:
                 table.fail(f"{when} refers to earlier steps, but this is the first step", "when")
             if when == "primaries_preferred" and not self._cluster.regions.preferred:
                 table.fail(f"{when} needs a preferred_region in [cluster]", "when")
-            if when in WHILE_RUNNING and WHILE_RUNNING[when] not in self._actions:
-                table.fail(f"{when} needs an earlier step with the action {WHILE_RUNNING[when]}", "when")
+            if when in WHILE_RUNNING:
+                self._check_earlier(table, "when", when, WHILE_RUNNING[when])
             return Trigger(when=when, after_ms=table.number("after_ms", 0, self._duration_ms, 0))
         if "after_ms" in table:
             table.fail("can only be used with when, not with at_ms", "after_ms")
@@ -451,7 +480,8 @@ class _StepReader:
         if text in topology.azs:
             return Target("az", text)
         if NODE_ID_PATTERN.fullmatch(text):
-            self._must_exist(table, key, "node", text, [node.id for node in topology.nodes])
+            if "replace" not in self._actions:  # only the run shows the ids of replacements
+                self._must_exist(table, key, "node", text, [node.id for node in topology.nodes])
             return Target("node", text)
         if colon and head in REGION_TARGETS and not topology.regions:
             table.fail(f"{shown(text)} needs a table [cluster.regions]", key)
@@ -473,8 +503,9 @@ class _StepReader:
             return Target(kind, name)
         if name == KEY_PREFIX or not name.isprintable():
             table.fail(f"{KEY_PREFIX} must be followed by a key without control characters", key)
-        if "empty" in self._actions:
-            table.fail("an `empty` step above moves keys to other shards, so give the shard's id", key)
+        # For `primary_az:app` a run gathers all primaries in one zone, so the shard does not matter.
+        if not self._actions.isdisjoint(MOVES_SLOTS) and (kind, name) != ("primary_az", APP):
+            table.fail("a step above moves keys to other shards, so give the shard's id", key)
         return Target(kind, selector=name)
 
     def _must_exist(self, table: Table, key: str, what: str, name: str, names: Sequence[str]) -> None:
@@ -529,6 +560,8 @@ class _StepReader:
     def _option(self, table: Table, key: str, option: OptionSpec) -> object:
         if option.kind is Target:
             return self._parse_target(table, key, ENDS)
+        if option.kind is str and not option.words:
+            return _read_slots(table, key)
         if option.kind is str:
             assert isinstance(option.default, str), "every word has a default"
             return table.word(key, option.words, option.default)
@@ -544,7 +577,9 @@ class _StepReader:
         others = ["target", *(key for other in ACTIONS.values() for key in other.options)]
         for key in others:
             if key in table and key not in own:
-                table.fail(f"{action} takes {', '.join(own)}, not this", key)
+                table.fail(
+                    f"{action} takes {', '.join(own)}, not this" if own else f"{action} takes no {key}", key
+                )
         table.only("at_ms", "when", "after_ms", "action", *own, "for_ms", "repeat", "every_ms", "optional")
 
     def _check_drift(self, table: Table, step: Step) -> None:
@@ -560,6 +595,15 @@ class _StepReader:
                 f"{DRIFT_PERCENT_MAX} % apart; leases are not safe beyond that",
                 "percent",
             )
+
+
+def _read_slots(table: Table, key: str) -> str:
+    if not (words := table.take(key, str).replace(",", " ").split()):
+        table.fail('must name slots, such as "42 100-199"', key)
+    try:
+        return " ".join(str(parse_slot_range(word)) for word in words)
+    except ConfigError as error:
+        table.fail(str(error), key)
 
 
 def _has_engine(node: NodeSpec) -> bool:

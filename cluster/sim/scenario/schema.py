@@ -65,6 +65,7 @@ Condition = Literal[
     "primaries_preferred",
     "previous_done",
     "operations_done",
+    "operation_running",
     "slots_moving",
     "upgrading",
     "replicas_changing",
@@ -116,6 +117,12 @@ Action = Literal[
     "drain",
     "upgrade",
     "replicas",
+    "add_shard",
+    "remove_shard",
+    "rebalance",
+    "move_slots",
+    "replace",
+    "interrupt",
 ]
 
 DURATION_MS_MAX: Final = 600_000
@@ -278,6 +285,7 @@ class Options:
     percent: int = 0  # clock_drift: how much faster than true time; negative: slower
     down_ms: int = 0  # restart: from kill to start
     count: int = 0  # replicas
+    slots: str = ""  # move_slots: numbers and ranges, separated by spaces
 
 
 @dataclass(frozen=True, slots=True)
@@ -378,6 +386,11 @@ class Scenario:
         names = [name for name in SETUP_KEYS if getattr(self.setup, name)]
         return names if self.router is None else [*names, "router"]
 
+    @property
+    def azimuth_features(self) -> list[str]:
+        """The names of the features with which no other subject can run."""
+        return [*self.client_features, *(["preload_keys"] if self.preload_keys else [])]
+
 
 # -- targets, conditions, actions and workloads --
 
@@ -431,16 +444,28 @@ CONDITIONS: Final[Mapping[Condition, str]] = {
     "primaries_preferred": "every shard has a primary that serves in the preferred region; for subjects "
     "other than Azimuth, anywhere",
     "previous_done": "the step above is over: all its repetitions have begun, and its `for_ms` has passed",
-    "operations_done": "no `transfer`, `empty`, `drain`, `upgrade` or `replicas` step is still running",
-    "slots_moving": "the nearest `empty` step above has moved some of its slots, but not all",
+    "operations_done": "no `transfer` or operation is still running",
+    "operation_running": "the nearest operation above is under way",
+    "slots_moving": "the nearest step above that moves slots has moved some, but not all",
     "upgrading": "the nearest `upgrade` step above has started on its first node, and has not finished",
     "replicas_changing": "the nearest `replicas` step above has begun, and has not finished",
 }
+MOVES_SLOTS: Final[tuple[Action, ...]] = ("empty", "rebalance", "move_slots")
+NEEDS_SHARDS: Final[tuple[Action, ...]] = (
+    *MOVES_SLOTS,
+    "add_shard",
+    "remove_shard",
+)  # not in a plain cluster
+CHANGES_NODES: Final[tuple[Action, ...]] = ("replicas", "add_shard", "remove_shard", "replace")
+# The actions that run an operator's command (operations.py).
+OPERATIONS: Final[tuple[Action, ...]] = (*MOVES_SLOTS, *CHANGES_NODES, "drain", "upgrade")
+OPERATOR_ACTIONS: Final[tuple[Action, ...]] = (*OPERATIONS, "interrupt")
 # The conditions that hold while an operation runs. They must still hold when their step begins.
-WHILE_RUNNING: Final[Mapping[Condition, Action]] = {
-    "slots_moving": "empty",
-    "upgrading": "upgrade",
-    "replicas_changing": "replicas",
+WHILE_RUNNING: Final[Mapping[Condition, tuple[Action, ...]]] = {
+    "operation_running": OPERATIONS,
+    "slots_moving": MOVES_SLOTS,
+    "upgrading": ("upgrade",),
+    "replicas_changing": ("replicas",),
 }
 
 
@@ -453,7 +478,7 @@ class OptionSpec:
     default: int | bool | str | None = None
     least: int = 0  # bounds of an int
     most: int = 0
-    words: tuple[str, ...] = ()  # allowed values of a str
+    words: tuple[str, ...] = ()  # allowed values of a str; without any, it names slots
     needs_netns: bool = False  # on real processes, a non-default value needs network namespaces
     attribute: str = ""  # field of `Options`, if it differs from the key
 
@@ -693,6 +718,21 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         "replicas are added to the shard, or removed, until it has `count`",
         frozenset({"shard"}),
         options={"count": OptionSpec(int, "the new number of replicas", least=0, most=REPLICAS_MAX)},
+    ),
+    "add_shard": ActionSpec("add a shard with the next id and no slots", frozenset(), target_required=False),
+    "remove_shard": ActionSpec("remove the shard, once `empty` has moved its slots", frozenset({"shard"})),
+    "rebalance": ActionSpec("give all shards equally many slots", frozenset(), target_required=False),
+    "move_slots": ActionSpec(
+        "move slots to the shard",
+        frozenset({"shard"}),
+        options={"slots": OptionSpec(str, 'such as `"42 100-199"`')},
+    ),
+    "replace": ActionSpec("replace each node with a new one, even if it is dead", NODES),
+    "interrupt": ActionSpec(
+        "kill the commands of all running operations; needs `for_ms`",
+        frozenset(),
+        undo="they are run again",
+        target_required=False,
     ),
 }
 

@@ -6,6 +6,7 @@ each provide a `Scene` with a clock, a view of the cluster and the actions, and 
 
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from itertools import chain, takewhile
 from typing import Protocol
 
@@ -27,6 +28,7 @@ from azimuth.cluster.sim.scenario.effects import (
 )
 from azimuth.cluster.sim.scenario.schema import (
     ACTIONS,
+    MOVES_SLOTS,
     TARGETS,
     WHILE_RUNNING,
     Action,
@@ -42,11 +44,18 @@ TRANSFER_US_MAX = 10_000_000  # a later change of primary is not attributed to a
 
 _NO_PROGRESS: Mapping[Action, str] = {
     "transfer": "the primary did not change",
-    "empty": "no slot moved",
+    **dict.fromkeys(MOVES_SLOTS, "no slot moved"),
+    "add_shard": "the shard was not added",
+    "remove_shard": "the shard was not removed",
+    "replace": "no node was replaced",
     "drain": "the zone's nodes were not stopped",
     "upgrade": "no node was restarted",
     "replicas": "no replica was added or removed",
 }
+# These operations may have no effect that can be seen before they are finished.
+_EFFECT_AT_END: Collection[Action] = ("replicas", "remove_shard", "drain")
+# These operations involve every node, whatever their target.
+_ON_ALL_NODES: Collection[Action] = ("add_shard", "rebalance", "move_slots")
 
 
 def is_minority(topology: Topology, nodes: Collection[NodeId], azs: Collection[str]) -> bool:
@@ -179,6 +188,7 @@ class StepRunner:
                 return all(
                     any(node != lost for node in scene.primaries_of(shard))
                     for shard, lost in sorted(self._lost_primaries.items())
+                    if self._exists(shard)
                 )
             case "primaries_preferred" if not scene.is_azimuth:  # other systems have no preferred region
                 return scene.serving()
@@ -188,19 +198,18 @@ class StepRunner:
                 return all(node is not None and topology.regions.is_preferred(node.az) for node in primaries)
             case "operations_done":
                 return not any(done.is_running for done in self.done)
-            case "slots_moving" | "upgrading" | "replicas_changing":
+            case "operation_running" | "slots_moving" | "upgrading" | "replicas_changing":
                 return self._is_running(WHILE_RUNNING[condition], number)
             case _:
                 return number == 0 or self._is_step_over(number - 1)
 
-    def _is_running(self, action: Action, number: int) -> bool:
-        """Return whether the operation of the nearest `action` step above step `number` is in progress."""
-        step = next(step for step in reversed(self._steps[:number]) if step.action == action)
+    def _is_running(self, actions: Collection[Action], number: int) -> bool:
+        """Return whether the nearest step above step `number` with one of `actions` is in progress."""
+        step = next(step for step in reversed(self._steps[:number]) if step.action in actions)
         for done, progress in self._followed:
             if done.step is step and done.is_running:
-                has_effect, is_finished = progress()
-                # Adding a single replica has no effect that can be seen before it is finished.
-                if not is_finished and (has_effect or action == "replicas"):
+                now = progress()
+                if not now.is_finished and (now.has_effect or step.action in _EFFECT_AT_END):
                     return True
         return False
 
@@ -270,8 +279,12 @@ class StepRunner:
             done = self._record(step, [*senders, *receivers])
             done.senders, done.receivers = tuple(senders), tuple(receivers)
             return done, Applied(self._scene.cut(step, senders, receivers))
-        nodes = self._find(step.target, repetition) if step.target is not None else self._all()
-        return self._record(step, nodes), self._scene.act(step, nodes)
+        target = None if step.action in _ON_ALL_NODES else step.target
+        nodes = self._all() if target is None else self._find(target, repetition)
+        shard = self._shard(step.target) if step.target is not None and step.target.kind == "shard" else ""
+        done = self._record(step, nodes)
+        done.shard = shard
+        return done, self._scene.act(replace(step, target=Target("shard", shard)) if shard else step, nodes)
 
     def _record(self, step: Step, nodes: Sequence[NodeId]) -> StepDone:
         """Record that `step` is about to act on `nodes`."""
@@ -286,14 +299,14 @@ class StepRunner:
                     hit.append(shard.id)
         reason = why_no_effect(step, nodes, scene.node_states(), self.done)
         # A `heal` without a target applies to all links, so it lists no nodes.
-        named = tuple(nodes) if step.target is not None or step.action == "cut" else ()
+        named = tuple(nodes) if step.target is not None or step.action in ("cut", "rebalance") else ()
         self.done.append(StepDone(scene.now_us(), None, step, named, tuple(hit), why_no_effect=reason))
         scene.note(step, nodes)
         return self.done[-1]
 
     def _transfer(self, step: Step, shard: ShardId) -> tuple[StepDone, Applied]:
         scene = self._scene
-        primary = scene.primary_of(shard)
+        primary = scene.primary_of(shard) if self._exists(shard) else None
         done = self._record(step, [] if primary is None else [primary])
         if primary is None:
             return done, Applied(refusal="the shard had no primary")
@@ -302,7 +315,7 @@ class StepRunner:
         deadline_us = scene.now_us() + TRANSFER_US_MAX
 
         def progress() -> Progress:
-            has_moved = scene.primary_of(shard) not in (None, primary)
+            has_moved = self._exists(shard) and scene.primary_of(shard) not in (None, primary)
             return Progress(has_moved, has_moved or scene.now_us() >= deadline_us)
 
         return done, Applied(progress=progress)
@@ -330,6 +343,7 @@ class StepRunner:
             self._scene.watch(lambda: self._poll_progress(done, progress))
 
     def _update(self, done: StepDone, progress: Progress) -> None:
+        done.error = progress.error
         if progress.has_effect:
             done.why_no_effect = ""
         if progress.is_finished and done.is_running:
@@ -383,10 +397,14 @@ class StepRunner:
         regions = topology.regions
         domains = [region.azs for region in regions.each] or [(az,) for az in azs]  # that fail as a whole
         match target.kind:
+            case "primary" | "primary_az" | "primary_region" | "replica" | "shard" if not self._exists(
+                self._shard(target)
+            ):
+                return []
             case "az":
                 return self._in_azs([target.name])
             case "node":
-                return [NodeId(target.name)]
+                return [node for node in scene.node_states() if node == target.name]
             case "all":
                 return self._all()
             case "primary":
@@ -415,6 +433,10 @@ class StepRunner:
                 return [node.id for node in topology.shard(self._shard(target)).nodes]
             case _:
                 return self._found
+
+    def _exists(self, shard: ShardId) -> bool:
+        """Return whether `shard` has been added, and has not been removed."""
+        return any(it.id == shard for it in self._scene.topology.shards)
 
     def _shard(self, target: Target) -> ShardId:
         return target.shard_in(self._scene.topology, self._app_shard())

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.sim.scenario.schema import ACTIONS
+from azimuth.cluster.sim.scenario.schema import ACTIONS, MOVES_SLOTS, OPERATIONS
 from tests.sim.result.runs import scenario, simulate, step, unmet
 
 pytestmark = pytest.mark.nightly
@@ -51,18 +51,21 @@ OPTIONS = {
     "empty": {"target": "shard:0001"},
     "replicas": {"target": "shard:0001", "count": 3},
     "upgrade": {"target": "all"},
+    "add_shard": {"target": None},
+    "move_slots": {"target": "shard:0002", "slots": "7"},
     "cut": {"target": None, "from": "az-a", "to": "az-b"},
 }
+NEED_OTHER_OPERATIONS = ("remove_shard", "rebalance", "interrupt")  # the bundled scenarios have them
 REPAIRED = {"start": "kill", "resume": "pause", "heal": "isolate", "disk_heal": "disk_full"}
 
 
-@pytest.mark.parametrize("action", ACTIONS)
+@pytest.mark.parametrize("action", [it for it in ACTIONS if it not in NEED_OTHER_OPERATIONS])
 def test_every_action_can_be_done(action):
     steps = [step(300, REPAIRED[action], "az-b")] if action in REPAIRED else []
     steps.append(step(400, action, **{"target": "az-b", **OPTIONS.get(action, {})}))
-    is_slow = action in ("upgrade", "empty", "replicas")
+    is_slow = action in OPERATIONS
     result = simulate(
-        *steps, ms=3000 if is_slow else 1000, cluster={"shards": 1 + (action == "empty")}
+        *steps, ms=3000 if is_slow else 1000, cluster={"shards": 1 + (action in MOVES_SLOTS)}
     ).result
     assert result.held, result
     assert {each.status for each in result.steps} == {"done"}
@@ -120,10 +123,12 @@ def test_upgrade_waits_for_a_killed_node_instead_of_starting_it():
         (step(200, "replicas", "shard:0001", count=4), "replicas_changing"),
     ],
 )
-@pytest.mark.parametrize(("after_ms", "status"), [(0, "done"), (3000, "too_late")])
+@pytest.mark.parametrize(("after_ms", "status"), [(0, "done"), (4500, "too_late")])
 def test_trigger_interrupts_an_operation_or_reports_that_it_came_too_late(operation, when, after_ms, status):
     pause = step(when, "pause", "az-c", after_ms=after_ms, for_ms=50)
-    outcome = simulate(operation, pause, ms=3600, rate=10, cluster={"shards": 1 + (when == "slots_moving")})
+    outcome = simulate(
+        operation, pause, ms=after_ms + 1500, rate=10, cluster={"shards": 1 + (when == "slots_moving")}
+    )
     assert [each.status for each in outcome.result.steps] == ["done", status]
     first, second = outcome.observations.steps
     assert (second.began_us < first.until_us) == outcome.result.held == (status == "done")

@@ -168,7 +168,7 @@ def test_every_option_of_an_action_is_a_field_with_its_default() -> None:
         for key, option in spec.options.items():
             kind = option.kind if option.kind is not Target else type(None)
             assert type(defaults[option.attribute or key]) is kind
-            if option.kind is str:
+            if option.words:
                 assert option.default in option.words
 
 

@@ -26,7 +26,6 @@ from azimuth.cluster.sim.scenario.schema import (
     OptionSpec,
     RouterPart,
     Scenario,
-    Target,
 )
 from azimuth.cluster.sim.workloads.base import Setup
 
@@ -70,7 +69,7 @@ def targets_text(spec: ActionSpec) -> str:
 
 
 def option_text(key: str, spec: OptionSpec) -> str:
-    if spec.kind is Target:
+    if spec.kind is not int and spec.default is None:
         return f"`{key}`: {spec.text}"
     if spec.kind is int:
         default = f", default {spec.default}" if spec.default is not None else ""
@@ -187,7 +186,6 @@ def as_toml(value: Any) -> str:
                 "setup",
                 "states_timeouts",
                 "size_override",
-                "preload_keys",
             },
         ),
         (ClusterPart, "`[cluster]` is laid out", set()),

@@ -1,0 +1,98 @@
+"""Tests the rules of the steps that run operations, and their effects in the simulator."""
+
+from dataclasses import replace
+
+import pytest
+
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.report.node_states import faults_of, states_of
+from azimuth.cluster.live.simulated import report_of
+from azimuth.cluster.sim.scenario_run import ScenarioSimulation
+from tests.sim.result.runs import scenario, step
+
+ADD = step(100, "add_shard")
+
+
+def run(*steps, shards=2, ms=3000):
+    sim = ScenarioSimulation(
+        replace(scenario(*steps, ms=ms, rate=10, cluster={"shards": shards}), preload_keys=40), 1
+    )
+    return sim, sim.run()
+
+
+@pytest.mark.parametrize(
+    ("steps", "error"),
+    [
+        ([step(1, "kill", "primary:0002"), ADD], "there is no shard"),
+        ([step(1, "add_shard", "shard:0002")], "add_shard takes no target"),
+        ([step(1, "add_shard", repeat=2, every_ms=100)], "one step for each shard"),
+        ([step(1, "remove_shard", "shard:0001")], "cannot be removed"),
+        ([step(1, "move_slots", "shard:0001")], "slots is missing"),
+        ([step(1, "move_slots", "shard:0001", slots=" ")], "must name slots"),
+        ([step(1, "move_slots", "shard:0001", slots="0-16384")], "test.toml:.*16384"),
+        ([step(1, "interrupt", for_ms=5)], "needs an earlier step"),
+        ([ADD, step(200, "interrupt")], "needs for_ms"),
+        ([ADD, step(200, "rebalance"), step(300, "kill", "primary:key=a")], "moves keys"),
+    ],
+)
+def test_impossible_operation_is_refused(steps, error):
+    with pytest.raises(ConfigError, match=error):
+        scenario(*steps)
+
+
+def test_added_shard_gets_the_named_slots_and_appears_in_the_report():
+    move = step("operations_done", "move_slots", "shard:0002", slots="0-99 200")
+    sim, outcome = run(ADD, move, shards=1)
+    assert outcome.result.held, outcome.result
+    assert [sim.owner(slot) for slot in (0, 99, 100, 200)] == ["0002", "0002", "0001", "0002"]
+    assert sim.owners.resting.slots and "preload" in {check.name for check in outcome.result.checks}
+    added, moved = faults_of(report := report_of(outcome))
+    assert (added.name, moved.name) == ("add_shard shard 0002", "move_slots 0-99 200 to shard 0002")
+    assert added.from_ms <= states_of(report)["0002-001"][0].from_ms < added.until_ms <= moved.from_ms
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    "operation",
+    [
+        ADD,
+        step(100, "empty", "shard:0002"),
+        step(100, "move_slots", "shard:0002", slots="0-3000"),
+        step(100, "replace", "primary:0001"),
+        step(100, "replicas", "shard:0001", count=3),
+        step(100, "upgrade", "all"),
+    ],
+    ids=lambda it: it["action"],
+)
+def test_interrupted_operation_ends_only_after_it_is_repeated(operation):
+    _, outcome = run(operation, step("operation_running", "interrupt", for_ms=2000), ms=8000)
+    assert outcome.result.held, outcome.result
+    first, interruption = outcome.observations.steps
+    assert first.until_us > interruption.until_us
+
+
+@pytest.mark.nightly
+def test_shards_that_are_emptied_at_once_can_both_be_removed():
+    shards = ("shard:0002", "shard:0003")
+    steps = [step(100, "empty", it) for it in shards] + [
+        step("operations_done", "remove_shard", it) for it in shards
+    ]
+    sim, outcome = run(
+        *steps, step("operations_done", "kill", "primary:0002", optional=True), shards=3, ms=5000
+    )
+    assert outcome.result.held, outcome.result
+    assert sim.shards == ["0001"] and outcome.result.steps[-1].detail == "its target has no node"
+    assert states_of(report_of(outcome))["0002-001"][-1].until_ms < 5000
+
+
+@pytest.mark.nightly
+def test_shards_that_are_added_at_once_both_exist():
+    sim, outcome = run(ADD, ADD, shards=1, ms=6000)
+    assert outcome.result.held and sim.shards == ["0001", "0002", "0003"], outcome.result
+
+
+@pytest.mark.nightly
+def test_refused_operation_leaves_the_run_not_verified_and_reports_the_reason():
+    _, outcome = run(step(100, "remove_shard", "shard:0002"), ms=1000)
+    assert outcome.verdict == "not_verified"
+    assert "slots" in outcome.result.steps[0].detail
