@@ -66,6 +66,7 @@ class FakeKubernetes:
         monkeypatch.setattr(hooks, "read_access", lambda launcher: self.access)
         monkeypatch.setattr(move_slots, "move_slots", self.move_slots)
         monkeypatch.setattr(move_slots, "read_owners", self.read_owners)
+        monkeypatch.setattr(move_slots, "_confirm_owners", lambda *_: None)
         monkeypatch.setattr(move_slots, "recorded_rebalance", lambda *_: nullcontext())
         monkeypatch.setattr(hooks, "Rollout", lambda *_: SimpleNamespace(run=self.step))
         monkeypatch.setattr(hooks, "ask", self.ask)
