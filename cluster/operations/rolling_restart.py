@@ -67,4 +67,6 @@ def prepare_restart(
         await_clients(admin, {it: away_s[it] for it in away_s if shard_of(it) == node.shard}, on_progress)
     stands_without(platform, admin, node.shard, [node.id], on_progress)
     leave(platform, admin, [node.id], moved, on_progress)
+    if moved:  # a failover can take a minute, in which another member may have failed
+        stands_without(platform, admin, node.shard, [node.id], on_progress)
     return moved

@@ -93,17 +93,20 @@ def test_node_that_answers_counts_as_running_although_its_pod_status_is_stale() 
     assert observed(status={"containerStatuses": []}).is_running
 
 
-@pytest.mark.parametrize("refusal", [None, LaunchError("it could not hand over")])
-def test_primary_is_evicted_only_after_its_failover(monkeypatch, refusal) -> None:
+@pytest.mark.parametrize("failure", [None, "refusal", "another member dies"])
+def test_primary_is_evicted_only_after_a_failover_that_leaves_a_majority(monkeypatch, failure) -> None:
     topology, api, clock = make_release(shards=1).new_topology("id"), Mock(), SleepClock()
     answers = {
         node.id: node_status(cluster_id="id", node=node.id, shard=node.shard, serving=serving)
         for node, serving in zip(FIRST, ["primary", "replica", "replica"], strict=True)
     }
-    admin = Mock(clock=clock, statuses=lambda nodes: {node: answers[node] for node in nodes})
+    admin = Mock(clock=clock, statuses=lambda nodes: {it: answers[it] for it in nodes if it in answers})
     launcher = Mock(topology=topology, clock=clock, node_ids=answers.keys, admin=lambda: nullcontext(admin))
     monkeypatch.setattr(drain, "fail_over", api.fail_over)
-    api.fail_over.side_effect = refusal
+    api.fail_over.side_effect = {
+        "refusal": LaunchError("it could not hand over"),
+        "another member dies": lambda *_, **__: answers.pop(FIRST[2].id),
+    }.get(failure)
     obstacle = Rollout(api, launcher, "", Mock())._evict(shard(FIRST, "old primary", "new", "new")[0])
-    assert [call[0] for call in api.method_calls] == (["fail_over"] if refusal else ["fail_over", "evict"])
-    assert bool(obstacle) == bool(refusal)
+    assert [call[0] for call in api.method_calls] == (["fail_over"] if failure else ["fail_over", "evict"])
+    assert bool(obstacle) == bool(failure)
