@@ -445,7 +445,7 @@ class LiveCluster:
         """Record why nodes have exited by themselves. Call this before they are started again."""
         for node, ref in self.launcher.state().nodes.items():
             if not (is_alive(ref) or ref in self.launcher.killed or ref in self._exits or self.works):
-                is_logged = self.durability == "journal" and node not in self._filled
+                is_logged = self.durability == "journal" and node not in (*self._filled, *self.removed_us)
                 self._exits[ref] = node, unreported_crash(self._log_of(node)) if is_logged else ""
 
     def bugs(self) -> list[tuple[NodeId, str]]:
