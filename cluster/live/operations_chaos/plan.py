@@ -51,7 +51,8 @@ class Command:
     is_outdated: bool = False  # it runs in an old copy of the directory
     runs_twice: bool = False  # at once
     is_resp: bool = False  # a client sends it to a node
-    changes_members_of: ShardId | None = None  # repeating it after its end would be another change
+    is_idempotent: bool = True  # False: repeating it after its end is an error, or another change
+    changes_members_of: ShardId | None = None
 
     def __str__(self) -> str:
         return " ".join(self.words[:2] if self.is_resp else self.words)
@@ -153,7 +154,7 @@ class Plan:
             command = self._command(
                 f"replica {verb} {shard.id}", lambda it: it.check_members(shard.id, count), 4
             )
-            return replace(command, changes_members_of=shard.id)
+            return replace(command, is_idempotent=False, changes_members_of=shard.id)
 
         count = _replicas_of(shard)
         if self._chance.random() < 0.5:
@@ -163,7 +164,7 @@ class Plan:
     def _replace(self, shard: ShardSpec) -> Task:
         node, count = shard.nodes[int(self._chance.random() * len(shard.nodes))].id, _replicas_of(shard)
         command = self._command(f"node replace {node}", lambda it: it.check_members(shard.id, count, node), 4)
-        return [replace(command, changes_members_of=shard.id)]
+        return [replace(command, is_idempotent=False, changes_members_of=shard.id)]
 
     def _drain(self, topology: Topology, processes: Mapping[NodeId, ProcessRef]) -> Task:
         az = self._chance.choice(topology.azs)
@@ -180,7 +181,8 @@ class Plan:
         task = [self._command(create, goals["created"], 0.5, is_remote=True)]
         if old:
             goals["deleted"] = lambda it: it.check_user(old, exists=False)
-            task.append(self._command(f"user delete {old}", goals["deleted"], 0.5, is_remote=True))
+            delete = self._command(f"user delete {old}", goals["deleted"], 0.5, is_remote=True)
+            task.append(replace(delete, is_idempotent=False))
         return task
 
     def _load_function(self) -> Task:

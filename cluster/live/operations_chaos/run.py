@@ -128,9 +128,10 @@ class Operator:
             del task[0]
 
     def _has_ended(self, command: Command) -> bool:
-        """Return whether a change of members was complete although its command did not exit with code 0."""
-        shard = command.changes_members_of
-        return shard is not None and not self.observe(command.goal) and not self.unfinished(shard)
+        """Return whether a command that is not idempotent was complete, although it did not exit with 0."""
+        if command.is_idempotent or self.observe(command.goal):
+            return False
+        return command.changes_members_of is None or not self.unfinished(command.changes_members_of)
 
     def _attempt(self, command: Command) -> bool:
         began_us = now_us()
