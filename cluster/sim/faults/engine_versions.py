@@ -35,7 +35,7 @@ def upgrade_outdated(sim: SimCluster) -> None:
     outdated = [
         machine
         for machine in sim.machines_in_order
-        if machine.node is not None and machine.node.outdated  # type: ignore[attr-defined]  # Azimuth only
+        if getattr(machine.node, "outdated", False)  # only Azimuth has this attribute
     ]
     sim.faults.change_engine(outdated, sim.newest_engine)
     sim.world.after(UPGRADE_POLL_US, lambda: upgrade_outdated(sim))

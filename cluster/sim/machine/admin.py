@@ -9,6 +9,7 @@ from azimuth.cluster.node.layout_store import LayoutStore
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.subjects import SubjectNode
+from azimuth.cluster.types import NodeId
 
 
 class SimAdmin(NodeAdmin):
@@ -53,4 +54,4 @@ class SubjectAdmin:
         )
 
     async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferReply:
-        return admin_pb2.TransferReply(accepted=self._node.transfer())
+        return admin_pb2.TransferReply(accepted=self._node.transfer(NodeId(request.to_node) or None))

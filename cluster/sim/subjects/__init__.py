@@ -76,6 +76,6 @@ class SubjectNode(Protocol):
         """The node's engine, or None if it has none."""
         ...
 
-    def transfer(self) -> bool:
-        """Start a planned failover. Returns False if that is not possible now."""
+    def transfer(self, to: NodeId | None = None) -> bool:
+        """Start a planned failover, preferably to `to`. Returns False if that is not possible now."""
         ...

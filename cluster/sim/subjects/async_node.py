@@ -466,8 +466,8 @@ class AsyncNode:
     def hands_over(self) -> bool:
         return self._successor is not None
 
-    def transfer(self) -> bool:
-        """Start a planned failover to the most advanced replica. Returns False if that is not possible now.
+    def transfer(self, to: NodeId | None = None) -> bool:
+        """Start a planned failover to `to` or the most advanced replica, and return whether it could.
 
         Clients wait for at most four node timeouts while the replica catches up and is elected. As in Redis,
         a replica that receives the request late may still take over after that.
@@ -475,7 +475,7 @@ class AsyncNode:
         there = [mate for mate in self._mates if not self._suspects(mate) and mate in self._standings]
         if self.role is not Role.PRIMARY or self._successor is not None or not there:
             return False
-        self._successor = max(there, key=lambda mate: (self._standings[mate], mate))
+        self._successor = max(there, key=lambda mate: (mate == to, self._standings[mate], mate))
         self._successor_until = self.now_us() + 4 * self._config.node_timeout_us
         return True
 

@@ -357,7 +357,7 @@ class PySyncObjNode:
         store = self.store
         return (0, 0) if store is None else (store.raftCurrentTerm, store.raftCommitIndex)
 
-    def transfer(self) -> bool:
+    def transfer(self, to: NodeId | None = None) -> bool:
         return False
 
 

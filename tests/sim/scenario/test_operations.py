@@ -8,7 +8,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.report.node_states import faults_of, states_of
 from azimuth.cluster.live.simulated import report_of
 from azimuth.cluster.sim.scenario_run import ScenarioSimulation
-from tests.sim.result.runs import scenario, step
+from tests.sim.result.runs import scenario, simulate, step
 
 ADD = step(100, "add_shard")
 
@@ -96,3 +96,10 @@ def test_refused_operation_leaves_the_run_not_verified_and_reports_the_reason():
     _, outcome = run(step(100, "remove_shard", "shard:0002"), ms=1000)
     assert outcome.verdict == "not_verified"
     assert "slots" in outcome.result.steps[0].detail
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("operation", [step(300, "drain", "az-a"), step(300, "upgrade", "all")])
+def test_asynchronous_replication_can_be_drained_and_upgraded(operation):
+    (outcome,) = simulate(operation, subject="async", ms=3000).result.steps
+    assert outcome.status == "done", outcome
