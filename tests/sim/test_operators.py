@@ -8,6 +8,7 @@ from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import replace_node
 from azimuth.cluster.operations.shards import add_shard, remove_shard
+from azimuth.cluster.shard.routing.slot_ownership import Awaited
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.kernel.config import PlannedCommand, SimConfig
@@ -113,3 +114,9 @@ def test_shard_can_be_added_after_another_directory_has_cancelled_an_addition():
     )
     assert not first_error(sim.operators.run("shard add", lambda it: add_shard(it, ignore)), sim)
     assert sim.shards == ["0001", "0003"]
+
+
+def test_new_log_of_a_lost_shard_reports_no_slots_until_it_has_learned_their_owners():
+    moves = booted().primary_of("0001").node.inner.moves
+    moves.record = replace(moves.record, awaited=Awaited.ALL_SHARDS)
+    assert moves.owned() == []

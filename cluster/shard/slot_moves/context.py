@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
+    Awaited,
     Ownership,
     SlotRecord,
 )
@@ -190,6 +191,8 @@ class SlotLedger:
 
     def owned(self) -> list[str]:
         """Return the slot ranges that this shard owns according to its own log, formatted for a manifest."""
+        if self.record.awaited is Awaited.ALL_SHARDS:
+            return []  # the configured slots may have moved before the earlier log was lost
         logged = ShardMap(self.shard_map.topology)
         logged.learn_slots(self.record.ownership)
         ranges: Sequence[tuple[int, int]] = logged.slots_of(self.own)
