@@ -104,10 +104,10 @@ class OperationCheck:
         if entry.kind is EntryKind.MEMBERSHIP and self._sim.config.commands and shard in self._sim.shards:
             membership = decode_membership(entry.payload)
             if membership.outgoing:
-                self._check_new_voters(shard, membership)
+                self._check_new_voters(shard, membership, entry.term)
                 self._check_was_requested(shard, membership)
 
-    def _check_new_voters(self, shard: ShardId, joint: Membership) -> None:
+    def _check_new_voters(self, shard: ShardId, joint: Membership, term: int) -> None:
         sim, old, new = self._sim, joint.outgoing, joint.voters
         what = f"shard {shard} gets the voters {', '.join(sorted(new))}"
         assert new <= sim.machines.keys(), f"{what}, of which one has never run (32)"
@@ -120,10 +120,13 @@ class OperationCheck:
             old, sim.world.now - DEAD_TIMEOUTS * sim.config.raft.election_timeout_max_ms * 1000
         )
         assert 2 * len(new - dead) > len(new), f"{what}, of which most are dead (32)"
+        assert sim.safety is not None
+        recent_us = sim.world.now - sim.config.raft.election_timeout_min_ms * 1000 // 2
+        healthy = {node for node in old if sim.safety.has_answered_leader(node, term, recent_us)}
         engines = {node for node in old | new if not sim.machines[node].spec.journal_only}
-        loses_replica = len(new & engines) < len(old & engines) and dead & engines and dead & engines <= new
-        assert not loses_replica, f"{what}, and keeps a dead replica (32)"
-        assert not (dead & new and len(new) < len(old) and dead <= new), f"{what}, and keeps a dead one (32)"
+        for kind in (old | new, engines):
+            loses_healthy = len(kind & healthy - new) > len(kind & new - old)
+            assert not (loses_healthy and kind & dead & new), f"{what}, and keeps a dead one (32)"
 
     def _check_was_requested(self, shard: ShardId, joint: Membership) -> None:
         old, new = joint.outgoing, joint.voters

@@ -292,6 +292,12 @@ class Safety(Watcher):
         """Return the index of the last log entry that is durable on the disk of `node`."""
         return len(self._disks[node].terms)
 
+    def has_answered_leader(self, node: NodeId, term: int, since_us: int) -> bool:
+        """Return whether `node` may vote, and has answered the leader of `term` since the time `since_us`."""
+        leader = self.shards[self._machines[node].shard].leaders[term]
+        has_answered = self._acknowledgements.is_confirmed(leader, term, frozenset({node}), true_us=since_us)
+        return has_answered and not self._disks[node].is_recovering
+
     def has_voted_for_loser(self, machine: Machine) -> bool:
         """Return whether another candidate than the machine's durable vote has won its current term."""
         state = self._disks[machine.id].hard_state

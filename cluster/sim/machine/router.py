@@ -23,6 +23,19 @@ ROUTER = NodeId("router")
 LOAD_BALANCER: Address = ("load-balancer", 6379)
 
 
+class _RefusedConnection:
+    """A connection to the address of a new member that has never been started."""
+
+    def __init__(self, process: SimProcess, on_closed: Callable[[], None]) -> None:
+        self._is_open = True
+        process.after(process.sim.config.delay_max_us, lambda: on_closed() if self._is_open else None)
+
+    def close(self) -> None:
+        self._is_open = False
+
+    def write(self, data: bytes) -> None: ...
+
+
 class _Host:
     """The `RouterHost` of a simulated process."""
 
@@ -31,8 +44,8 @@ class _Host:
         self._process = process
         self._rng = random.Random(f"load balancer {process.sim.config.seed}")
 
-    def choose_node(self, address: Address) -> NodeId:
-        """Return the node that a new connection to `address` reaches.
+    def choose_node(self, address: Address) -> NodeId | None:
+        """Return the node that a new connection to `address` reaches, if any.
 
         Even a node's own address may lead to another node, as after a pod has got the address of another.
         """
@@ -42,15 +55,17 @@ class _Host:
         elif self._rng.random() * 100 < sim.config.misrouted_percent:
             sim.trace.marks["connection_misrouted"] += 1
         else:
-            return sim.node_at[f"{address[0]}:{address[1]}"]
+            return sim.node_at.get(f"{address[0]}:{address[1]}")
         members = [node for nodes in sim.serving_nodes.values() for node in nodes]
         running = [node for node in members if (process := machines[node].process) and not process.paused]
         return self._rng.choice([node for node in running if node not in sim.client_cut] or members)
 
     def connect(
         self, address: Address, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
-    ) -> FrontLink:
-        return FrontLink(self._process, self.choose_node(address), on_data, on_closed)
+    ) -> FrontLink | _RefusedConnection:
+        if (node := self.choose_node(address)) is None:
+            return _RefusedConnection(self._process, on_closed)
+        return FrontLink(self._process, node, on_data, on_closed)
 
 
 class RouterProcess(SimProcess):
@@ -93,7 +108,10 @@ class RouterProcess(SimProcess):
         self, dial: Dial, node: NodeId, request: bytes, on_done: Callable[[Dialed | None], None]
     ) -> None:
         """Call `dial` for the node that answers at the router's address of `node`."""
-        dial(self._host.choose_node(self.router.routes.address_of(node)), request, on_done)
+        if (reached := self._host.choose_node(self.router.routes.address_of(node))) is None:
+            self.call_soon(partial(on_done, None))
+        else:
+            dial(reached, request, on_done)
 
     def boot(self) -> None:
         """Do nothing, because a router has no data directory to open."""

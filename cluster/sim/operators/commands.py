@@ -94,7 +94,7 @@ class Commands:
     def _is_added(self, shard: ShardId) -> bool:
         record = self._check.record_of(self._sim.shards[0])
         is_reserved = record.reservation is not None and record.reservation.shard == shard
-        return shard in self._sim.shards and not is_reserved and not self._check.is_closed(shard)
+        return shard in self._sim.shards and not is_reserved and shard not in record.closed
 
     def _voters(self) -> list[Machine]:
         return [self._sim.machines[it.id] for it in self._sim.topology.nodes if self._is_added(it.shard)]
