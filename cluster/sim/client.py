@@ -152,6 +152,9 @@ class Connection:
     def _accept(self) -> None:
         if self.open and self.process is not None and self._session is None:
             self._session = self.process.connect(self, self._address)
+            if not self.process.is_listening:  # a real client sends nothing after its connect() has failed
+                for pending in filter(None, self.expected):
+                    pending.sent = False
 
     def _check_accepted(self) -> None:
         process = self.process

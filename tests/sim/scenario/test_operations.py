@@ -7,7 +7,9 @@ import pytest
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.report.node_states import faults_of, states_of
 from azimuth.cluster.live.simulated import report_of
+from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.scenario_run import ScenarioSimulation
+from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.result.runs import scenario, simulate, step
 
 ADD = step(100, "add_shard")
@@ -103,3 +105,17 @@ def test_refused_operation_leaves_the_run_not_verified_and_reports_the_reason():
 def test_asynchronous_replication_can_be_drained_and_upgraded(operation):
     (outcome,) = simulate(operation, subject="async", ms=3000).result.steps
     assert outcome.status == "done", outcome
+
+
+def test_connection_that_a_stopping_node_refuses_leaves_no_operation_in_doubt(monkeypatch):
+    refused = []
+
+    def refuse_at_first(process, *arguments, connect=SimProcess.connect):
+        process.is_listening = len(refused) == 10
+        if not process.is_listening:
+            refused.append(process.id)
+        return connect(process, *arguments)
+
+    monkeypatch.setattr(SimProcess, "connect", refuse_at_first)
+    sim, _ = run(shards=1, ms=1000)
+    assert refused and all(op.result is not Result.DOUBT for op in sim.history)
