@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, TypeVar, cast, get_args, get_origin, get
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.phase_faults import PHASE_FAULTS
-from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.kernel.config import OPERATORS_MAX, SimConfig
 from azimuth.cluster.sim.limits import JOB_LIMITS, LIMITS
 from azimuth.cluster.sim.operators import choices
 from azimuth.cluster.sim.scenario.schema import VALUE_BYTES_MAX, Subject
@@ -120,6 +120,8 @@ def _check(config: SimConfig, where: str) -> None:
             raise ConfigError(
                 f"{where}: no command {shown(command.kind)}; there are {', '.join(choices.KINDS)}"
             )
+        if not 0 <= command.operator < OPERATORS_MAX:
+            raise ConfigError(f"{where}: the operator of a command must be from 0 to {OPERATORS_MAX - 1}")
         if command.delay_us < 0 or not (config.starts_empty and config.snapshot_bytes):
             raise ConfigError(f"{where}: commands need starts_empty, snapshot_bytes and no negative delay")
     for limit in config.limits:

@@ -40,6 +40,7 @@ class OperationCheck:
         self._sim = sim
         self._identities = {node.id: _identity(node) for node in sim.topology.nodes}
         self._history_ids = defaultdict[tuple[ShardId, bool], set[int]](set)  # before and after a loss
+        self._records = defaultdict[ShardId, SlotRecord](SlotRecord)
         self._requested: dict[ShardId, list[admin_pb2.ChangeMembersRequest]] = defaultdict(list)
         if sim.safety is not None:
             sim.safety.on_proposed.add(self._on_proposed)
@@ -141,8 +142,7 @@ class OperationCheck:
         if entry.kind is EntryKind.MEMBERSHIP:
             self._record_identities(decode_membership(entry.payload).details)
         elif entry.kind is EntryKind.SLOTS:
-            if reservation := decode_record(entry.payload).reservation:
-                self._record_identities(reservation.members)
+            self._check_slot_record(shard, decode_record(entry.payload))
             for closed in self.record_of(shard).closed & self._sim.removed:
                 self._check_stays_empty(closed)
         elif entry.kind is EntryKind.RECORD:
@@ -155,6 +155,24 @@ class OperationCheck:
             assert self.users.setdefault(users.version, users) == users, (
                 f"two users of version {users.version} (34)"
             )
+
+    def _check_slot_record(self, shard: ShardId, record: SlotRecord) -> None:
+        before, self._records[shard] = self._records[shard], record
+        if record.reservation is not None:
+            self._record_identities(record.reservation.members)
+            is_new = record.reservation.shard not in before.reserved_ids
+            assert is_new or before.reservation, f"shard {record.reservation.shard} is reserved twice (31)"
+        if shard in record.closed - before.closed and not before.awaited:
+            assert not self._sim.owners.slot_count(shard), f"shard {shard} is closed with slots (30)"
+        for change in record.ownership.news(before.ownership):
+            if (
+                change.first in record.leftovers - before.leftovers and before.incoming is None
+            ):  # it gives them
+                to, is_lost = change.since.shard, self._sim.owners.log_of(change.since.shard).lost is not None
+                assert to not in before.closed, f"shard {shard} gives slots to {to}, which it has closed (30)"
+                assert is_lost or before.closed <= self.record_of(to).closed, (
+                    f"shard {to} gets slots that it could pass on to a closed shard (30)"
+                )
 
     def _record_identities(self, members: bytes) -> None:
         for node in decode_nodes(members).nodes:

@@ -16,6 +16,7 @@ from azimuth.cluster.sim.workloads.values import ValueSizes
 from azimuth.cluster.types import Az
 
 BOOT_CLOCK_START_US_MAX = 1_000_000_000
+OPERATORS_MAX = 3
 SESSION_STALENESS_US = 500_000  # the bound of `zone-session` in docs/use/router.md
 ForwarderCheck = Literal["abandoned", "blocking_pop", "script", "watch", "keyless", "split", "order"]
 CacheCheckName = Literal["cache", "broadcast_cache"]  # a variation draws these
@@ -23,7 +24,7 @@ ZoneCheckName = Literal["expiry", "other_writer", "permission"]  # likewise
 CheckName = Literal[
     ForwarderCheck, CacheCheckName, "outage", "record", "listed", "abandoned_late", ZoneCheckName
 ]
-Interruption = Literal["none", "kill", "pause", "lost_replies", "late_request"]
+Interruption = Literal["none", "kill", "pause", "lost_replies", "late_request", "overtaken"]
 FinalOperation = Literal["move", "failover"]
 
 

@@ -4,6 +4,8 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
+from azimuth.cluster.shard.routing.slots import ranges_of
+from azimuth.cluster.shard.slot_moves.manager import SLOTS_MAX
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.workloads.slots import tag_slot
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
@@ -11,7 +13,7 @@ from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 # Each seed draws from one or two of these groups, so that related commands meet often.
 GROUPS: Final = {
     "slots": ("slots move",) * 6 + ("slots rebalance", "failover"),
-    "shards": ("shard add", "shard add", "shard remove", "shard remove", "slots move", "slots move"),
+    "shards": ("shard add", "shard remove", "shard remove", "shard remove", "slots move", "slots move"),
     "members": ("node replace", "replica add", "replica remove") * 2 + ("node sync",),
     "restarts": ("az drain", "az undrain", "upgrade", "failover"),
     "shared state": ("user create", "function load") * 2
@@ -55,6 +57,29 @@ class Choices:
         self._lines += lines
         return [line for line in lines if line != "shard add" or len(self._sim.shards) < SHARDS_MAX]
 
+    def choose_rival(self, line: str, rng: random.Random) -> str:
+        """Return a command line that concerns the same shard or slots as the suspended `line`."""
+        sim = self._sim
+        match line.split():
+            case ["node", "replace", name, *_] | ["replica", _, name, *_] if name[:4] in sim.shards:
+                shard, verb = ShardId(name[:4]), rng.choice(("add", "remove", "remove"))
+                rivals = [f"replica {verb} {shard} --az {az}" for az in rng.sample(sim.config.azs, 2)]
+                rivals += [f"replica {verb} {shard}", f"node replace {rng.choice(sim.members_of(shard)).id}"]
+            case ["shard", "remove", name]:
+                rivals = [f"slots move {self._choose_slots(rng)} --to {it}" for it in (name, *sim.shards)]
+            case ["slots", "move", slots, _, name]:
+                rivals = [
+                    f"shard remove {it}"
+                    for it in (name, *sim.shards[1:])
+                    if not sim.owners.slot_count(ShardId(it))
+                ]
+                rivals += [f"slots move {slots} --to {rng.choice(sim.shards)}"]
+            case [("user" | "function") as group, verb, _]:
+                rivals = [f"{group} {verb} name{rng.randrange(5)}"]
+            case _:
+                rivals = [line]
+        return rng.choice([*rivals, *rivals, line.removesuffix(" --undo"), self._undo(line, rng)])
+
     def _choose_shard(self, rng: random.Random, among: Sequence[ShardId]) -> ShardId:
         if self._shard not in among or rng.random() < 0.3:
             self._shard = rng.choice([*among, among[-1]]) if among else self._sim.shards[0]
@@ -73,7 +98,12 @@ class Choices:
                 ]
             case ["shard", "remove"]:
                 empty = [it for it in sim.shards[1:] if not sim.owners.slot_count(it)]
+                if not empty and sim.shards[-1] in sim.tags and rng.random() < 0.6:
+                    return ["shard add"]  # that is much cheaper than emptying a shard
                 shard = self._choose_shard(rng, empty or sim.shards[1:])
+                ranges = ranges_of(it for it in map(Slot, range(SLOT_COUNT)) if sim.owner(it) == shard)
+                if len(ranges) == 1 and ranges[0].last - ranges[0].first < SLOTS_MAX:
+                    return [f"slots move {ranges[0]} --to {sim.shards[0]}", f"{kind} {shard}"]
                 empties = not empty and rng.random() < 0.7
                 return [*[f"slots rebalance --without {shard}"] * empties, f"{kind} {shard}"]
             case ["node", "replace"]:
@@ -105,7 +135,7 @@ class Choices:
 
     def _undo(self, line: str, rng: random.Random) -> str:
         match line.removesuffix(" --undo").split():
-            case ["slots", "move", slots, *_]:
+            case ["slots", "move", slots, *_] if slots in self._sources:
                 return f"slots move {slots} --to {self._sources[slots]}"
             case ["shard", "add"]:
                 return f"shard remove {self._sim.shards[-1]}"

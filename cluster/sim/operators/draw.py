@@ -8,6 +8,7 @@ from typing import Final, get_args
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.sim.faults.background_work import draw_background_work
 from azimuth.cluster.sim.kernel.config import (
+    OPERATORS_MAX,
     Interruption,
     PlannedCommand,
     PlannedFault,
@@ -18,7 +19,6 @@ from azimuth.cluster.sim.kernel.phases import ELECTION_WON, MEMBERSHIP_PHASES, M
 from azimuth.cluster.sim.operators.choices import GROUPS
 
 SHARE: Final = 0.4  # of all seeds
-OPERATORS_MAX: Final = 3
 DURATION_US: Final = 5_000_000  # at most; the faults end with the last command
 _GROUP_WEIGHTS: Final = {"slots": 3, "shards": 4, "members": 4, "restarts": 1, "shared state": 2}
 _PHASES: Final = {
@@ -72,12 +72,15 @@ def draw_operators(config: SimConfig) -> SimConfig:
 
 def _draw_commands(rng: random.Random, kinds: Sequence[str]) -> Iterator[PlannedCommand]:
     interruptions: list[Interruption] = ["none", "none", "pause", *rng.sample(get_args(Interruption), 3)]
-    is_old = rng.random() < 0.35
-    for operator in range(rng.choice((1, 2, 2, OPERATORS_MAX, OPERATORS_MAX, OPERATORS_MAX))):
-        for number in range(rng.randint(4, 8)):
-            is_reaction = bool(number) and rng.random() < 0.4
+    is_old = rng.random() < 0.5
+    operators = rng.choice((1, 1, 1, 2, OPERATORS_MAX))  # the others only overtake their commands
+    for _ in range(6 * (OPERATORS_MAX - operators)):
+        interruptions.append("overtaken")
+    for operator in range(operators):
+        for number in range(rng.randint(10, 20) // operators):
+            is_reaction = bool(number) and rng.random() < 0.3
             kind = rng.choice(("repeat", "undo", "undo") if is_reaction else kinds)
-            delay_us = int(rng.choice((0, 0, 30_000, 600_000)) * rng.random())
+            delay_us = int(rng.choice((0, 0, 30_000, 100_000 * operators)) * rng.random())
             yield PlannedCommand(
                 operator, kind, rng.getrandbits(32), delay_us, rng.choice(interruptions), is_old
             )

@@ -35,6 +35,10 @@ class CommandProcess(CommandClock):
         self.is_alive = True
         self.error = ""  # why it has ended without success
         self.on_exit = Subscribers[[]]()
+        self.on_change = Subscribers[
+            [int]
+        ]()  # with its number, before each new request that changes something
+        self._changes: list[object] = []
         self._sim = sim
         self._greenlet = greenlet(self._run)
         self._interruptions = 0
@@ -76,6 +80,13 @@ class CommandProcess(CommandClock):
             self.kill()
         if self.maybe_interrupt("pause", is_change=is_change):
             self.sleep(self.draw_pause_us() / 1e6)
+
+    def before_change(self, request: object) -> None:
+        """Notify the subscribers of a `request` that is no repetition. They may suspend or kill the
+        command."""
+        if request not in self._changes:
+            self._changes.append(request)
+            self.on_change.notify(len(self._changes))
 
     def maybe_interrupt(self, kind: Interruption, *, is_change: bool) -> bool:
         """Decide and record whether an interruption of this `kind` happens at the current step."""

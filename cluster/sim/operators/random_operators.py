@@ -16,7 +16,7 @@ from typing import Final
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.unfinished import Unfinished
-from azimuth.cluster.sim.kernel.config import PlannedCommand
+from azimuth.cluster.sim.kernel.config import OPERATORS_MAX, PlannedCommand
 from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.operators.choices import Choices, name_of
 from azimuth.cluster.sim.operators.commands import Command, Commands
@@ -27,10 +27,13 @@ from azimuth.cluster.sim.operators.runner import Operators
 from azimuth.cluster.sim.preload import Go
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.sim.workloads.history import Violation
+from azimuth.cluster.types import ShardId
 
 FALSE_SUCCESS: Final = "false_success"
 MEETING_US: Final = 100_000  # a command that starts this soon after another's end has met it
 OUTAGE_US: Final = 300_000
+REQUEST_NUMBERS: Final = (1, 1, 1, 1, 2, 2, 3, 4)  # the changing request before which a command is stopped
+SUSPENDED_S_MAX: Final = 2.0
 GRACE_US: Final = 1_000_000  # for the commands that still run at the healing
 COMMAND_US: Final = 60_000_000
 SETTLE_US: Final = 1_000_000
@@ -54,11 +57,9 @@ class RandomOperators:
         self._choices = Choices(sim)
         self._runs: list[_Run] = []
         self._directories = {0: operators.directory}
+        self._directories |= {it: Directory(f"operator{it}", sim.topology) for it in range(1, OPERATORS_MAX)}
         self._queues: dict[int, deque[PlannedCommand]] = {}  # of the operators that are still working
         for planned in sim.config.commands:
-            self._directories.setdefault(
-                planned.operator, Directory(f"operator{planned.operator}", sim.topology)
-            )
             self._queues.setdefault(planned.operator, deque()).append(planned)
         assert sim.safety is not None
         sim.safety.on_committed.add(lambda shard, entry: self._poll_goals())
@@ -106,8 +107,47 @@ class RandomOperators:
         self._runs.append(run)
         self._poll_goals()
         process.on_exit.add(partial(self._on_exit, run))
+        if planned is not None and planned.interruption == "overtaken":
+            process.on_change.add(partial(self._overtake, run, process.rng.choice(REQUEST_NUMBERS)))
         self._operators.start(process, name, run.command.run, directory)
         return process
+
+    def _overtake(self, run: _Run, wanted: int, number: int) -> None:
+        """Suspend `run` before its request with the `wanted` number, while other operators act or members
+        die."""
+        if number != wanted:
+            return
+        sim, rng, resume = self._sim, run.process.rng, run.process.waker()
+        sim.trace.event(run.process.name, "command_overtaken", {})
+        if run.line.startswith(("node", "replica")) and rng.random() < 0.25 and not sim.faults_are_permanent:
+            members = sim.members_of(ShardId(run.line.split()[2][:4]))
+            followers = [it for it in members if it.node is not None and not it.node.leads]
+            dead = rng.sample(followers, min(len(followers), max(0, len(members) - 1) // 2))
+            sim.world.after(2 * SETTLE_US, sim.faults.kill(dead, lose_unsynced=False))
+            sim.world.after(SETTLE_US * 2 // 3, resume)
+        else:
+            sim.world.after(0, partial(self._start_rivals, run, rng.choice((1, 1, 2)), resume))
+        run.process.sleep(SUSPENDED_S_MAX)
+
+    def _start_rivals(self, run: _Run, count: int, resume: Callable[[], None]) -> None:
+        """Run `count` commands that compete with the suspended `run`, then `resume` it. A rival may be
+        killed, or let `run` go on, at one of its own requests."""
+        busy, rng = [it.directory for it in self._runs if it.process.is_alive], run.process.rng
+        free = [it for it in self._directories.values() if it not in busy]
+        if not (count and free and self._queues):
+            resume()
+            return
+        rival = self._start(self._choices.choose_rival(run.line, rng), rng.choice(free))
+        rival.on_exit.add(partial(self._start_rivals, run, count - 1, resume))
+        draw, wanted = rng.random(), rng.choice(REQUEST_NUMBERS)
+
+        def on_change(number: int) -> None:
+            if draw < 0.25 and number == wanted + 1:
+                rival.kill()
+            elif draw > 0.75 and number == wanted:
+                self._sim.world.after(rng.randrange(20_000), resume)
+
+        rival.on_change.add(on_change)
 
     def _poll_goals(self) -> None:
         for run in self._runs:

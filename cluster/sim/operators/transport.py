@@ -8,6 +8,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.admin import Admin, Unreachable
 from azimuth.cluster.runtime.pb.admin_pb2 import ChangeMembersRequest
+from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.invariants.operations import OperationCheck
 from azimuth.cluster.sim.machine.admin import SubjectAdmin
@@ -50,6 +51,8 @@ class SimTransport(Admin):
     ) -> dict[NodeId, Any]:
         process, world, is_change = self._process, self._sim.world, method in CHANGES
         process.step(is_change=is_change)
+        for node, request in requests.items() if is_change else ():
+            process.before_change((shard_of(node), str(request)))
         replies, wake = dict[NodeId, Any](), process.waker()
         loses_replies = process.maybe_interrupt("lost_replies", is_change=is_change)
 
