@@ -119,3 +119,10 @@ def test_connection_that_a_stopping_node_refuses_leaves_no_operation_in_doubt(mo
     monkeypatch.setattr(SimProcess, "connect", refuse_at_first)
     sim, _ = run(shards=1, ms=1000)
     assert refused and all(op.result is not Result.DOUBT for op in sim.history)
+
+
+def test_replica_count_is_lowered_although_the_last_replica_of_a_zone_left_while_it_was_dead():
+    steps = step(100, "kill", "0001-003"), step(2000, "replicas", "shard:0001", count=2)
+    sim = ScenarioSimulation(scenario(*steps, ms=6000, rate=10, cluster={"shards": 1, "replicas": 4}), 1)
+    result = sim.run().result
+    assert result.held, result
