@@ -51,6 +51,7 @@ class NativeRecord(ConnectionRecord, Guarded):
     bytes_out = _record_field("bytes_out")
     received_us = _record_field("received_us")
     fresh_input_us = _record_field("fresh_input_us")
+    piece_start = _record_field("piece_start")
     replies_start = _record_field("replies_start")
     last_write_us = _record_field("last_write_us")
     waited_bytes = _record_field("waited_bytes")
