@@ -230,7 +230,7 @@ class Sequencer(ABC):
                 self.on_request(sender, shard, message)
             case FunctionsReply():
                 self.on_reply(message)
-            case FunctionsChange():
+            case FunctionsChange() if message.words:
                 self.on_change(sender, message)
             case FunctionsChanged():
                 self.on_changed(shard, message)

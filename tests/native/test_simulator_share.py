@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.sim.faults.swarm import draw_base_config, draw_config
+from azimuth.cluster.sim.faults.swarm import draw_base_config, draw_client_config
 from azimuth.cluster.sim.kernel.config import WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.base import Request
@@ -19,7 +19,7 @@ def runs_commands_in_c(config):
 
 
 def test_at_least_half_of_the_seeds_run_commands_in_c_and_a_third_in_python():
-    configs = [draw_config(seed) for seed in range(1_000)]
+    configs = [draw_client_config(seed) for seed in range(1_000)]
     assert 1 / 2 <= sum(map(runs_commands_in_c, configs)) / len(configs) <= 2 / 3
 
 

@@ -9,7 +9,7 @@ import random
 import pytest
 
 from azimuth.cluster.native import core
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_client_config
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.simulation import Simulation
@@ -88,7 +88,7 @@ def test_the_same_steps_give_the_same_replies_and_logs(seed):
 
 @pytest.mark.process
 def test_a_run_reports_the_path_that_it_used():
-    assert draw_config(3).native
+    assert draw_client_config(3).native
     command = ("azimuth.cli.main", "sim", "run", "--seed", 3, "--json")
     assert [json_of(*command, native=choice)["path"] for choice in ("0", "1")] == [
         "python",

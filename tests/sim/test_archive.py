@@ -33,7 +33,7 @@ def test_restored_data_are_the_committed_history_under_all_faults(seed: int) -> 
 
 
 def test_the_random_sweep_includes_archiving() -> None:
-    assert 10 < sum(swarm.draw_config(seed).archive for seed in range(200)) < 40
+    assert 10 < sum(swarm.draw_client_config(seed).archive for seed in range(200)) < 40
 
 
 class ArchiveStage(Stage):

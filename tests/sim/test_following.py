@@ -58,7 +58,7 @@ def test_position_survives_a_power_cut_when_only_a_snapshot_holds_it():
 
 
 def test_some_random_runs_begin_with_a_migration():
-    assert 4 <= sum(swarm.draw_config(seed).sources > 0 for seed in range(200)) <= 20
+    assert 4 <= sum(swarm.draw_client_config(seed).sources > 0 for seed in range(200)) <= 20
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.shard.slot_moves import source
 from azimuth.cluster.sim.dialogue_runner import WRONG_REPLY
-from azimuth.cluster.sim.faults.swarm import DRAWN, draw_base_config, draw_config
+from azimuth.cluster.sim.faults.swarm import DRAWN, draw_base_config, draw_client_config
 from azimuth.cluster.sim.kernel.config import LoweredLimit, PlannedFault, ReferenceLoad, SimConfig
 from azimuth.cluster.sim.limits import LIMITS, lowered
 from azimuth.cluster.sim.model.engine import ModelEngine
@@ -25,7 +25,7 @@ SLOT_MOVE = SimConfig(
 
 
 def test_seeds_combine_every_limit_and_most_faults_with_the_reference_clients():
-    runs = [run for run in map(draw_config, range(300)) if run.reference_load]
+    runs = [run for run in map(draw_client_config, range(300)) if run.reference_load]
     assert {limit.name for run in runs for limit in run.limits} >= set(LIMITS)
     faults = {fault.kind for run in runs for fault in run.faults}
     assert {"move_slots", "empty_shard", "replace", "upgrade"} <= faults
@@ -37,7 +37,10 @@ def test_some_seeds_have_no_further_inputs():
     def inputs_of(run):
         return run.workloads, run.limits, run.reference_load
 
-    assert sum(inputs_of(draw_config(seed)) == inputs_of(draw_base_config(seed)) for seed in range(100)) > 5
+    assert (
+        sum(inputs_of(draw_client_config(seed)) == inputs_of(draw_base_config(seed)) for seed in range(100))
+        > 5
+    )
 
 
 def test_limits_are_restored_after_an_exception():

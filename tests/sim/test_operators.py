@@ -8,10 +8,12 @@ from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import replace_node
 from azimuth.cluster.operations.shards import add_shard, remove_shard
+from azimuth.cluster.runtime.net.codec import decode_message, encode_message
 from azimuth.cluster.shard.routing.slot_ownership import Awaited
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_config
-from azimuth.cluster.sim.kernel.config import PlannedCommand, SimConfig
+from azimuth.cluster.sim.kernel.config import PlannedCommand, PlannedFault, SimConfig
+from azimuth.cluster.sim.kernel.network import Network
 from azimuth.cluster.sim.operators.choices import COMMANDS
 from azimuth.cluster.sim.operators.meetings import never_met
 from azimuth.cluster.sim.operators.platform import Directory
@@ -120,3 +122,15 @@ def test_new_log_of_a_lost_shard_reports_no_slots_until_it_has_learned_their_own
     moves = booted().primary_of("0001").node.inner.moves
     moves.record = replace(moves.record, awaited=Awaited.ALL_SHARDS)
     assert moves.owned() == []
+
+
+@pytest.mark.process
+def test_messages_of_operations_pass_the_real_codec(monkeypatch):
+    def send_encoded(network, sender, to, message, send=Network.send):
+        send(network, sender, to, decode_message(encode_message(message)))
+
+    monkeypatch.setattr(Network, "send", send_encoded)
+    kinds = ("function load", "slots move", "user create")
+    restart = PlannedFault(SECOND // 10, "power_cut_all", 0.0, SECOND // 10)
+    outcome = run(*kinds, *kinds, "node replace", shards=2, functions=True, users=True, faults=(restart,))
+    assert outcome.violations == [] and outcome.marks["succeeded:function load"] == 2

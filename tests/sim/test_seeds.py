@@ -121,4 +121,4 @@ def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
     ],
 )
 def test_rare_run_has_no_violations(seed: int) -> None:
-    assert Simulation(replace(swarm.draw_config(seed), uneven_timeouts=False)).run().violations == []
+    assert Simulation(replace(swarm.draw_client_config(seed), uneven_timeouts=False)).run().violations == []

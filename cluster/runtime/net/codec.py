@@ -358,6 +358,9 @@ def _message(message: pb.Message) -> PeerMessage:
                 return slots_codec.decode(message)
             except ValueError as error:
                 raise ProtocolError(str(error)) from None
+        case "functions_change" if not message.functions_change.words:  # a shard reports only its version
+            report = message.functions_change
+            return FunctionsChange(Term(_number(report.term, "term")), _number(report.number, "number"), ())
         case str(name) if name in _FLAT:
             body = getattr(message, name)
             return _FLAT[name](**{key: _checked(key, getattr(body, key)) for key in _field_names(body)})

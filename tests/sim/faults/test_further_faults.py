@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_client_config
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Result
@@ -96,7 +96,7 @@ def test_router_that_has_missed_the_replacement_of_all_nodes_finds_them_without_
 
 
 def test_every_further_fault_is_in_several_of_200_seeds():
-    configs = [draw_config(seed) for seed in range(200)]
+    configs = [draw_client_config(seed) for seed in range(200)]
     seeds = Counter(kind for config in configs for kind in {fault.kind for fault in config.faults})
     for kind in ("kill_between_calls", "replace_several", "late_responses", "late_replies", "pause_router",
                  "starve_router", "restart_router", "full_nodes"):  # fmt: skip

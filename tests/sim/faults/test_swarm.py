@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.raft.config import ROUND_TRIP_MS_MAX
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_client_config
 from azimuth.cluster.sim.faults.timeouts import scaled_timing, with_timing
 from azimuth.cluster.sim.faults.value_sizes import SIZE_CLASSES
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.nightly
 
 @pytest.fixture(scope="module")
 def configs():
-    return [draw_config(seed) for seed in range(500)]
+    return [draw_client_config(seed) for seed in range(500)]
 
 
 def test_seeds_write_values_on_both_sides_of_every_limit(configs):
