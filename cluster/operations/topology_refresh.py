@@ -35,6 +35,7 @@ def using_real_topology(
         replies = _request_layouts(platform, admin)
         topology = current_topology(admin, platform.topology, replies=replies)
         removed = {it.id for it in platform.topology.shards} - {it.id for it in topology.shards}
+        unfinished &= {it.id for it in platform.topology.shards}
         if command == "shard remove":  # it is also unfinished while a removed shard has files here
             unfinished |= removed & {node.shard for node in platform.topology.nodes if node.id in with_files}
         else:

@@ -121,7 +121,7 @@ class ShardReplica:
         self.ledger = ledger or PythonLedger()
         self._on_cut_wanted = on_cut_wanted
         self._wanted_end: Offset | None = None  # where an entry must end, once the ledger allows it
-        self._on_spanned: Callable[[], None] = lambda: None  # see `end_entry_at`
+        self._on_spanned: Callable[[], None] | None = None  # see `end_entry_at`
         self.raft = raft
         self.engine = engine
         self.stream = CommittedStream(None if start is None else start.point)
@@ -844,6 +844,7 @@ class ShardReplica:
             self._wanted_end = None
             self._release_lanes()
             if self.ledger.may_span(wanted):
+                assert self._on_spanned is not None
                 self._host.call_later(0, self._on_spanned)
             else:
                 for end in [*(one for one in self._paused_boundaries or () if one < wanted), wanted]:

@@ -21,7 +21,9 @@ from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import SECOND
 
-SMALL = SimConfig(1, shards=1, replicas=1, starts_empty=True, snapshot_bytes=20_000, resting_keys=6)
+SMALL = SimConfig(
+    1, shards=1, replicas=1, starts_empty=True, snapshot_bytes=20_000, resting_keys=6, functions=True
+)
 
 
 def run(*kinds, **changes):
@@ -33,7 +35,7 @@ def run(*kinds, **changes):
 def test_shard_is_added_gets_slots_returns_them_and_is_removed_deterministically():
     first, second = (run("shard add", "slots move", "undo", "shard remove") for _ in range(2))
     assert first.violations == [] and first.trace_hash == second.trace_hash
-    assert first.marks["succeeded:shard remove"] == 1
+    assert (first.marks["succeeded:slots move"], first.marks["succeeded:shard remove"]) == (2, 1)
     missing = never_met(first.marks)["operations"]
     assert ("shard add", "slots move") not in missing and ("failover", "slots move") in missing
 
@@ -116,6 +118,8 @@ def test_shard_can_be_added_after_another_directory_has_cancelled_an_addition():
     )
     assert not first_error(sim.operators.run("shard add", lambda it: add_shard(it, ignore)), sim)
     assert sim.shards == ["0001", "0003"]
+    other.notes = {"replica add 0003": {"0003": 1}}  # from a command that was killed before it saved the file
+    assert not first_error(sim.operators.run("replica add", lambda it: it.node("0003-001"), other), sim)
 
 
 def test_new_log_of_a_lost_shard_reports_no_slots_until_it_has_learned_their_owners():
@@ -132,5 +136,5 @@ def test_messages_of_operations_pass_the_real_codec(monkeypatch):
     monkeypatch.setattr(Network, "send", send_encoded)
     kinds = ("function load", "slots move", "user create")
     restart = PlannedFault(SECOND // 10, "power_cut_all", 0.0, SECOND // 10)
-    outcome = run(*kinds, *kinds, "node replace", shards=2, functions=True, users=True, faults=(restart,))
+    outcome = run(*kinds, *kinds, "node replace", shards=2, users=True, faults=(restart,))
     assert outcome.violations == [] and outcome.marks["succeeded:function load"] == 2

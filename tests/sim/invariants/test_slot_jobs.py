@@ -2,7 +2,6 @@
 which pass here can fail."""
 
 import pytest
-from azimuth.cluster.sim.faults.resharding import tag_slot
 
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.routing.gossip import MembersRecord
@@ -13,6 +12,7 @@ from azimuth.cluster.shard.slot_moves.messages import Item, MovePiece
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.kernel.config import PlannedFault
 from azimuth.cluster.sim.kernel.phases import MOVE_PHASES
+from azimuth.cluster.sim.workloads.slots import tag_slot
 from tests.sim.regressions.stage import MS, SECOND, Stage
 
 FIRST, SECOND_SHARD, THIRD = "0001", "0002", "0003"
