@@ -290,6 +290,10 @@ def _repeat_request(
     with platform.admin() as admin:
         while True:
             answers = ask(platform.topology, admin, nodes)
+            for answer in answers.values():  # a member that another command has added may lead by now
+                added = [it for it in decode_nodes(answer.members).nodes if it.id not in nodes]
+                admin.learn(added)
+                nodes += [it.id for it in added]
             newcomer = answers.get(came[0]) if came else None
             can_serve = all(node in answers and can_become_voter(answers[node]) for node in came)
             for leader in (answer for answer in answers.values() if answer.is_leader):

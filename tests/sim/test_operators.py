@@ -138,3 +138,15 @@ def test_messages_of_operations_pass_the_real_codec(monkeypatch):
     restart = PlannedFault(SECOND // 10, "power_cut_all", 0.0, SECOND // 10)
     outcome = run(*kinds, *kinds, "node replace", shards=2, users=True, faults=(restart,))
     assert outcome.violations == [] and outcome.marks["succeeded:function load"] == 2
+
+
+@pytest.mark.process
+def test_change_of_members_finds_a_leader_that_its_directory_lacks():
+    sim = booted(primaries_return_after_us=0)
+    other = Directory("other", sim.topology, notes={"node replace": {"0001": 0}})
+    for old in sim.machines_in_order[:2]:
+        assert not first_error(sim.planned.replace([old]), sim)
+    job = sim.operators.run(
+        "node replace", lambda it: replace_node.replace_node(it, "0001-001", ignore), other
+    )
+    assert not first_error(job, sim)
