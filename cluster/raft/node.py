@@ -420,7 +420,7 @@ class RaftNode(RaftState):
             raise ValueError(f"{self.node_id} is not the leader")
         leadership = self._require_leadership()
         self.clock.advance_to(now_us)
-        return leadership.hand_over(to, avoid)
+        return leadership.hand_over(to, {*avoid, *self.recovering_peers()})
 
     def extend_election_timeout(self, with_node: NodeId) -> None:
         """Reset the election timer if `with_node` is the leader. Call this while a large message from that

@@ -54,6 +54,8 @@ def test_a_node_that_is_lost_with_its_disk_is_replaced(cluster: AzimuthCluster) 
     assert not fresh.node_directory(lost).exists()
     # The new node votes: with another old node down too, the shard still serves all its data.
     fresh.kill([NodeId("0001-002")])
+    fresh.wait_serving(list(fresh.running()))  # on a busy machine, a killed node may have become the primary
+    client = cluster.client()
     assert [client.get(f"key:{number}") for number in range(300)] == [str(n) for n in range(300)]
     client.set("after", "both")
     # All nodes restart from the new configuration, and an id is never reused.

@@ -116,6 +116,7 @@ def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
         pytest.param(37000433, id="a successor commits a changed password", marks=pytest.mark.extended),
         pytest.param(37001805, id="data arrive just as a router resumes", marks=pytest.mark.extended),
         pytest.param(38000229, id="MULTI comes long after a failed WATCH", marks=pytest.mark.extended),
+        pytest.param(39100025, id="a removed leader has a recovering successor", marks=pytest.mark.extended),
         pytest.param(29000340, id="a primary refuses a write and runs the next", marks=pytest.mark.extended),
         pytest.param(29000656, id="a long pipeline outlasts the faults", marks=pytest.mark.extended),
     ],

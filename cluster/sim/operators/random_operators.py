@@ -171,6 +171,12 @@ class RandomOperators:
         self._queues.clear()
         self._go(GRACE_US, lambda: not any(run.process.is_alive for run in self._runs))
         self._operators.kill_all()
+        for directory in self._directories.values():
+            # A file whose nodes have all left cannot find the cluster, so the operator copies another.
+            if all(
+                it.gone or directory.topology.find(it.id) != it.spec for it in self._sim.machines_in_order
+            ):
+                directory.topology = self._sim.topology
         failed = {run.directory: run.line for run in self._runs if run.process.error}
         if failure := self._retry(self._finish_unfinished):
             return failure
@@ -265,7 +271,11 @@ class RandomOperators:
         self._operators.kill_all()
 
         def accept() -> str:
-            return "" if sim.primary_of(shard) else self._await(self._start(line, self._directories[0]))
+            return (
+                ""
+                if sim.primary_of(shard) or shard in sim.removed
+                else self._await(self._start(line, self._directories[0]))
+            )
 
         return self._retry(accept) or self.finish()
 
