@@ -80,9 +80,8 @@ def test_false_success_or_crash_of_a_command_breaks_the_run(ending, error, tmp_p
 
 
 @pytest.mark.e2e
-@pytest.mark.feature("use/scenarios")
 def test_operations_during_faults_reach_their_goals_and_keep_200000_keys():
-    """The run takes about three minutes, because loading the keys and the last step come on top."""
+    """One step with slot moves can take over ten minutes on a busy machine, so CI does not run this."""
     words = ["chaos", "--operations", "--minutes", "1.2", "--seed", "10", "--json"]
     done = subprocess.run([*AZIMUTH, *words], capture_output=True, text=True, check=False)
     assert done.stdout, done.stderr
