@@ -107,7 +107,7 @@ def replicates_expiring_fields_wrongly(engine_version: str) -> bool:
     """Return whether an engine such as "Redis 8.0.2" can give its replicas a wrong value or expiry time for
     a hash field that expires. All these versions do so for HINCRBYFLOAT."""
     redis, valkey = _numbers(engine_version, "Redis"), _numbers(engine_version, "Valkey")
-    return (7, 3) < redis < (7, 4, 6) or (7, 5) < redis < (8, 2) or (8, 2) < valkey < (9, 0, 2)
+    return (7, 3) < redis < (7, 4, 6) or (7, 5) < redis < (8, 2) or (8, 1, 240) <= valkey < (9, 0, 2)
 
 
 def _stays_in_destination_database(table: CommandTable) -> bool:
