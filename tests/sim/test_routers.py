@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_client_config
 from azimuth.cluster.sim.faults.timeouts import scaled_timing
 from azimuth.cluster.sim.forwarder_checks import CHECKS
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
@@ -53,7 +53,7 @@ def moves_and_lost_connections() -> list[PlannedFault]:
 
 
 def test_seeds_have_every_kind_of_router_with_every_check() -> None:
-    runs = [run for run in map(draw_config, range(500)) if run.router]
+    runs = [run for run in map(draw_client_config, range(500)) if run.router]
     sharded = [run for run in runs if not run.plain]
     assert len({(run.plain, run.native, run.load_balancer) for run in runs}) == 8
     assert len({(run.pipeline_order, run.users, run.native) for run in sharded}) == 8

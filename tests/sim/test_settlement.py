@@ -82,7 +82,7 @@ def test_records_directly_precede_their_effects(snapshot_bytes, is_native) -> No
 
 
 def test_some_seeds_interrupt_forwarded_writes_with_every_kind_of_command() -> None:
-    runs = [run for run in map(swarm.draw_config, range(200)) if run.plot == "forwarded writes"]
+    runs = [run for run in map(swarm.draw_client_config, range(200)) if run.plot == "forwarded writes"]
     assert all(run.plain for run in runs)
     assert {(run.native, run.users) for run in runs} == {(a, b) for a in (False, True) for b in (False, True)}
     assert {"queue", "pipeline", "script", "transaction"} <= {

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.faults.swarm import draw_client_config
 from azimuth.cluster.sim.faults.zone_reads import in_zone
 from azimuth.cluster.sim.kernel.config import (
     LoweredLimit,
@@ -45,7 +45,7 @@ def shared(kind: str, ops_per_second: float, direct_clients: int = 2) -> tuple[W
 
 
 def test_seeds_have_both_modes_with_and_without_shards() -> None:
-    runs = [run for run in map(draw_config, range(500)) if run.reads_at_replicas]
+    runs = [run for run in map(draw_client_config, range(500)) if run.reads_at_replicas]
     assert len({(run.read_from, run.plain) for run in runs}) == 4
 
 
