@@ -226,7 +226,7 @@ class ClusterSettings(Part):
             self.peers_ahead.add(sender)
         else:
             self.peers_ahead.discard(sender)
-            self._is_current |= update.is_current
+            self._is_current |= update.is_current is True
         if differs or update.wants_reply:
             self._send(sender, self.update(with_record=True))
 
