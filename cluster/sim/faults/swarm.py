@@ -222,7 +222,7 @@ def _draw_upgrades(rng: random.Random, duration_us: int) -> tuple[PlannedFault, 
 
 
 def _draw_spares(rng: random.Random, azs: Sequence[str]) -> tuple[Az, ...]:
-    """Randomly choose the availability zones that get spare machines for node replacement.
+    """Randomly choose the availability zones in which faults may replace a member.
 
     Four fifths of all runs get none. A zone may appear more than once.
     """

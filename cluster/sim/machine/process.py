@@ -116,7 +116,7 @@ class Machine:
         self.gone = False  # permanently lost, including the disk
         self.configured = sim.topology  # the cluster.toml with which it starts
         self.corrupt = False  # has refused to start with a corrupt log, so the supervisor has given up
-        self.history_store: HistoryStore | None = None  # see sim/faults/first_start.py
+        self.history_store: HistoryStore | None = None  # see stored_state.py
         voters = len(sim.topology.shard(spec.shard).nodes)
         self.keeps_snapshots = bool(sim.config.snapshot_bytes) and sim.is_azimuth and voters >= VOTERS_MIN
         self.kill_at: str | None = None  # a kill point at which its process will die
