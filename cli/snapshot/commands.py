@@ -82,7 +82,8 @@ def create(name: str | None, automatic: bool, directory: Path, store: str | None
         azimuth snapshot create nightly --store s3://bucket/azimuth
         azimuth snapshot create --automatic
     """
-    from azimuth.cluster.control.snapshots.create import create_automatic, create_set
+    from azimuth.cluster.control.snapshots.automatic import create_automatic
+    from azimuth.cluster.control.snapshots.create import create_set
     from azimuth.cluster.control.snapshots.daily import ConfiguredCluster
 
     if automatic == bool(name):

@@ -5,7 +5,8 @@
     locations.py       opens a repository or a file by its path or URL
     catalog.py         the manifest, and listing, copying, exporting and deleting snapshots
     data_files.py      data files and their encryption; rewrap.py changes the master key
-    create.py          takes a snapshot of a running cluster; daily.py does so once a day
+    create.py          takes a snapshot of a running cluster
+    automatic.py       takes the daily snapshot and deletes expired ones; daily.py runs it for a node
     without_proof_keys.py  removes the test keys of the console and the demo from a new snapshot
     scratch_engine.py  a short-lived engine that loads one data file for inspection
     verify.py          verifies a snapshot without a cluster

@@ -8,10 +8,6 @@ received into a file in the cluster's directory. It is stored only if it has the
 everything that the shard had committed when it was asked. Only a primary that a majority follows knows that
 offset, so without one, for example in an isolated zone, no snapshot is taken.
 
-Automatic snapshots are taken once a day from `daily_at` (UTC) on, and are named `automatic.CLUSTER-DATE`.
-Once today's exists, this cluster's automatic snapshots older than `retention_days` are deleted. A running
-cluster does this by itself (cluster/runtime/daily_snapshot.py).
-
 A snapshot fails if slots move while it is taken: each shard's manifest lists its slots, and together they
 must cover every slot exactly once. If a restore or the copy of a followed source is unfinished at any time
 meanwhile, the snapshot is marked as incomplete, and no older automatic snapshot is deleted.
@@ -29,7 +25,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -37,15 +33,12 @@ from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.migration.report import incomplete_reason
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import (
-    Listing,
     Piece,
     Report,
     SnapshotSet,
     check_any_name,
     check_free,
     check_pieces,
-    delete_set,
-    list_sets,
     new_attempt,
     publish,
     put_piece,
@@ -71,7 +64,6 @@ from azimuth.cluster.wal.encryption import FileKeys
 
 STATUS_TIMEOUT_S: Final = 3.0
 ELECTED_S: Final = 15.0  # how long to wait for a shard to elect a primary
-DAY_CHARS: Final = len("2026-12-31")
 _RECEIVING: Final = ".receiving-"
 OnReply = Callable[[admin_pb2.SnapshotReply], None]
 
@@ -380,86 +372,3 @@ def _receive(
             f"node {node} sent a snapshot of shard {snapshot.shard} of cluster {snapshot.cluster_id}"
         )
     return snapshot
-
-
-# -- automatic snapshots --
-
-
-@dataclass(frozen=True, slots=True)
-class Automatic:
-    """The outcome of an attempt to take the daily automatic snapshot. If no complete snapshot was taken,
-    `why` holds the reason; otherwise it is empty."""
-
-    name: str
-    made: SnapshotSet | None
-    why: str
-    deleted: list[str]
-
-
-def automatic_name(config: ClusterConfig, now: datetime) -> str:
-    return f"automatic.{config.topology.name}-{now.astimezone(UTC):%Y-%m-%d}"
-
-
-def create_automatic(
-    store: SnapshotRepository,
-    source: Source,
-    admin: AsksNodes,
-    report: Report,
-    now: datetime,
-    encryption: str = "",
-) -> Automatic:
-    """Take today's automatic snapshot if it is due and does not exist yet, then delete expired automatic
-    snapshots. `encryption` overrides the key provider in cluster.toml.
-
-    The call is idempotent. If the snapshot fails, raises AzimuthError without deleting any old snapshot.
-    """
-    config, settings = source.config, source.config.snapshots
-    name = automatic_name(config, now)
-    if settings.retention_days == 0:
-        return Automatic(name, None, "off: retention_days is 0", [])
-    if not settings.is_due(now):
-        return Automatic(name, None, f"not due before {settings.daily_at} UTC", [])
-    listing = list_sets(store)
-    there = {each.name: each for each in listing.sets}
-    made, why = None, ""
-    if name not in there:
-        made = create_set(store, name, source, admin, report, now, encryption)
-    elif there[name].cluster_id == config.topology.cluster_id:
-        why = "there already"
-    else:
-        raise ConfigError(
-            f"{store.location}: {name} is of another cluster of that name, {there[name].cluster_id}: "
-            "give each cluster a store of its own"
-        )
-    if incomplete := (made or there[name]).incomplete:
-        return Automatic(name, made, why or f"incomplete, so no older one is deleted ({incomplete})", [])
-    return Automatic(name, made, why, _retain(store, config, listing, now))
-
-
-def _retain(store: SnapshotRepository, config: ClusterConfig, there: Listing, now: datetime) -> list[str]:
-    """Delete this cluster's expired automatic snapshots, and return the deleted names. Also deletes automatic
-    snapshots that were left unfinished before today."""
-    oldest = now - timedelta(days=config.snapshots.retention_days)
-    old = [
-        each.name
-        for each in there.sets
-        if each.automatic
-        and each.cluster_id == config.topology.cluster_id
-        and each.created_ms < oldest.timestamp() * 1000
-    ]
-    old += _named_before(there.damaged, config, oldest)
-    # A snapshot of today, or one started just before midnight, may still be running.
-    old += _named_before(there.unfinished, config, now - timedelta(days=1))
-    deleted = []
-    for name in sorted(old):
-        with suppress(ConfigError):  # deleted meanwhile, or a user has put other files there
-            delete_set(store, name)
-            deleted.append(name)
-    return deleted
-
-
-def _named_before(names: Iterable[str], config: ClusterConfig, day: datetime) -> list[str]:
-    """Filter `names` to this cluster's automatic snapshots that are dated before `day`. The cluster and the
-    date are read from the name."""
-    limit = automatic_name(config, day)
-    return [name for name in names if name[:-DAY_CHARS] == limit[:-DAY_CHARS] and name < limit]

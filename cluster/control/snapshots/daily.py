@@ -18,7 +18,7 @@ from pathlib import Path
 
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.layout_refresh import current_key_provider
-from azimuth.cluster.control.snapshots.create import create_automatic
+from azimuth.cluster.control.snapshots.automatic import create_automatic
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations.layout import current_topology

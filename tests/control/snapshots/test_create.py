@@ -11,6 +11,7 @@ import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots import create
+from azimuth.cluster.control.snapshots.automatic import create_automatic
 from azimuth.cluster.control.snapshots.catalog import (
     IncompleteData,
     check_complete,
@@ -19,7 +20,7 @@ from azimuth.cluster.control.snapshots.catalog import (
     load_set,
     no_report,
 )
-from azimuth.cluster.control.snapshots.create import create_automatic, create_set, preferred
+from azimuth.cluster.control.snapshots.create import create_set, preferred
 from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
