@@ -171,8 +171,8 @@ def down(wipe: bool, directory: Path, as_json: bool) -> None:
     A log archive is completed first. If that fails, the nodes stop anyway, nothing is deleted, and the exit
     code is 1.
 
-    --wipe also deletes the certificates and keys that were made for the cluster. It keeps backups, a master
-    key that they may need, and your own files, and names each of them.
+    --wipe also deletes the certificates that were made for the cluster. It keeps backups, the master key
+    and your own files, and names each of them.
 
     \b
     Examples:

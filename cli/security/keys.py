@@ -20,7 +20,7 @@ stores_option = click.option(
     "stores",
     multiple=True,
     default=lambda: list(filter(None, [os.environ.get("AZIMUTH_STORE")])),
-    help="Another store with snapshots of this cluster, besides that of cluster.toml. May be repeated.",
+    help="Another store with snapshots of this cluster, besides those that it remembers. May be repeated.",
 )
 
 
@@ -70,7 +70,7 @@ def keys_rotate(
 
     Keep the old key until the exit code is 0. If a node was down, run the command again when it is back;
     --to with the present provider does so without making yet another key.
-    Copies of snapshots in stores that you do not name still need the old key.
+    Copies of snapshots in stores that the cluster has not used and you do not name still need the old key.
 
     \b
     Examples:

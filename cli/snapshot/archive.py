@@ -1,6 +1,7 @@
 """The log archive in the output and options of `azimuth up`, `down`, `snapshot list` and `snapshot
 delete`."""
 
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, shown
 from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_archive
 from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.settings.schema import with_values
 from azimuth.cluster.runtime.system.directory import expanded
 from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX
@@ -129,12 +131,20 @@ def print_archives(archives: Sequence["ArchiveSummary"]) -> None:
             click.echo(f"  unusable, because their key was lost: {', '.join(archive.undecryptable)}")
 
 
-def maybe_delete_archive(store: SnapshotRepository, name: str, *, as_json: bool) -> bool:
+def maybe_delete_archive(store: SnapshotRepository, name: str, launcher: Launcher, *, as_json: bool) -> bool:
     """Delete the log archive `name`, and return True. Returns False if that is not the name of an archive."""
     if not name.startswith(ARCHIVE_PREFIX):
         return False
     if name not in store.folders(""):
         raise ConfigError(f"no log archive {shown(name)} in {store.location}")
+    if launcher.exists() and name == ARCHIVE_PREFIX + launcher.topology.cluster_id:
+        settings = read_settings(launcher)
+        snapshots = with_values(launcher.config, settings.values).snapshots
+        is_here = os.path.realpath(snapshots.store_in(launcher.directory)) == os.path.realpath(store.location)
+        if settings.applied and snapshots.archive_days and is_here:
+            raise ConfigError(
+                f"the cluster is writing {name}: first run `azimuth snapshot schedule --archive-days 0`"
+            )
     store.delete_prefix(f"{name}/")
     if as_json:
         print_json({"name": name, "store": store.location, "unfinished": False})

@@ -30,6 +30,7 @@ from azimuth.cli.snapshot.stores import (
     bar,
     key_provider,
     open_store,
+    open_target,
     size_text,
     store_option,
     warn_if_incomplete,
@@ -38,7 +39,6 @@ from azimuth.cli.snapshot.verify import verify
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, check_name
-from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.needed_modules import needed_by
 from azimuth.cluster.errors import counted
 from azimuth.cluster.shard.modules import describe as describe_modules
@@ -92,7 +92,7 @@ def create(name: str | None, automatic: bool, directory: Path, store: str | None
         check_name(name)
     launcher = Launcher(directory)
     launcher.config  # noqa: B018  # fail first if there is no cluster
-    repository = open_store(store, directory)
+    repository = open_target(store, directory)
     begin, now = time.monotonic(), datetime.now(UTC)
     with launcher.admin() as admin, bar() as report:
         done = None
@@ -205,6 +205,8 @@ def describe(name: str, directory: Path, store: str | None, as_json: bool) -> No
 def delete(name: str, directory: Path, store: str | None, as_json: bool) -> None:
     """Delete a snapshot, also an unfinished one. The name archive.CLUSTER_ID deletes a log archive.
 
+    A snapshot or archive that is being written is not deleted.
+
     \b
     Example:
         azimuth snapshot delete before-upgrade
@@ -212,7 +214,7 @@ def delete(name: str, directory: Path, store: str | None, as_json: bool) -> None
     from azimuth.cluster.control.snapshots.catalog import delete_set
 
     repository = open_store(store, directory)
-    if maybe_delete_archive(repository, name, as_json=as_json):
+    if maybe_delete_archive(repository, name, Launcher(directory), as_json=as_json):
         return
     whole = delete_set(repository, name)
     if as_json:
@@ -238,10 +240,12 @@ def copy(
         azimuth snapshot copy before-upgrade keep-this
         azimuth snapshot copy nightly nightly --to s3://bucket/azimuth
     """
-    from azimuth.cluster.control.snapshots.catalog import copy_set
+    from azimuth.cluster.control.snapshots.catalog import copy_set, load_set
 
-    source = open_store(store, directory)
-    destination = source if target is None else open_repository(target)
+    check_name(new_name)
+    source, launcher = open_store(store, directory), Launcher(directory)
+    is_ours = launcher.exists() and load_set(source, name).cluster_id == launcher.topology.cluster_id
+    destination = (open_target if is_ours else open_store)(store if target is None else target, directory)
     with bar() as report:
         copied = copy_set(source, name, destination, new_name, report, key_provider(directory))
     warn_if_incomplete(f"snapshot {name}", copied.incomplete)

@@ -8,13 +8,16 @@ from azimuth.cli.cluster.host_steps import store_steps
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import progress
 from azimuth.cli.settings import show_change, show_settings
+from azimuth.cli.snapshot.stores import warn
 from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import set_schedule
+from azimuth.cluster.control.snapshots.known_stores import forget_store, remember_local_store
 from azimuth.cluster.errors import ConfigError, counted
 from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
 from azimuth.cluster.runtime.settings.schema import SNAPSHOT, with_values
+from azimuth.cluster.runtime.settings.stores import normalized, remembered_stores
 
 
 @click.command("schedule")
@@ -33,6 +36,12 @@ from azimuth.cluster.runtime.settings.schema import SNAPSHOT, with_values
     "--store",
     help="s3://BUCKET/PREFIX, or a directory on the nodes' hosts; a relative path starts at cluster.toml.",
 )
+@click.option(
+    "--forget-store",
+    "forgotten",
+    metavar="STORE",
+    help="Stop expecting backups in a store that is gone for good. Nothing is deleted.",
+)
 @dir_option
 @json_option
 def schedule(
@@ -40,6 +49,7 @@ def schedule(
     retention_days: int | None,
     archive_days: int | None,
     store: str | None,
+    forgotten: str | None,
     directory: Path,
     as_json: bool,
 ) -> None:
@@ -66,8 +76,12 @@ def schedule(
                 store=store,
                 archive_days=archive_days,
             )
-    else:
+    if forgotten is not None:  # after a change of the store, or the nodes would adopt the old location again
+        is_change, settings = True, forget_store(launcher, forgotten)
+    elif not is_change:
         settings = read_settings(launcher, SNAPSHOT)
+    if store:
+        remember_local_store(launcher, with_values(launcher.config, settings.values), warn)
     now = with_values(launcher.config, settings.values).snapshots
     place = now.store or "`snapshots` beside cluster.toml"
     text = f"daily at {now.daily_at} UTC, to {place}; retention in days: {now.retention_days}"
@@ -77,6 +91,9 @@ def schedule(
         text += f"\nthe log is archived there for {counted(now.archive_days, 'day')}"
     elif archive_days is not None:
         text += "\nthe log is not archived; an existing archive stays in the store"
+    stores = sorted(remembered_stores(settings.values))
+    if others := [it for it in stores if it != normalized(now.store_in(launcher.directory))]:
+        text += f"\nthe cluster also remembers backups in {', '.join(others)}"
     then = [] if store is None else store_steps(launcher, now.store)
     if then:
         text += "\n    ".join(["\nThe nodes' systemd units must allow writes to this store. Run:", *then])

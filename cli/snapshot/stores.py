@@ -12,6 +12,7 @@ from azimuth.cli.output import stderr_console, text_column
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.snapshots.catalog import MANIFEST, Report, check_any_name
+from azimuth.cluster.control.snapshots.known_stores import open_for_reading, open_for_writing
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import ConfigError
@@ -37,11 +38,25 @@ def key_provider(directory: Path) -> str:
 def open_store(store: str | None, directory: Path) -> SnapshotRepository:
     """Open the snapshot store at the location `store`. If that is None, open the snapshot store of the
     cluster in `directory`, which works even after the cluster was deleted."""
-    if store is None:
-        launcher = Launcher(directory)
-        settings = effective_config(launcher).snapshots if launcher.exists() else SnapshotSettings()
-        store = settings.store_in(directory)
-    return open_repository(store)
+    return open_for_reading(Launcher(directory), _location(store, directory))
+
+
+def open_target(store: str | None, directory: Path) -> SnapshotRepository:
+    """Open a store like `open_store`, to write a backup of the cluster in `directory` into it."""
+    return open_for_writing(Launcher(directory), _location(store, directory), warn)
+
+
+def _location(store: str | None, directory: Path) -> str:
+    if store is not None:
+        return store
+    launcher = Launcher(directory)
+    return (effective_config(launcher).snapshots if launcher.exists() else SnapshotSettings()).store_in(
+        directory
+    )
+
+
+def warn(message: str) -> None:
+    click.echo(f"azimuth: warning: {message}", err=True)
 
 
 def store_with(name: str | None, store: str | None, directories: Sequence[Path]) -> SnapshotRepository:

@@ -10,6 +10,7 @@ AUTO_HANDOVER: Final = "auto_handover"  # "false" keeps a slow primary
 FEATURES_PREFIX: Final = "features."  # see member_features.py; operators do not see these settings
 PARAMETER_PREFIX: Final = "parameters."  # of the settings that are engine parameters
 PREFERRED_REGION: Final = "preferred_region"  # "" means that no region is preferred
+STORE_PREFIX: Final = "stores."  # followed by a location; the value is the identity of the store there
 UNFINISHED_PREFIX: Final = "unfinished."  # see operations/unfinished.py
 
 

@@ -26,6 +26,8 @@ from azimuth.cluster.node.psync.replication_id import loss_setting
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.security.node_keys import NodeKeys
 from azimuth.cluster.runtime.settings.live import LiveSettings
+from azimuth.cluster.runtime.settings.stores import store_setting
+from azimuth.cluster.runtime.store_watch import OnIdentity, StoreWatch
 from azimuth.cluster.shard.archive.layout import ClusterInfo
 from azimuth.cluster.shard.archive.writer import ShardWriter
 from azimuth.cluster.types import ShardId
@@ -38,7 +40,8 @@ RETRY_S: Final = 1.0
 POLL_S: Final = 0.05
 PAUSE_US: Final = 10_000_000  # how long one request to complete the archive holds the clients' writes
 _T = TypeVar("_T")
-_Request = tuple[Callable[[ShardWriter], Any], Callable[[Any], None]]
+_Work = Callable[[ShardWriter], Any] | None  # None requests the store's identity
+_Request = tuple[_Work, Callable[[Any], None]]
 
 
 class WorkerConfig(NamedTuple):
@@ -48,6 +51,7 @@ class WorkerConfig(NamedTuple):
     cluster: ClusterInfo
     shard: ShardId
     key_provider: str  # "" if the cluster is not encrypted
+    store_identity: str = ""  # "" if the cluster does not remember the store yet
 
 
 class WorkerProcess:
@@ -64,6 +68,10 @@ class WorkerProcess:
     def run(self, work: Callable[[ShardWriter], _T], on_done: Callable[[_T | Exception], None]) -> None:
         self._queue.put((work, on_done))
 
+    def adopt_store(self, on_done: OnIdentity) -> None:
+        """Pass the store's identity to `on_done`, after creating one if necessary."""
+        self._queue.put((None, on_done))
+
     def close(self) -> None:
         self._queue.put(None)
 
@@ -79,9 +87,9 @@ class WorkerProcess:
                 self._loop.call_soon_threadsafe(on_done, result)
         self._end_child()
 
-    def _call(self, work: Callable[[ShardWriter], Any]) -> Any:
+    def _call(self, work: _Work) -> Any:
         if self._child is not None and work is ShardWriter.resume and self._child[2] != self._config():
-            self._end_child()  # a key rotation has changed the provider
+            self._end_child()  # a key rotation has changed the provider, or the store has a new identity
         if self._child is None:
             ours, theirs = Pipe()
             with theirs:
@@ -128,6 +136,15 @@ class ProcessArchive:
         self._applied = (0, "")
         node.cluster_settings.observers.append(self._apply)
         self._apply()
+        self._watch = StoreWatch(
+            node.cluster_settings, lambda: settings.config, directory, self._adopt_bucket
+        )
+        self._loop.call_soon(self._watch.poll)
+
+    def _adopt_bucket(self, store: str, on_done: OnIdentity) -> None:
+        worker = WorkerProcess(partial(self._worker_config, store), self._loop)
+        worker.adopt_store(on_done)
+        worker.close()
 
     def _apply(self) -> None:
         snapshots = self._settings.config.snapshots
@@ -160,13 +177,14 @@ class ProcessArchive:
     def _worker_config(self, store: str) -> WorkerConfig:
         config = self._settings.config
         cluster = ClusterInfo(config.topology.cluster_id, config.topology.name, config.plain)
+        identity = self._node.cluster_settings.values.get(store_setting(store), "")
         return WorkerConfig(
-            store, cluster, self._node.shard.id, "" if self._keys is None else self._keys.provider
+            store, cluster, self._node.shard.id, "" if self._keys is None else self._keys.provider, identity
         )
 
     def problems(self) -> list[str]:
         archiver, shard = self._node.archiver, self._node.shard.id
-        found = [archiver.problem(), *self._node.bootstrap.problems()]
+        found = [*(self._watch.problems() or [archiver.problem()]), *self._node.bootstrap.problems()]
         if lost_ms := self._unaccepted_loss_ms():
             until = datetime.fromtimestamp(lost_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             found.append(

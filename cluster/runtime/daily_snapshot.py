@@ -16,7 +16,9 @@ from datetime import UTC, date, datetime
 from pathlib import Path
 
 from azimuth.cluster.runtime.config import SnapshotSettings
+from azimuth.cluster.runtime.settings.stores import store_setting
 from azimuth.cluster.runtime.valkey.binary import GUARD, guarded, used_s
+from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import Log, NodeId
 
 POLL_S = 5.0
@@ -38,14 +40,18 @@ class DailySnapshots:
         node: NodeId,
         leads: Callable[[], bool],
         log: Log,
+        values: Callable[[], Values] = dict,
     ) -> None:
         """Create the scheduler of the cluster's daily snapshot.
 
         `settings()` returns the schedule in effect. `config` is the path of cluster.toml. `scratch` is a
         directory with room for one shard's data. `node` is this node's id. `leads()` returns whether this
-        node is the primary of the first shard, which takes the snapshot.
+        node is the primary of the first shard, which takes the snapshot. `values()` returns the cluster-wide
+        settings, which have the identity of the store.
         """
         self._settings = settings
+        self._values = values
+        self._directory = config.parent
         self._argv = [
             sys.executable,
             "-P",
@@ -71,18 +77,22 @@ class DailySnapshots:
     async def run(self) -> None:
         """Take the cluster's snapshot each day at the configured time, if this node is then the primary of
         the first shard. Runs until cancelled."""
-        seen = self._settings()
+        seen = self._settings(), self._store_identity()
         while True:
             await asyncio.sleep(POLL_S)
             now, settings = datetime.now(UTC), self._settings()
-            if settings != seen:  # a corrected or new store should not wait for the retry or the next day
-                seen, self._done, self._not_before_s = settings, None, 0.0
+            # A corrected or new store should not wait for the retry or the next day.
+            if (current := (settings, self._store_identity())) != seen:
+                seen, self._done, self._not_before_s = current, None, 0.0
             waits = now.date() == self._done or time.monotonic() < self._not_before_s
             if not waits and settings.retention_days and settings.is_due(now) and self._leads():
                 await self._make(now.date(), settings)
 
+    def _store_identity(self) -> str:
+        return self._values().get(store_setting(self._settings().store_in(self._directory)), "")
+
     async def _make(self, day: date, settings: SnapshotSettings) -> None:
-        schedule = [settings.daily_at, str(settings.retention_days), settings.store]
+        schedule = [settings.daily_at, str(settings.retention_days), settings.store, self._store_identity()]
         try:
             process = await asyncio.create_subprocess_exec(
                 *guarded([*self._argv, *schedule]),

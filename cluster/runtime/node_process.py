@@ -219,6 +219,7 @@ class NodeProcess:
             node_id,
             self._leads_first_shard,
             self.log,
+            lambda: self.node.cluster_settings.values,
         )
         self._daily_run: asyncio.Task[None] | None = None
         self._admitting: asyncio.Task[None] | None = None

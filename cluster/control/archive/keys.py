@@ -10,13 +10,14 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict
 
-from azimuth.cluster.control.key_uses import LOG_ARCHIVE, record_use
+from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.snapshots.data_files import (
     MasterKeyUnavailable,
     WrappedKey,
     unwrap_key,
     without_other_commands,
 )
+from azimuth.cluster.control.snapshots.store import ObjectChanged
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.runtime.security.master_keys import wrap_verified
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
@@ -140,22 +141,22 @@ class StoredKey:
         """Store the opened key, or else a new one, unless another shard is first."""
         key, wrapped = self._key or os.urandom(KEY_BYTES), self._wrapped
         if wrapped is None or wrapped.provider == self._provider:  # the master key may have been rotated
-            record_use(self._provider, LOG_ARCHIVE)
             wrapped = WrappedKey(wrap_verified(self._provider, key), self._provider)
         self._store.create(self._name, _encode(self._name, wrapped, key))
 
 
 def rewrap_key(
-    store: ArchiveStore, cluster_id: str, key: WrappedKey, provider: str, trusted: Collection[str]
+    store: RepositoryStore, cluster_id: str, key: WrappedKey, provider: str, trusted: Collection[str]
 ) -> WrappedKey:
     """Wrap an archive's `key` with the current master key of `provider`, store it and verify the result.
     Raises AzimuthError."""
     if not _read_id(store, cluster_id):
         trusted = without_other_commands(key, trusted)
     name, plain = key_object(cluster_id), unwrap_archive_key(store, cluster_id, key, trusted)
-    record_use(provider, LOG_ARCHIVE)
     changed = WrappedKey(wrap_verified(provider, plain), provider)
-    store.write(name, _encode(name, changed, plain))
+    if (stored := store.read(name)) is None or read_key(store, cluster_id) != key:
+        raise ObjectChanged(store.location, name)
+    store.replace(name, stored, _encode(name, changed, plain))
     if read_key(store, cluster_id) != changed:
         raise SnapshotInvalid(f"{name}: the store does not return the new key")
     return changed

@@ -31,6 +31,9 @@ class RepositoryStore:
     def write(self, name: str, data: bytes) -> None:
         self._repository.write(name, data)
 
+    def replace(self, name: str, old: bytes, new: bytes) -> None:
+        self._repository.replace(name, old, new)
+
     def create(self, name: str, data: bytes) -> bool:
         try:
             self._repository.create(name, data)

@@ -25,7 +25,7 @@ TEMPORARY_AGE_S: Final = 86_400  # far longer than any write takes, also that of
 
 
 def serve(connection: Connection) -> None:
-    location, cluster, shard, key_provider = connection.recv()
+    location, cluster, shard, key_provider, identity = connection.recv()
     if key_provider:
         leave_no_core()
     writer, repository, next_cleanup_s = None, None, time.monotonic()
@@ -34,10 +34,15 @@ def serve(connection: Connection) -> None:
         try:
             if writer is None:
                 repository = open_repository(location)
+                if identity:
+                    repository.expect(identity)
                 store = RepositoryStore(repository)
                 key = StoredKey(store, cluster.cluster_id, key_provider)
                 writer = ShardWriter(store, cluster, shard, key, ArchivePolicy())
-            connection.send(work(writer))
+            assert repository is not None
+            if not identity and work is not ShardWriter.has_data:  # a shard without a log knows no identity
+                identity = repository.adopt()
+            connection.send(identity if work is None else work(writer))
         except AzimuthError as error:
             connection.send(AzimuthError(str(error)))
         if isinstance(repository, DirectoryRepository) and time.monotonic() >= next_cleanup_s:

@@ -341,7 +341,7 @@ class Launcher(ClusterDirectory):
         return {node: running[node] for node in nodes if node in running}
 
     def wipe(self) -> None:
-        """Delete the cluster's files and keys, and the directory if it is then empty. No node may be
+        """Delete the cluster's files and certificates, and the directory if it is then empty. No node may be
         running."""
         from azimuth.cluster.control.local.leftovers import delete_keys  # slow to import
 

@@ -18,7 +18,13 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.topology_refresh import refresh_topology, using_real_topology
 from azimuth.cluster.operations.unfinished import ROTATION
-from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, is_command, provider_of
+from azimuth.cluster.runtime.security.master_keys import (
+    FileProvider,
+    KeyUnavailable,
+    is_command,
+    key_file,
+    provider_of,
+)
 from azimuth.cluster.runtime.security.tls import caller
 
 
@@ -69,12 +75,30 @@ def _describe_other_key(launcher: Launcher) -> str:
     """Return an error message if cluster.toml names another master key than the cluster's, or else ""."""
     configured, used = launcher.config.encryption, read_key_provider(launcher)
     if used == configured:
-        return ""
+        return _describe_outdated_key_file(launcher)
     rotation = f". If the file is right, run `azimuth keys rotate --to {quote(configured)}`"
     return (
         f"the nodes are encrypted with {used}, but {launcher.config_path} names {configured or 'no key'}: "
         f"`azimuth node sync` updates the file{rotation if configured else ''}"
     )
+
+
+def _describe_outdated_key_file(launcher: Launcher) -> str:
+    """Return an error message if the key file on this machine lacks the newest master key on a node's host,
+    or else "". Such a copy would encrypt with a retired key, and rotating it would drop the newest one."""
+    configured = launcher.config.encryption
+    if (path := key_file(configured)) is None:
+        return ""
+    with launcher.admin(allow_expired_certificate=True) as admin:
+        replies = admin.keys(sorted(admin.statuses(launcher.node_ids()))).values()
+    used = {it.master_key for it in replies if it.provider == configured and not it.trouble} - {""}
+    with suppress(KeyUnavailable):  # the command reports a missing file if it needs the key
+        if missing := [name for name in sorted(used) if not FileProvider(path).has_key(name)]:
+            return (
+                f"the nodes use the master key {missing[0]}, which the key file {path} on this machine "
+                "lacks: add it from the file on their hosts"
+            )
+    return ""
 
 
 def _has_certificate(launcher: Launcher) -> bool:

@@ -1,7 +1,7 @@
 """What `azimuth down --wipe` does with a cluster's keys, and the list of what it keeps.
 
-Certificates and keys are deleted only if Azimuth has made them for this cluster. certificates.py recognizes
-such certificates, and key_uses.py such master keys.
+Certificates and their private keys are deleted only if Azimuth has made them for this cluster
+(certificates.py). A master key is never deleted, because no command knows all copies of the data.
 """
 
 import os
@@ -9,15 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from azimuth.cluster.control import key_uses
 from azimuth.cluster.control.certificates import generated_files
-from azimuth.cluster.control.snapshots.catalog import MANIFEST
-from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig
-from azimuth.cluster.runtime.security.master_keys import default_path
-from azimuth.cluster.shard.archive.layout import key_object
+from azimuth.cluster.runtime.security.master_keys import default_path, key_file
 
 _BACKUPS: Final = "a backup outlives its cluster"
+_MASTER_KEY: Final = "backups, copies or other clusters may need it; delete it when none does"
 _NOT_DELETED: Final = "it could not be deleted"
 
 
@@ -30,7 +27,7 @@ class Kept(NamedTuple):
 
 
 def delete_keys(directory: Path, config: ClusterConfig) -> None:
-    """Delete the certificates, private keys and master keys that Azimuth has made only for the cluster in
+    """Delete the certificates and private keys that Azimuth has made only for the cluster in
     `directory`. A file that cannot be deleted is left for `list_kept` to name."""
     if config.tls:
         for path in generated_files(config.tls_in(directory), config.topology.cluster_id):
@@ -38,30 +35,13 @@ def delete_keys(directory: Path, config: ClusterConfig) -> None:
                 path.unlink()
         with suppress(OSError):
             config.tls_in(directory).rmdir()
-    for key in _key_files(config):
-        with suppress(OSError, ConfigError):
-            _record_local_backups(key, directory, config)
-            key_uses.delete_if_unneeded(key, directory)
-
-
-def _record_local_backups(key: Path, directory: Path, config: ClusterConfig) -> None:
-    """Record the backups in the cluster's own stores that name the key file `key`. Commands of earlier
-    releases make backups without recording them."""
-    for store in map(Path, _stores(directory, config)):
-        if any(key.name.encode() in path.read_bytes() for path in store.glob(f"*/{MANIFEST}")):
-            key_uses.record_use(f"file:{key}", key_uses.SNAPSHOTS)
-        if (store / key_object(config.topology.cluster_id)).exists():
-            key_uses.record_use(f"file:{key}", key_uses.LOG_ARCHIVE)
 
 
 def list_kept(directory: Path, config: ClusterConfig) -> list[Kept]:
     """Return what remains of the deleted cluster that had `directory` and the settings `config`."""
     stores = _stores(directory, config)
     kept = [Kept("snapshots", store, _BACKUPS) for store in stores if "://" in store or os.path.isdir(store)]
-    kept += [
-        Kept("master key", str(key), key_uses.why_needed(key, directory) or _NOT_DELETED)
-        for key in _key_files(config)
-    ]
+    kept += [Kept("master key", str(key), _MASTER_KEY) for key in _key_files(config)]
     if config.tls and (files := _entries(tls := config.tls_in(directory))):
         ours = generated_files(tls, config.topology.cluster_id)
         reason = "it was not made for this cluster alone"
@@ -82,7 +62,7 @@ def _stores(directory: Path, config: ClusterConfig) -> list[str]:
 
 def _key_files(config: ClusterConfig) -> list[Path]:
     """Return the cluster's existing master key files, including the default one from before a rotation."""
-    candidates = [key_uses.key_file(config.encryption), default_path(config.topology.cluster_id)]
+    candidates = [key_file(config.encryption), default_path(config.topology.cluster_id)]
     return [key for key in dict.fromkeys(candidates) if key is not None and os.path.exists(key)]
 
 

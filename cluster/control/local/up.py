@@ -5,16 +5,16 @@ contradicts the saved configuration is an error that names the option, because s
 reconfigures it.
 """
 
+import os
 import random
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 from azimuth.cluster.az.regions import Region, Regions, default_replicas
 from azimuth.cluster.az.topology import Topology, plan_topology
-from azimuth.cluster.control.key_uses import record_cluster
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.new_cluster import removed_on_error
 from azimuth.cluster.control.local.port_range import EPHEMERAL_PORT_LEAST, client_port_range
@@ -41,8 +41,10 @@ from azimuth.cluster.runtime.config import (
 from azimuth.cluster.runtime.config_options import Key
 from azimuth.cluster.runtime.security.master_keys import (
     FileProvider,
+    KeyUnavailable,
     absolute_provider,
     default_path,
+    key_file,
     provider_of,
 )
 from azimuth.cluster.runtime.settings.schema import is_in_config
@@ -151,7 +153,6 @@ def make(
     """
     begin = time.monotonic()
     warnings = check_survives_a_zone(config, launcher.config_path)
-    record_cluster(config.encryption, launcher.directory, config.topology.cluster_id)
     check_provider(config.encryption)
     made_directory = launcher.create(config, restoring=seed is not None)
     # Roll back only while holding the lock: another `up` may have found cluster.toml and be starting the
@@ -160,6 +161,10 @@ def make(
         if seed is not None:
             seed()
         started, _ = _start_all(launcher, on_progress, timeout_s=SERVE_S if seed is None else SEEDED_SERVE_S)
+    if config.snapshots.store:
+        from azimuth.cluster.control.snapshots.known_stores import remember_local_store  # slow to import
+
+        remember_local_store(launcher, config, warnings.append)
     return UpResult(True, started, time.monotonic() - begin, warnings, {})
 
 
@@ -176,8 +181,6 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
     warnings = check_survives_a_zone(config, launcher.config_path)
     with launcher.locked(on_progress):
         launcher.renew_certificates()
-        # The directory may be a copy, which needs the same master key as the original.
-        record_cluster(config.encryption, launcher.directory)
         if len(launcher.running()) == len(launcher.node_ids()):
             _wait_again(launcher, on_progress)
             return UpResult(False, [], time.monotonic() - begin, warnings, {})
@@ -298,13 +301,20 @@ def provider_for(asked: str, cluster_id: str) -> str:
     return absolute_provider(asked)
 
 
-def check_provider(provider: str) -> None:
+def check_provider(provider: str, used: Collection[str] = ()) -> None:
     """Check that the master key named by `provider` works, by encrypting and decrypting a random key with it.
-    If `provider` names a key file that does not exist, create the file."""
+    If `provider` names a key file that does not exist, create the file, unless it is that of a provider that
+    has been `used`: its volume may only be unmounted."""
     if not provider:
         return
     found = provider_of(provider)
     if isinstance(found, FileProvider) and not found.exists():
+        files = [os.path.realpath(path) for it in (provider, *used) if (path := key_file(it))]
+        if files[0] in files[1:]:
+            raise KeyUnavailable(
+                f"key file {files[0]}: is missing, and data are encrypted with it: mount its volume, or put "
+                "a copy back"
+            )
         found.create()
     key = secrets.token_bytes(KEY_BYTES)
     if found.unwrap(found.wrap(key)) != key:

@@ -1,7 +1,8 @@
 """`azimuth keys`: check the nodes' keys, rotate the master key, and encrypt an unencrypted cluster.
 
 A rotation is complete when the key of every node and of every snapshot has been checked to need only the new
-master key. Until then the old master key must be kept.
+master key. Until then the old master key must be kept. That covers every store that the cluster remembers,
+and snapshots that are still being written.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -14,13 +15,14 @@ from typing import NamedTuple
 from azimuth import __version__
 from azimuth.cluster.control.archive.keys import check_needs_no_key, read_key, rewrap_key, unwrap_archive_key
 from azimuth.cluster.control.archive.store import RepositoryStore
-from azimuth.cluster.control.key_uses import record_cluster
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.stopped_settings import config_with
 from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
 from azimuth.cluster.control.operations.plan_hosts import pack_all
-from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.control.snapshots.catalog import SnapshotSet, list_sets, load_set
+from azimuth.cluster.control.snapshots.catalog import SnapshotSet, keys_of, list_sets, load_set
+from azimuth.cluster.control.snapshots.claims import revoke_abandoned
 from azimuth.cluster.control.snapshots.data_files import WrappedKey
+from azimuth.cluster.control.snapshots.known_stores import open_for_writing
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.rewrap import (
     SnapshotKey,
@@ -34,15 +36,20 @@ from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.settings import effective_values
 from azimuth.cluster.operations.unfinished import ROTATION
 from azimuth.cluster.operations.upgrade import Upgraded, restart_each
-from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provider_of, why_outdated
 from azimuth.cluster.runtime.security.node_keys import read_wrapped
+from azimuth.cluster.runtime.settings.stores import identity_at, is_inside, normalized, remembered_stores
+from azimuth.cluster.runtime.system.directory import expanded
+from azimuth.cluster.runtime.system.store_identity import has_identity
 from azimuth.cluster.shard.archive.catalog import list_cluster_ids
 from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX
 from azimuth.cluster.shard.archive.objects import ArchiveKeyMissing
+from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import NodeId
 
 
@@ -70,7 +77,7 @@ class KeyReport:
 
 def check_keys(launcher: Launcher, stores: Sequence[str] = ()) -> KeyReport:
     """Check that all nodes and snapshots can be decrypted with the current master key. This covers the
-    snapshots in the cluster's own store and in `stores`."""
+    snapshots in the stores that the cluster has used and in `stores`."""
     return KeyReport(ask_keys(launcher), _check_snapshots(launcher, stores))
 
 
@@ -144,34 +151,40 @@ def rotate(
                 "outdated, run `azimuth node sync`"
             )
         provider = config.encryption if to is None else asked_provider(to, config)
-        rotation = _Rotation(config.encryption, _current_master_key(config.encryption), all_snapshots)
+        retired = [config.encryption, *launcher.state().begun.get(ROTATION, ())]
+        check_provider(provider, retired)
+        rotation = _Rotation(retired, _current_master_key(config.encryption), all_snapshots)
         # `--to` with the present provider completes a rotation, and must not begin the next one.
         if provider == config.encryption and to in (None, NEW_KEY_FILE):
             provider_of(provider).renew()
-        record_cluster(provider, launcher.directory, config.topology.cluster_id)
-        check_provider(provider)
         if provider != config.encryption:
-            launcher.note_begun(ROTATION, {config.encryption: 0})
+            launcher.note_begun(ROTATION, dict.fromkeys(retired, 0))
             launcher.change(replace(config, encryption=provider))
-        # Snapshots first: if this is interrupted, no later command knows that it may run the old key command.
-        on_progress("wrapping the keys of snapshots")
-        snapshots = _check_snapshots(launcher, stores, rotation)
         on_progress("wrapping the keys of nodes")
         nodes = ask_keys(launcher, provider)
-        if ROTATION in launcher.state().begun and all(node.provider == provider for node in nodes):
+        # Snapshots last: one that begins after their check gets the new key from the nodes.
+        on_progress("wrapping the keys of snapshots")
+        snapshots = _check_snapshots(launcher, stores, rotation)
+        # A copy may have been made of a snapshot that had not got the new key yet.
+        known = {(each.store, each.name) for each in snapshots}
+        while more := _check_snapshots(launcher, stores, rotation, known):
+            snapshots += more
+            known |= {(each.store, each.name) for each in more}
+        is_finished = KeyReport([], snapshots).is_complete and all(it.provider == provider for it in nodes)
+        if is_finished and ROTATION in launcher.state().begun:
             launcher.note_begun(ROTATION, {})
         return KeyReport(nodes, snapshots)
 
 
 @dataclass(frozen=True, slots=True)
 class _Rotation:
-    old_provider: str
+    old_providers: Sequence[str]  # also those of earlier attempts that are unfinished
     old_master_key: str  # "" if it is not known
     all_snapshots: bool
 
     def retires(self, key: WrappedKey) -> bool:
         """Return whether `key` is wrapped by the old master key or the old key provider of this rotation."""
-        return key.provider == self.old_provider or master_key_of(key) == self.old_master_key != ""
+        return key.provider in self.old_providers or master_key_of(key) == self.old_master_key != ""
 
 
 def _current_master_key(provider: str) -> str:
@@ -181,35 +194,83 @@ def _current_master_key(provider: str) -> str:
 
 
 def _check_snapshots(
-    launcher: Launcher, stores: Sequence[str], rotation: _Rotation | None = None
+    launcher: Launcher,
+    stores: Sequence[str],
+    rotation: _Rotation | None = None,
+    skipped: Collection[tuple[str, str]] = (),
 ) -> list[SnapshotKey]:
-    """Return the key state of all encrypted snapshots and log archives in the cluster's store and in
-    `stores`. With `rotation`, first re-encrypt their keys with the new master key."""
+    """Return the key state of all encrypted snapshots and log archives in the cluster's stores and in
+    `stores`, except for the `skipped` pairs of store and name. With `rotation`, first re-encrypt their keys
+    with the new master key."""
     config, checked = launcher.config, list[SnapshotKey]()
     if not config.encryption:
         return []
-    own = [each.snapshots.store_in(launcher.directory) for each in (effective_config(launcher), config)]
-    for place in dict.fromkeys([*own, *stores]):
+    values, cluster_id = effective_values(launcher), config.topology.cluster_id
+    if values is None:
+        raise AzimuthError("the cluster's stores are unknown, because no node answers: keep all master keys")
+    for place, must_exist in _places(launcher, values, stores).items():
         try:
             store = open_repository(place)
+            if identity := identity_at(store.location, values):
+                store.expect(identity)
+            elif must_exist and not (store.folders("") or store.list("")):
+                raise ConfigError("it is empty or does not exist; mount it, or take a first snapshot there")
+            claimed = _revoke_or_report_claims(store, cluster_id) if rotation is not None else []
             sets, unreadable = _list_encrypted(store)
             archives = _archive_keys(RepositoryStore(store))
-            lost = _lost_archive_key(RepositoryStore(store), config.topology.cluster_id)
-            if place in stores and not (sets or unreadable or archives or store.list("")):
-                raise ConfigError("it is empty or does not exist")
+            lost = _lost_archive_key(RepositoryStore(store), cluster_id)
+            owners = [*(_snapshot_owner(store, found) for found in sets), *archives]
+            if rotation is not None and not identity and any(it.cluster_id == cluster_id for it in owners):
+                open_for_writing(launcher, place, lambda warning: None)  # for the next rotation
         except AzimuthError as error:
             checked.append(SnapshotKey(place, "", "", f"cannot be checked: {error}"))
             continue
-        owners = [*(_snapshot_owner(store, found) for found in sets), *archives]
-        checked += lost
-        checked += [_check_owner(store.location, owner, config, rotation) for owner in owners]
+        due = [owner for owner in owners if (store.location, owner.name) not in skipped]
+        checked += [*claimed, *lost, *(_check_owner(store.location, it, config, rotation) for it in due)]
         checked += [
             SnapshotKey(
                 store.location, name, "", f"cannot be checked: {why}; repair it, or move it out of the store"
             )
             for name, why in sorted(unreadable.items())
         ]
-    return checked
+    return [each for each in checked if (each.store, each.name) not in skipped]
+
+
+def _places(launcher: Launcher, values: Values, named: Sequence[str]) -> dict[str, bool]:
+    """Return the locations of the cluster's stores and of the `named` ones, each with whether it is an error
+    to find nothing there. `values` are the cluster's settings."""
+    directory = launcher.directory
+    default, configured, current = (
+        normalized(each.store_in(directory))
+        for each in (
+            SnapshotSettings(),
+            launcher.config.snapshots,
+            config_with(launcher.config, values).snapshots,
+        )
+    )
+    places = dict.fromkeys([current, configured, default], False)
+    places[current] = "://" not in current and not is_inside(current, directory)
+    for place, identity in remembered_stores(values).items():
+        with suppress(OSError):
+            if (
+                "://" not in place
+                and not Path(place).parent.exists()
+                and has_identity(Path(default), identity)
+            ):
+                continue  # the cluster's directory was renamed
+        places[place] = True
+    return places | {place and normalized(expanded(place)): True for place in named}
+
+
+def _revoke_or_report_claims(store: SnapshotRepository, cluster_id: str) -> list[SnapshotKey]:
+    """Return the state of the cluster's snapshots that are being written. Revokes abandoned claims, so that a
+    paused command cannot complete a snapshot with the old key."""
+    return [
+        SnapshotKey(store.location, name, "", claim.describe())
+        for name in list_sets(store).unfinished
+        for claim in revoke_abandoned(store, keys_of(store, name)).values()
+        if claim.cluster_id == cluster_id
+    ]
 
 
 def _list_encrypted(store: SnapshotRepository) -> tuple[list[SnapshotSet], dict[str, str]]:
@@ -281,7 +342,7 @@ def _check_owner(
     if rotation is not None and (rotation.all_snapshots or not other_cluster):
         other_cluster = False
         try:
-            key = owner.rewrap(config.encryption, [rotation.old_provider, config.encryption]) or key
+            key = owner.rewrap(config.encryption, [*rotation.old_providers, config.encryption]) or key
         except (AzimuthError, OSError) as error:
             trouble = str(error)
     problems = [check_wrapped_key(key, config.encryption, owner.unwrap), trouble]
@@ -306,8 +367,7 @@ def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> li
         config = launcher.config
         provider = asked_provider(asked, config)
         check_other(config, provider)
-        record_cluster(provider, launcher.directory, config.topology.cluster_id)
-        check_provider(provider)
+        check_provider(provider, [config.encryption])
         launcher.change(replace(config, encryption=provider))
         return pack_all(launcher.config_path)
 
@@ -332,8 +392,7 @@ def enable(launcher: Launcher, asked: str, on_progress: Progress) -> Upgraded:
         config = launcher.config
         provider = asked_provider(asked, config)
         check_other(config, provider)
-        record_cluster(provider, launcher.directory, config.topology.cluster_id)
-        check_provider(provider)
+        check_provider(provider, [config.encryption])
         with launcher.admin() as admin:
             answers = ask(launcher.topology, admin, launcher.node_ids())
             if silent := [node for node in launcher.node_ids() if node not in answers]:

@@ -2,6 +2,7 @@
 
     NAME/manifest.json          written last, removed first
     NAME/<attempt>/0001.rdb     one RDB file a shard; `<attempt>` is 16 hex digits
+    NAME/<attempt>/claim        exists while a command writes into the folder (claims.py)
 
 The manifest names the cluster, contains each shard's own manifest (cluster/shard/snapshot/manifest.py) and
 carries its own SHA-256. Names chosen by users consist of letters, digits and `-`. Automatic names are
@@ -25,6 +26,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.snapshots.claims import claim_key, holding_claim, revoke_abandoned
 from azimuth.cluster.control.snapshots.data_files import (
     DataFile,
     WrappedKey,
@@ -55,7 +58,9 @@ _FILE: Final = re.compile(r"[0-9a-f]{16}/[0-9]{4}\.rdb")
 _SHARD: Final = re.compile(r"[0-9]{4}")
 # Matches every key written under a snapshot's name. `.new-…` is a directory store's temporary file
 # (store.py).
-_OURS: Final = re.compile(r"manifest\.json|[0-9a-f]{16}/[0-9]{4}\.rdb|([0-9a-f]{16}/)?\.new-[0-9a-f]{16}")
+_OURS: Final = re.compile(
+    r"manifest\.json|[0-9a-f]{16}/([0-9]{4}\.rdb|claim)|([0-9a-f]{16}/)?\.new-[0-9a-f]{16}"
+)
 
 # A progress callback: the activity, the amount done, and the total (in bytes or keys; 0 if unknown).
 Report = Callable[[str, int, int], None]
@@ -316,19 +321,37 @@ def list_sets(store: SnapshotRepository) -> Listing:
     return Listing(sets, damaged, unfinished, unreadable)
 
 
-def delete_set(store: SnapshotRepository, name: str) -> bool:
+def delete_set(store: SnapshotRepository, name: str, *, only_unfinished: bool = False) -> bool:
     """Delete a snapshot or the leftovers of an unfinished one, and return whether it was complete.
 
     Files under that name that are not snapshot files are kept. Raises ConfigError if there is no snapshot of
-    that name.
+    that name, if a command is writing it, or if it is complete despite `only_unfinished`.
     """
     check_any_name(name)
-    keys = [each.key for each in store.list(f"{name}/")]
+    manifest, keys = _read_manifest(store, name), keys_of(store, name)
     _check_snapshot(store, name, keys)
-    store.delete(f"{name}/{MANIFEST}")
-    for key in filter(_is_ours, keys):
-        store.delete(key)
-    return f"{name}/{MANIFEST}" in keys
+    for claim in revoke_abandoned(store, keys).values():
+        raise ConfigError(f"snapshot {name} {claim.describe()}")
+    if _read_manifest(store, name) != manifest or (only_unfinished and manifest is not None):
+        raise _overtaken(store, name)
+    if manifest is not None:
+        store.delete(f"{name}/{MANIFEST}")
+    for key in keys:
+        if _is_ours(key) and key != f"{name}/{MANIFEST}":
+            store.delete(key)
+    return manifest is not None
+
+
+def keys_of(store: SnapshotRepository, name: str) -> list[str]:
+    """Return the keys of all objects in the folder of snapshot `name`."""
+    return [each.key for each in store.list(f"{name}/")]
+
+
+def _read_manifest(store: SnapshotRepository, name: str) -> bytes | None:
+    try:
+        return store.read(f"{name}/{MANIFEST}")
+    except ObjectMissing:
+        return None
 
 
 def _check_snapshot(store: SnapshotRepository, name: str, keys: Sequence[str]) -> None:
@@ -358,42 +381,51 @@ def _overtaken(store: SnapshotRepository, name: str) -> ConfigError:
     return ConfigError(f"another command has just made snapshot {name} in {store.location}")
 
 
-def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Delete the data files that failed or concurrent attempts to create snapshot `name` left in the store.
-    Only the files of the successful `attempt` are kept."""
-    with suppress(StoreError):  # an attempt that is still running cleans up after itself
-        for key, _ in store.list(f"{name}/"):
-            if _is_ours(key) and key != f"{name}/{MANIFEST}" and not key.startswith(f"{name}/{attempt}/"):
+def _is_published(store: SnapshotRepository, name: str, attempt: str) -> bool:
+    """Return whether snapshot `name` has a manifest that names the files of `attempt`."""
+    return f'"{attempt}/'.encode() in (_read_manifest(store, name) or b"")
+
+
+def _remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) -> None:
+    """Delete the files that killed attempts have left beside the snapshot that `attempt` has published."""
+    keys = [key for key in keys_of(store, name) if _is_ours(key) and key.split("/")[1] != attempt]
+    kept = {MANIFEST, *revoke_abandoned(store, keys)}
+    if _is_published(store, name, attempt):  # or else the name may have been used again
+        for key in keys:
+            if key.split("/")[1] not in kept:
                 store.delete(key)
 
 
-def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Delete the manifest that a failed attempt to create snapshot `name` may have written. A manifest that
-    was not written by `attempt` is kept."""
-    key = f"{name}/{MANIFEST}"
-    with suppress(ObjectMissing):
-        if f'"{attempt}/'.encode() in store.read(key):
-            store.delete(key)
-
-
 @contextmanager
-def undone_on_error(store: SnapshotRepository, name: str, attempt: str) -> Iterator[None]:
-    """Roll back an attempt to create snapshot `name` if the `with` block fails or is interrupted.
+def claimed_attempt(store: SnapshotRepository, name: str, cluster_id: str) -> Iterator[str]:
+    """Yield a new attempt to create snapshot `name`, which the block must `publish`, and hold its claim.
 
-    The rollback deletes the attempt's files. Raises ConfigError if the block failed because a concurrent
-    command created a snapshot with the same name.
+    Afterwards checks that the snapshot is in the store with all its files. If that or the block fails,
+    deletes the attempt's files. Raises ConfigError if another command has revoked the claim or taken the
+    name.
     """
-    from azimuth.cluster.control.local.processes import uninterrupted
-
-    try:
-        yield
-    except BaseException as error:
-        with uninterrupted():
-            _unpublish(store, name, attempt)
-            store.delete_prefix(f"{name}/{attempt}/")
-        if isinstance(error, ObjectMissing) and any(store.list(f"{name}/{MANIFEST}")):
-            raise _overtaken(store, name) from None  # that command deleted this attempt's files
-        raise
+    attempt = new_attempt()
+    with holding_claim(store, claim_key(name, attempt), cluster_id):
+        try:
+            yield attempt
+            with suppress(StoreError):  # the leftovers only take space
+                _remove_other_attempts(store, name, attempt)
+            if claim_key(name, attempt) not in keys_of(store, name) or not _is_published(
+                store, name, attempt
+            ):
+                raise ConfigError(
+                    f"snapshot {name} was cancelled by a deletion or a key rotation, because this command "
+                    "seemed to have been killed: run it again"
+                )
+            check_present(store, load_set(store, name))
+        except BaseException as error:
+            with uninterrupted():
+                if _is_published(store, name, attempt):
+                    store.delete(f"{name}/{MANIFEST}")
+                store.delete_prefix(f"{name}/{attempt}/")
+            if isinstance(error, ObjectMissing) and _read_manifest(store, name) is not None:
+                raise _overtaken(store, name) from None  # that command deleted this attempt's files
+            raise
 
 
 # -- data files --------------------------------------------------------------------------------------------
@@ -519,22 +551,16 @@ def copy_set(
     keys = open_key(name, found.key, provider)
     check_present(source, found)
     check_free(target, new_name)
-    attempt = new_attempt()
-    new_keys, key = make_key(encryption) if encryption else (None, found.key)
-    copied = replace(
-        found,
-        name=new_name,
-        key=key,
-        pieces=tuple(
-            Piece(f"{attempt}/{piece.snapshot.shard}.rdb", piece.snapshot) for piece in found.pieces
-        ),
-    )
-    with undone_on_error(target, new_name, attempt):
-        for old, new in zip(found.pieces, copied.pieces, strict=True):
+    with claimed_attempt(target, new_name, found.cluster_id) as attempt:
+        new_keys, key = make_key(encryption) if encryption else (None, found.key)
+        pieces = tuple(replace(it, file=f"{attempt}/{it.snapshot.shard}.rdb") for it in found.pieces)
+        for old, new in zip(found.pieces, pieces, strict=True):
             with fetched(source, name, old, report, keys) as file, encrypted(file, new_keys) as path:
                 put_piece(target, new_name, new, path, report)
+        if key is not None and not encryption and (latest := load_set(source, name)).pieces == found.pieces:
+            key = latest.key  # the master key may have been rotated meanwhile
+        copied = replace(found, name=new_name, key=key, pieces=pieces)
         publish(target, copied)
-    remove_other_attempts(target, new_name, attempt)
     return copied
 
 

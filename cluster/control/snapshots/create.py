@@ -39,14 +39,12 @@ from azimuth.cluster.control.snapshots.catalog import (
     check_any_name,
     check_free,
     check_pieces,
-    new_attempt,
+    claimed_attempt,
     publish,
     put_piece,
-    remove_other_attempts,
-    undone_on_error,
 )
 from azimuth.cluster.control.snapshots.data_files import DataFile, make_key, writer
-from azimuth.cluster.control.snapshots.rewrap import check_key, rewrap_set
+from azimuth.cluster.control.snapshots.rewrap import follow_rotation
 from azimuth.cluster.control.snapshots.store import SnapshotRepository, open_new
 from azimuth.cluster.control.snapshots.without_proof_keys import without_proof_keys
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
@@ -113,11 +111,10 @@ def create_set(
     if config.durability == "async":
         raise ConfigError("an asynchronous cluster has no log, so it cannot make snapshots")
     check_free(store, name)
-    attempt = new_attempt()
     pieces, incomplete = [], [UNFINISHED_RESTORE] if source.half_restored else []
     provider = encryption or config.encryption
-    keys, key = make_key(provider) if provider else (None, None)
-    with undone_on_error(store, name, attempt):
+    with claimed_attempt(store, name, config.topology.cluster_id) as attempt:
+        keys, key = make_key(provider) if provider else (None, None)
         last_import = _last_import_id(config, admin)
         for shard in config.topology.shards:
             with _received(source.directory, config, shard, keys, admin, report) as (snapshot, path, reason):
@@ -139,12 +136,8 @@ def create_set(
         )
         check_whole(found)
         publish(store, found)
-        if key is not None and not encryption:
-            # A key rotation that began before this point has not seen the snapshot.
-            current = load(source.config_path).encryption
-            if check_key(store, found, current):
-                found = rewrap_set(store, found, current, [provider])
-    remove_other_attempts(store, name, attempt)
+        if not encryption and key is not None:
+            found = follow_rotation(store, found, load(source.config_path).encryption)
     return found
 
 

@@ -1,7 +1,7 @@
 """The subprocess that takes a cluster's daily snapshot, like `azimuth snapshot create --automatic`.
 
 runtime/daily_snapshot.py starts it as `python -m azimuth.cluster.control.snapshots.daily CONFIG SCRATCH
-NODE DAILY_AT RETENTION_DAYS STORE`. The last three are the cluster-wide settings in effect, which may differ
+NODE DAILY_AT RETENTION_DAYS STORE IDENTITY`. The last four are the settings in effect, which may differ
 from those in CONFIG. It prints one JSON object, or a one-line error with exit code 1. Before that it
 prints empty lines, which show the node that it makes progress.
 """
@@ -20,6 +20,7 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.layout_refresh import current_key_provider
 from azimuth.cluster.control.snapshots.automatic import create_automatic
 from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.rewrap import follow_rotation
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations.layout import current_topology
 from azimuth.cluster.runtime.config import ClusterConfig, load
@@ -60,6 +61,8 @@ def main(argv: Sequence[str]) -> int:
             schedule = replace(config.snapshots, daily_at=argv[3], retention_days=int(argv[4]), store=argv[5])
             config = replace(config, snapshots=schedule)
         store = open_repository(config.snapshots.store_in(path.parent))
+        if store_identity := "".join(argv[6:]):
+            store.expect(store_identity)
         identity = caller(config, path.parent, node)
         with AdminClient(config.topology.nodes, identity, cluster_id=config.topology.cluster_id) as admin:
             # This host's cluster.toml may be older than the cluster.
@@ -74,6 +77,8 @@ def main(argv: Sequence[str]) -> int:
                 datetime.now(UTC),
                 override,
             )
+            if done.made is not None and provider:
+                follow_rotation(store, done.made, current_key_provider(admin, config.topology, provider))
     except AzimuthError as error:
         print(error)
         return 1

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from azimuth.cluster.control.key_uses import SNAPSHOTS, record_use
 from azimuth.cluster.control.snapshots.store import open_new, write_all
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.security.master_keys import is_command, provider_of
@@ -94,7 +93,6 @@ def stored_size(size: int, key: WrappedKey | None) -> int:
 def make_key(provider: str) -> tuple[FileKeys, WrappedKey]:
     """Generate a data key for a new snapshot and wrap it with `provider`. Raises KeyUnavailable if the
     provider fails."""
-    record_use(provider, SNAPSHOTS)
     key = secrets.token_bytes(KEY_BYTES)
     return _keys(key), WrappedKey(provider_of(provider).wrap(key), provider)
 

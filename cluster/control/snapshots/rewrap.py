@@ -9,11 +9,9 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
-from azimuth.cluster.control.key_uses import SNAPSHOTS, record_use
-from azimuth.cluster.control.snapshots.catalog import MANIFEST, SnapshotSet, load_set
+from azimuth.cluster.control.snapshots.catalog import MANIFEST, SnapshotSet, decode_set, load_set, new_attempt
+from azimuth.cluster.control.snapshots.claims import claim_key, holding_claim
 from azimuth.cluster.control.snapshots.data_files import (
     MasterKeyUnavailable,
     WrappedKey,
@@ -84,17 +82,23 @@ def rewrap_set(
     """
     assert found.key is not None
     key = unwrap_set_key(store, found, found.key, trusted)
-    record_use(provider, SNAPSHOTS)
     changed = replace(found, key=WrappedKey(wrap_verified(provider, key), provider))
-    with TemporaryDirectory(prefix="azimuth-snapshot-") as directory:
-        path = Path(directory, MANIFEST)
-        path.write_bytes(changed.encode())
-        if load_set(store, found.name) != found:
+    with holding_claim(store, claim_key(found.name, new_attempt()), found.cluster_id):
+        stored = store.read(f"{found.name}/{MANIFEST}")
+        if decode_set(found.name, stored) != found:
             raise SnapshotInvalid(f"snapshot {found.name} was replaced meanwhile")
-        store.put(f"{found.name}/{MANIFEST}", path, lambda count: None)
-    if load_set(store, found.name) != changed:
-        raise SnapshotInvalid(f"snapshot {found.name}: the store does not return the new manifest")
+        store.replace(f"{found.name}/{MANIFEST}", stored, changed.encode())
+        if load_set(store, found.name) != changed:
+            raise SnapshotInvalid(f"snapshot {found.name}: the store does not return the new manifest")
     return changed
+
+
+def follow_rotation(store: SnapshotRepository, made: SnapshotSet, provider: str) -> SnapshotSet:
+    """Wrap the key of a snapshot that this process has just `made` again if the cluster's master key, which
+    `provider` now has, was rotated meanwhile. Returns the stored manifest."""
+    if made.key is None or not check_key(store, made, provider):
+        return made
+    return rewrap_set(store, load_set(store, made.name), provider, [made.key.provider, provider])
 
 
 def master_key_of(key: WrappedKey) -> str:

@@ -5,27 +5,34 @@ Amazon's). This module neither reads nor stores them. Large files are uploaded i
 and S3 shows an object only when it is complete. The parts left by a killed command are kept, and billed,
 until the upload is aborted: `list` shows such an upload as an empty object, and `delete` aborts it. `create`
 relies on conditional writes (`If-None-Match: *`), which Amazon S3 and MinIO support.
+
+A directory bucket (S3 Express) lists only whole folders, in no order, and has no `StartAfter`.
 """
 
 import os
 import re
 import threading
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from email.utils import mktime_tz, parsedate_tz
 from pathlib import Path
 from typing import Any
 
 from azimuth.cluster.control.snapshots.store import (
     OBJECT_BYTES_MAX,
+    ObjectChanged,
     ObjectExists,
     ObjectMissing,
     OnBytes,
+    StoreAbsent,
     StoredObject,
     StoreError,
     checked_size,
 )
 from azimuth.cluster.errors import ConfigError, one_line
 from azimuth.cluster.runtime.aws_client import AwsClient
+from azimuth.cluster.runtime.system.store_identity import IDENTITY_NAME, describe_absent, new_identity
 
 _URL = re.compile(r"s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?:/([A-Za-z0-9._/-]*))?")
 _MISSING = {"404", "NoSuchKey", "NotFound", "NoSuchUpload"}
@@ -44,6 +51,7 @@ class S3Repository:
         self._client = client
         self._bucket = bucket
         self._prefix = f"{prefix}/" if prefix else ""
+        self._is_directory_bucket = bucket.endswith(("--x-s3", "--xa-s3"))
 
     @classmethod
     def open(cls, url: str) -> "S3Repository":
@@ -72,6 +80,20 @@ class S3Repository:
     @property
     def location(self) -> str:
         return f"s3://{self._bucket}/{self._prefix}".rstrip("/")
+
+    def adopt(self) -> str:
+        for key, _ in self.list(f"{IDENTITY_NAME}/"):
+            return key.partition("/")[2]
+        self.write(f"{IDENTITY_NAME}/{(identity := new_identity())}", b"")
+        return identity
+
+    def expect(self, identity: str) -> None:
+        try:
+            self.read(f"{IDENTITY_NAME}/{identity}")
+        except ObjectMissing:
+            # A lifecycle rule deletes the identity first, because it is the oldest object.
+            if not self.folders(""):
+                raise StoreAbsent(describe_absent(self.location)) from None
 
     def put(self, key: str, path: Path, on_bytes: OnBytes) -> None:
         with self._translated_errors(key):
@@ -110,20 +132,34 @@ class S3Repository:
         with self._translated_errors(key):
             self._client.put_object(Bucket=self._bucket, Key=self._prefix + key, Body=data)
 
-    def touch(self, key: str) -> None:
-        import botocore.exceptions
+    def replace(self, key: str, old: bytes, new: bytes) -> None:
+        place = {"Bucket": self._bucket, "Key": self._prefix + key}
+        with suppress(ObjectExists, ObjectMissing), self._translated_errors(key):
+            answer = self._client.get_object(**place)
+            if answer["Body"].read() == old:
+                if not _maybe_call(self._client.put_object, **place, Body=new, IfMatch=answer["ETag"]):
+                    self._client.put_object(**place, Body=new)
+                return
+        with suppress(ObjectMissing):
+            if self.read(key) == new:  # boto3 has repeated the request after a lost reply
+                return
+        raise ObjectChanged(self.location, key)
 
+    def age_s(self, key: str) -> float:
+        with self._translated_errors(key):
+            answer = self._client.head_object(Bucket=self._bucket, Key=self._prefix + key)
+        date = parsedate_tz(answer["ResponseMetadata"]["HTTPHeaders"].get("date"))  # the store's own clock
+        return (mktime_tz(date) if date else time.time()) - float(answer["LastModified"].timestamp())
+
+    def touch(self, key: str) -> None:
         place = {"Bucket": self._bucket, "Key": self._prefix + key}
         # A failed condition means that another write has just reset the age.
         with suppress(ObjectExists), self._translated_errors(key):
             answer = self._client.get_object(**place)
-            data = answer["Body"].read()
-            try:
-                self._client.put_object(**place, Body=data, IfMatch=answer["ETag"])
-            except botocore.exceptions.ClientError as error:
-                if error.response.get("Error", {}).get("Code") not in _UNSUPPORTED:
-                    raise
-                self._client.put_object(**place, Body=data)
+            data, tag = answer["Body"].read(), answer["ETag"]
+            if not _maybe_call(self._client.put_object, **place, Body=data, IfMatch=tag):
+                source = {"CopySource": place, "CopySourceIfMatch": tag}
+                _maybe_call(self._client.copy_object, **place, **source, MetadataDirective="REPLACE")
 
     def read_start(self, key: str, bytes_max: int | None) -> bytes:
         wanted = {} if bytes_max is None else {"Range": f"bytes=0-{bytes_max - 1}"}
@@ -144,12 +180,12 @@ class S3Repository:
             ]
             keys += [key for key, _ in self._uploads(prefix)]
         paths = (key[len(prefix) :].partition("/") for key in keys)
-        return sorted({name for name, slash, _ in paths if slash})
+        return sorted({name for name, slash, _ in paths if slash} - {IDENTITY_NAME})
 
     def list(self, prefix: str) -> "list[StoredObject]":
         with self._translated_errors(prefix):
             pages = self._client.get_paginator("list_objects_v2").paginate(
-                Bucket=self._bucket, Prefix=self._prefix + prefix
+                Bucket=self._bucket, Prefix=self._listable(prefix)
             )
             sizes = {key: 0 for key, _ in self._uploads(prefix)} | {
                 each["Key"][len(self._prefix) :]: each["Size"]
@@ -157,9 +193,15 @@ class S3Repository:
                 for each in page.get("Contents", [])
                 if not each["Key"].endswith("/")  # skip the folder markers that web consoles create
             }
-        return [StoredObject(key, size) for key, size in sorted(sizes.items())]
+        return [StoredObject(key, size) for key, size in sorted(sizes.items()) if key.startswith(prefix)]
+
+    def _listable(self, prefix: str) -> str:
+        """Return the longest prefix that the bucket can list and that includes all keys with `prefix`."""
+        return self._prefix + (prefix[: prefix.rfind("/") + 1] if self._is_directory_bucket else prefix)
 
     def keys_after(self, folder: str, after: str, count: int) -> "Sequence[str]":
+        if self._is_directory_bucket:
+            return [key for key, _ in self.list(folder) if key > after][:count]
         keys, start = list[str](), {"StartAfter": self._prefix + after}
         while len(keys) < count:  # a page may be shorter than requested
             with self._translated_errors(folder):
@@ -179,7 +221,7 @@ class S3Repository:
 
         with suppress(botocore.exceptions.ClientError):
             for page in self._client.get_paginator("list_multipart_uploads").paginate(
-                Bucket=self._bucket, Prefix=self._prefix + prefix
+                Bucket=self._bucket, Prefix=self._listable(prefix)
             ):
                 for each in page.get("Uploads", []):
                     yield each["Key"][len(self._prefix) :], each["UploadId"]
@@ -248,6 +290,19 @@ class S3Repository:
             raise StoreError(f"{self.location}: {key}: {one_line(str(error))}") from None
         except OSError as error:  # an error of the local file
             raise StoreError(f"{self.location}: {key}: {(error.strerror or str(error)).lower()}") from None
+
+
+def _maybe_call(request: Callable[..., object], **arguments: object) -> bool:
+    """Send a boto3 `request`, and return False if the store does not support it or one of its arguments."""
+    import botocore.exceptions
+
+    try:
+        request(**arguments)
+    except botocore.exceptions.ClientError as error:
+        if error.response.get("Error", {}).get("Code") not in _UNSUPPORTED:
+            raise
+        return False
+    return True
 
 
 def _pause_if_busy(response: Any, attempts: int, **_: object) -> float | None:

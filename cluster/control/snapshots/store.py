@@ -3,6 +3,8 @@
 A key has the form `NAME/…`, with parts that consist of letters, digits, `.`, `_` and `-`. An object appears
 atomically and is durable when `put` or `create` returns. Storage errors are raised as `StoreError`, with a
 one-line message that names the object.
+
+A directory that does not exist counts as an empty store, unless the caller has called `expect`.
 """
 
 import errno
@@ -11,6 +13,7 @@ import os
 import re
 import secrets
 import time
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -18,6 +21,7 @@ from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.system.directory import make_directories, sync_directory
+from azimuth.cluster.runtime.system.store_identity import adopt_directory, describe_absent, has_identity
 
 CHUNK_BYTES: Final = 1 << 20
 OBJECT_BYTES_MAX: Final = 16 << 20  # limit for `read`
@@ -41,6 +45,17 @@ class ObjectExists(StoreError):
     """The object that `create` was to write already exists."""
 
 
+class ObjectChanged(StoreError):
+    """The object that `replace` was to write has been changed or deleted by another command."""
+
+    def __init__(self, location: str, key: str) -> None:
+        super().__init__(f"{location}: another command has changed {key} meanwhile")
+
+
+class StoreAbsent(StoreError):
+    """A store lacks the expected identity, for example because its volume is not mounted."""
+
+
 class FolderUnreadable(StoreError):
     """A directory of a store exists, but cannot be listed."""
 
@@ -54,6 +69,15 @@ class SnapshotRepository(Protocol):
     @property
     def location(self) -> str:
         """The store's path or URL, as shown to users and accepted by `--store`."""
+        ...
+
+    def adopt(self) -> str:
+        """Return the store's identity, which is created if the store has none, and `expect` it."""
+        ...
+
+    def expect(self, identity: str) -> None:
+        """Raise StoreAbsent unless the store has `identity`. A directory checks that in every later call
+        too, because its volume can be unmounted at any time."""
         ...
 
     def put(self, key: str, path: Path, on_bytes: OnBytes) -> None:
@@ -82,6 +106,14 @@ class SnapshotRepository(Protocol):
 
     def write(self, key: str, data: bytes) -> None:
         """Store `data` under `key`, replacing any existing object."""
+        ...
+
+    def replace(self, key: str, old: bytes, new: bytes) -> None:
+        """Replace the content `old` of a small object. Raises ObjectChanged if it has another one or none."""
+        ...
+
+    def age_s(self, key: str) -> float:
+        """Return the time since an object was written or touched. Raises ObjectMissing."""
         ...
 
     def touch(self, key: str) -> None:
@@ -127,10 +159,28 @@ class DirectoryRepository:
 
     def __init__(self, root: Path) -> None:
         self._root = root.absolute()
+        self._identity = ""
 
     @property
     def location(self) -> str:
         return str(self._root)
+
+    def adopt(self) -> str:
+        if not self._identity:
+            try:
+                self._identity = adopt_directory(self._root)
+            except OSError as error:
+                raise StoreError(f"{self._root}: cannot be made: {(error.strerror or '').lower()}") from None
+        return self._identity
+
+    def expect(self, identity: str) -> None:
+        self._identity = identity
+        with self._translated_errors("."):
+            pass
+
+    def _check_identity(self) -> None:
+        if self._identity and not has_identity(self._root, self._identity):
+            raise StoreAbsent(describe_absent(self.location))
 
     def put(self, key: str, path: Path, on_bytes: OnBytes) -> None:
         with self._translated_errors(key), self._writing(key) as (temporary, target):
@@ -168,6 +218,23 @@ class DirectoryRepository:
                 os.fsync(descriptor)
             os.replace(temporary, target)
 
+    def replace(self, key: str, old: bytes, new: bytes) -> None:
+        with suppress(ObjectMissing), self._translated_errors(key), self._writing(key) as (temporary, target):
+            with open_new(temporary) as descriptor:
+                write_all(descriptor, new)
+                os.fsync(descriptor)
+            # Another writer that has compared the content already cannot rename its file after this.
+            for other in set(target.parent.glob(f"{_temporary_prefix(key)}*")) - {temporary}:
+                other.unlink(missing_ok=True)
+            if target.read_bytes() == old:
+                os.replace(temporary, target)
+                return
+        raise ObjectChanged(self.location, key)
+
+    def age_s(self, key: str) -> float:
+        with self._translated_errors(key):
+            return time.time() - self._path(key).stat().st_mtime
+
     def touch(self, key: str) -> None:
         with self._translated_errors(key):
             os.utime(self._path(key))
@@ -177,7 +244,8 @@ class DirectoryRepository:
             return file.read(bytes_max)
 
     def folders(self, prefix: str) -> "list[str]":
-        _, folders, _ = next(os.walk(self._root / prefix, onerror=_raise_unless_missing), ("", [], []))
+        with self._translated_errors(prefix or "."):
+            _, folders, _ = next(os.walk(self._root / prefix, onerror=_raise_unless_missing), ("", [], []))
         return sorted(folders)
 
     def list(self, prefix: str) -> "list[StoredObject]":
@@ -194,7 +262,8 @@ class DirectoryRepository:
         return sorted(found)
 
     def keys_after(self, folder: str, after: str, count: int) -> "Sequence[str]":
-        _, _, names = next(os.walk(self._root / folder, onerror=_raise_unless_missing), ("", [], []))
+        with self._translated_errors(folder):
+            _, _, names = next(os.walk(self._root / folder, onerror=_raise_unless_missing), ("", [], []))
         return heapq.nsmallest(count, (key for name in names if (key := folder + name) > after))
 
     def delete(self, key: str) -> None:
@@ -253,7 +322,7 @@ class DirectoryRepository:
             make_directories(target.parent)
         except (FileNotFoundError, NotADirectoryError) as error:
             raise StoreError(f"{error.filename}: cannot be made: {(error.strerror or '').lower()}") from None
-        temporary = target.with_name(f"{_TEMPORARY}{secrets.token_hex(8)}")
+        temporary = target.with_name(_temporary_prefix(key) + secrets.token_hex(6))
         try:
             yield temporary, target
             sync_directory(target.parent)
@@ -262,15 +331,24 @@ class DirectoryRepository:
 
     @contextmanager
     def _translated_errors(self, key: str) -> Iterator[None]:
-        """Convert an OSError in the block to a StoreError."""
+        """Convert an OSError in the block to a StoreError, and check the identity before and after it."""
         try:
-            yield
+            self._check_identity()
+            try:
+                yield
+            finally:
+                self._check_identity()
         except (FileNotFoundError, NotADirectoryError):
             raise ObjectMissing(f"{self._root}: {key} is missing") from None
         except FileExistsError:
             raise ObjectExists(f"{self._root}: {key} is there already") from None
         except OSError as error:
             raise StoreError(f"{self._root}: {key}: {(error.strerror or str(error)).lower()}") from None
+
+
+def _temporary_prefix(key: str) -> str:
+    """Return the start of the names of all temporary files for `key`."""
+    return f"{_TEMPORARY}{zlib.crc32(key.encode()) & 0xFFFF:04x}"
 
 
 def _raise_unless_missing(error: OSError) -> None:

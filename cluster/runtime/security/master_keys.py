@@ -18,7 +18,7 @@ import secrets
 import shlex
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -36,12 +36,11 @@ COMMAND_S: Final = 30.0
 CONNECT_S: Final = 5
 KMS_ATTEMPTS: Final = 3  # of one request, with boto3's backoff; a starting node then repeats the request
 # The key or the data are wrong, so no retry can succeed. Other refusals can end without a change on this
-# host: a new policy takes effect, a key is enabled again, or its key store reconnects.
+# host: a new key, alias or policy takes effect, a key is enabled again, or its key store reconnects.
 _KMS_REFUSALS: Final = (
     "IncorrectKeyException",
     "InvalidCiphertextException",
     "InvalidKeyUsageException",
-    "NotFoundException",
 )
 _KMS_CONTEXT: Final = {"application": "azimuth"}
 _HEAD: Final = """\
@@ -115,6 +114,12 @@ def is_command(provider: str) -> bool:
     return provider.startswith("command:")
 
 
+def key_file(provider: str) -> Path | None:
+    """Return the file of a key provider, or None if the provider is of another kind."""
+    kind, _, rest = provider.partition(":")
+    return Path(expanded(rest)) if kind == "file" else None
+
+
 def provider_of(text: str) -> KeyProvider:
     kind, _, rest = checked_provider(text).partition(":")
     match kind:
@@ -178,17 +183,32 @@ class FileProvider:
         self._path = path
 
     def exists(self) -> bool:
-        return self._path.exists()
+        """Return whether the key file or a link to it exists. A link's target may be unmounted."""
+        return os.path.lexists(self._path)
+
+    @property
+    def _target(self) -> Path:
+        return Path(os.path.realpath(self._path))
+
+    def has_key(self, name: str) -> bool:
+        """Return whether the file has the master key `name`. Raises KeyUnavailable."""
+        return name in map(_name_of, self._load())
 
     def create(self) -> None:
         """Create the key file with one new master key. An existing file is left unchanged, so that its keys
         are never lost. Raises KeyUnavailable."""
+        try:
+            make_directories(self._path.parent)
+        except OSError as error:
+            raise self._unwritable(error) from None
         with self._locked():
             if not self.exists():
                 self._save([secrets.token_bytes(KEY_BYTES)])
 
     def wrap(self, key: bytes) -> str:
         master = self._load()[-1]
+        with suppress(OSError):  # release 0.6.0 would delete the key, because its record lacks this use
+            os.unlink(f"{self._target}.uses")
         return f"file:{_name_of(master)}:{base64.b64encode(aes_key_wrap(master, key)).decode()}"
 
     def unwrap(self, wrapped: str) -> bytes:
@@ -215,11 +235,9 @@ class FileProvider:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Lock the key file's directory against other processes, creating the directory if necessary."""
-        directory = self._path.parent
+        """Lock the key file's directory against other processes."""
         try:
-            make_directories(directory)
-            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            descriptor = os.open(self._target.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         except OSError as error:
             raise self._unwritable(error) from None
         try:
@@ -251,7 +269,7 @@ class FileProvider:
     def _save(self, keys: Sequence[bytes]) -> None:
         text = _HEAD + "".join(base64.b64encode(key).decode() + "\n" for key in keys)
         try:
-            save_atomically(self._path, text.encode())
+            save_atomically(self._target, text.encode())
         except OSError as error:
             raise self._unwritable(error) from None
 

@@ -31,6 +31,7 @@ NAME: Final = "keys.json"
 FORMAT_VERSION: Final = 1
 POLL_S: Final = 60.0
 POLL_WHILE_LOST_S: Final = 10.0
+POLL_FILE_S: Final = 5.0  # unlike a request to a service, reading a key file costs nothing
 
 
 class NodeKeys:
@@ -68,7 +69,8 @@ class NodeKeys:
         """Check periodically that the key provider can still decrypt the node's encryption key, until
         cancelled. Failures and recoveries are logged, but do not stop the node."""
         while True:
-            await asyncio.sleep(min(every_s, POLL_WHILE_LOST_S) if self.lost else every_s)
+            delay_s = min(every_s, POLL_FILE_S) if self.opened_by.startswith("file:") else every_s
+            await asyncio.sleep(min(delay_s, POLL_WHILE_LOST_S) if self.lost else delay_s)
             before, self.lost = self.lost, await asyncio.to_thread(self._why_locked)
             if self.lost and not before:
                 log.error("key_provider_lost", reason=self.lost)

@@ -20,6 +20,7 @@ from azimuth.cluster.node.setting_names import (
     AUTO_HANDOVER,
     PARAMETER_PREFIX,
     PREFERRED_REGION,
+    STORE_PREFIX,
     UNFINISHED_PREFIX,
 )
 from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
@@ -138,8 +139,8 @@ def with_changes(config: ClusterConfig, changes: Changes) -> ClusterConfig:
         try:
             if name in SETTINGS:
                 config = SETTINGS[name].write(config, value)
-            elif name.startswith(UNFINISHED_PREFIX):
-                continue  # only `azimuth status` reads it
+            elif name.startswith((STORE_PREFIX, UNFINISHED_PREFIX)):
+                continue  # it has no place in the configuration
             elif not is_iam_key(name):
                 raise ConfigError(f"{name[:80]!r} is not a setting of this version")
             elif value is not None:

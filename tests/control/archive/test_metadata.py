@@ -86,6 +86,7 @@ def test_the_metadata_are_renewed_daily_and_keep_a_concurrent_rotation(log: Shar
         if name == KEY:
             monkeypatch.setattr(log.store, "read", read)
             provider_of(log.provider).renew()
+            log.store.replace = lambda name, old, new: log.store.write(name, new)
             rotated.append(rewrap_key(log.store, "c1", read_key(log.store, "c1"), log.provider, []))
             renewed.clear()
         return data

@@ -1,21 +1,19 @@
-"""`azimuth down --wipe` deletes the keys that only its cluster needs, and names everything that it keeps."""
+"""`azimuth down --wipe` deletes the certificates that only its cluster needs, and names everything that it
+keeps."""
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 
-from azimuth.cluster.control import certificates, key_uses
-from azimuth.cluster.control.archive.keys import StoredKey
-from azimuth.cluster.control.archive.store import RepositoryStore
+from azimuth.cluster.control import certificates
 from azimuth.cluster.control.local import up as up_module
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port, make, provider_for
 from azimuth.cluster.control.snapshots.data_files import make_key
-from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.runtime.security.master_keys import default_path, key_file
 from tests.cli.in_process import azimuth
 from tests.support.topologies import make_topology
 
@@ -44,12 +42,13 @@ def files(directory: Path) -> set[Path]:
     return {path for path in directory.rglob("*") if path.is_file()}
 
 
-def test_nothing_remains_of_a_cluster_without_backups(tmp_path):
+def test_only_the_master_key_remains_of_a_cluster_without_backups(tmp_path):
     launcher = create(tmp_path / "a")
     removed_shard = make_topology(shards=2, cluster_id="a")
     certificates.ensure_certificates(launcher.directory / "tls", removed_shard)
-    assert wipe(launcher.directory) == {}
-    assert files(tmp_path) == set() and not launcher.directory.exists()
+    key = key_file(launcher.config.encryption)
+    assert wipe(launcher.directory).keys() == {key} == files(tmp_path)
+    assert not launcher.directory.exists()
 
 
 def test_files_of_the_user_are_kept_and_named(tmp_path, monkeypatch):
@@ -68,30 +67,15 @@ def test_files_of_the_user_are_kept_and_named(tmp_path, monkeypatch):
 def test_certificate_that_the_user_has_issued_with_the_authority_of_the_cluster_is_kept(tmp_path):
     tls = create(tmp_path / "a").directory / "tls"
     certificates._make_leaf(tls, "app", [x509.DNSName("app.example")], *certificates._authority(tls, "a"))
-    assert wipe(tmp_path / "a").keys() == {tls / "app.crt", tls / "app.key"} == files(tmp_path)
+    assert (
+        wipe(tmp_path / "a").keys()
+        == {tls / "app.crt", tls / "app.key", default_path("a")}
+        == files(tmp_path)
+    )
 
 
-@pytest.mark.parametrize("use", ["snapshots", "a log archive", "the cluster in", "unrecorded snapshots"])
-def test_master_key_is_kept_if_anything_else_has_used_it(tmp_path, use):
-    launcher = create(tmp_path / "a")
-    provider = launcher.config.encryption
-    if use == "snapshots":
-        make_key(provider)
-    elif use == "a log archive":
-        StoredKey(RepositoryStore(open_repository(str(tmp_path / "elsewhere"))), "a", provider).open()
-    elif use == "the cluster in":
-        create(tmp_path / "b", provider)
-    else:
-        open_repository(str(launcher.directory / "snapshots")).create("x/manifest.json", provider.encode())
-    key = key_uses.key_file(provider)
-    assert use.removeprefix("unrecorded ") in wipe(launcher.directory)[key]
-    assert key.exists() and not (launcher.directory / "tls").exists()
-
-
-def test_deleting_a_copy_of_the_directory_keeps_the_master_key_of_the_original(tmp_path):
-    launcher = create(tmp_path / "a")
-    key = key_uses.key_file(launcher.config.encryption)
-    shutil.copytree(launcher.directory, tmp_path / "copy")
-    done = azimuth("down", "--wipe", "--dir", str(tmp_path / "copy"))
-    assert f"kept the master key in {key}: it has also encrypted the cluster in" in done.stdout
-    assert key.exists()
+def test_use_of_a_master_key_removes_the_record_by_which_an_earlier_release_would_delete_it(tmp_path):
+    provider = create(tmp_path / "a").config.encryption
+    (record := Path(f"{key_file(provider)}.uses")).touch()
+    make_key(provider)
+    assert not record.exists()

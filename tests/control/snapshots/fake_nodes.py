@@ -13,6 +13,7 @@ from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots.create import OnReply
 from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.operations.settings import Settings
 from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings, save
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
@@ -34,6 +35,21 @@ def make_launcher(directory: Path, **settings: Any) -> Launcher:
     snapshots = SnapshotSettings(retention_days=7)
     save(replace(ClusterConfig(topology, snapshots=snapshots), **settings), directory / "cluster.toml")
     return Launcher(directory)
+
+
+def keep_settings_in_memory(monkeypatch) -> dict[str, str]:
+    """Return a dictionary in which commands keep the cluster's settings, instead of asking nodes."""
+    values: dict[str, str] = {}
+
+    def change(launcher, edit) -> Settings:
+        for name, value in edit(values).items():
+            values.pop(name) if value is None else values.update({name: value})
+        return Settings(values, (), {})
+
+    for module in ("operations.keys", "snapshots.known_stores", "settings"):
+        monkeypatch.setattr(f"azimuth.cluster.control.{module}.effective_values", lambda launcher: values)
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.known_stores.change_settings", change)
+    return values
 
 
 class FakeNodes:

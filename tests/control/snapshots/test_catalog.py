@@ -17,6 +17,7 @@ from azimuth.cluster.control.snapshots.catalog import (
     Listing,
     SnapshotSet,
     check_digest,
+    claimed_attempt,
     copy_set,
     delete_set,
     export_set,
@@ -24,7 +25,6 @@ from azimuth.cluster.control.snapshots.catalog import (
     load_set,
     no_report,
     publish,
-    undone_on_error,
 )
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.restore.run import restore_set
@@ -84,8 +84,10 @@ def test_publish_accepts_an_identical_manifest_after_a_lost_reply(
 def test_undo_deletes_the_manifest_together_with_its_data(
     store: DirectoryRepository, base: SnapshotSet
 ) -> None:
-    attempt = base.pieces[0].file.split("/")[0]
-    with pytest.raises(KeyboardInterrupt), undone_on_error(store, "base", attempt):
+    delete_set(store, "base")
+    with pytest.raises(KeyboardInterrupt), claimed_attempt(store, "base", CLUSTER_ID) as attempt:
+        store.write(f"base/{attempt}/0001.rdb", b"data")
+        publish(store, replace(base, pieces=(replace(base.pieces[0], file=f"{attempt}/0001.rdb"),)))
         raise KeyboardInterrupt  # just after it was published
     assert list_sets(store) == Listing([], {}, [])
 

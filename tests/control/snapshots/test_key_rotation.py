@@ -16,7 +16,7 @@ from azimuth.cluster.control.snapshots.create import create_set
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.security.node_keys import open_keys
-from tests.control.snapshots.fake_nodes import NOW, FakeNodes, make_launcher
+from tests.control.snapshots.fake_nodes import NOW, FakeNodes, keep_settings_in_memory, make_launcher
 from tests.support.key_commands import unauthenticated_command
 from tests.support.seeds import first_quick
 from tests.support.unreadable import make_unreadable
@@ -36,9 +36,7 @@ class Cluster:
         monkeypatch.setattr(Launcher, "node_ids", lambda _: self.nodes)
         monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(SimpleNamespace(keys=self.answer)))
         monkeypatch.setattr("azimuth.cli.supervised.current_layout", lambda *_, **__: nullcontext())
-        monkeypatch.setattr(
-            "azimuth.cluster.control.operations.keys.effective_config", lambda launcher: launcher.config
-        )
+        self.settings = keep_settings_in_memory(monkeypatch)
         for node in self.nodes:
             launcher.node_directory(node).mkdir(parents=True)
             self.start(node)
@@ -190,7 +188,7 @@ def test_snapshot_that_is_made_during_a_rotation_gets_the_new_key(cluster, chang
             rotations.append(cluster.keys("rotate", *change.begin()))
 
     cluster.snapshot("during", report=rotate_once)
-    assert rotations == [{}]
+    assert "is being written" in rotations[0]["during"]
     change.delete_old()
     assert cluster.read("during") == b"data of shard 0001"
 
@@ -201,6 +199,7 @@ def test_snapshot_of_an_earlier_cluster_is_reported_and_changed_only_on_request(
     path = cluster.launcher.config_path
     path.write_text(path.read_text().replace(cluster.launcher.topology.cluster_id, "f" * 16))
     assert "--all-snapshots" in cluster.keys("rotate", *change.begin())["earlier"]
+    assert "earlier" in cluster.keys("rotate", *change.begin())
     assert cluster.keys("rotate", "--all-snapshots") == {}
     change.delete_old()
     assert cluster.read("earlier") == b"data of shard 0001"

@@ -243,9 +243,9 @@ class _Salvage:
         providers = [*(copy.key_provider for copy in copies), config.encryption if config else ""]
         provider = next(filter(None, providers), "")
         keys, wrapped = make_key(provider) if provider else (None, None)
-        attempt, pieces, counts = catalog.new_attempt(), list[Piece](), {}
+        pieces, counts = list[Piece](), {}
         incomplete = []
-        with catalog.undone_on_error(store, name, attempt):
+        with catalog.claimed_attempt(store, name, copies[0].cluster_id) as attempt:
             for copy in copies:
                 file, own = DataFile(self._temporary / f"{copy.shard}.rdb", keys), slots.supplied[copy.shard]
                 manifest, counts[copy.shard] = replayer.write(copy, own, file, self._report)
@@ -268,5 +268,4 @@ class _Salvage:
             )
             catalog.check_pieces(found)
             catalog.publish(store, found)
-        catalog.remove_other_attempts(store, name, attempt)
         return found, counts

@@ -1,0 +1,48 @@
+"""The settings in which a cluster remembers the location and the identity of each store that it has used."""
+
+import os
+from pathlib import Path
+
+from azimuth.cluster.node.setting_names import STORE_PREFIX
+from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.shard.settings import Values
+
+
+def normalized(location: str) -> str:
+    """Return the spelling of `location` that the cluster remembers. Links are not resolved, because they may
+    be on the volume that is missing."""
+    return location.rstrip("/") if "://" in location else os.path.abspath(location)
+
+
+def store_setting(location: str) -> str:
+    return STORE_PREFIX + normalized(location)
+
+
+def remembered_stores(values: Values) -> dict[str, str]:
+    """Return the identity of each store in the settings `values`, by its location."""
+    return {
+        name.removeprefix(STORE_PREFIX): it for name, it in values.items() if name.startswith(STORE_PREFIX)
+    }
+
+
+def identity_at(location: str, values: Values) -> str:
+    """Return the identity that the store at `location` must have, or "" if the cluster has not used it."""
+    if "://" not in location and store_setting(location) not in values:
+        for known, identity in remembered_stores(values).items():
+            if "://" not in known and os.path.realpath(known) == os.path.realpath(location):
+                return identity
+    return values.get(store_setting(location), "")
+
+
+def has_one_host(config: ClusterConfig) -> bool:
+    return len({node.host for node in config.topology.nodes}) == 1
+
+
+def is_inside(location: str, directory: Path) -> bool:
+    return Path(normalized(location)).is_relative_to(os.path.abspath(directory))
+
+
+def differs_by_host(location: str, config: ClusterConfig, directory: Path) -> bool:
+    """Return whether each host has its own store at `location`, in its copy of the cluster's `directory`. No
+    identity fits all of those, so the cluster remembers none."""
+    return is_inside(location, directory) and not has_one_host(config)
