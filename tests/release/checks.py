@@ -35,6 +35,7 @@ def release_checks(commit: str) -> list[Check]:
     without_c = ["env", "AZIMUTH_NATIVE=0", *make, "test", "test-processes", "test-stories"]
     return [
         Check("long-tests", [*make, "nightly-pure"], INAPPLICABLE),
+        Check("spin", [sys.executable, "-m", "pytest", "tests/spin"]),
         *map(sweep, range(SWEEPS)),
         Check("operations", [azimuth, "chaos", "--operations", "--minutes", "30", "--seed", str(seed)]),
         on_nodes("upgrades", *UPGRADES),
