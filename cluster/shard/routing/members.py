@@ -16,6 +16,7 @@ for its successor. `numbers_used` is the highest number that any member ever had
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Any, Final
 
 import msgpack
@@ -59,6 +60,7 @@ class Members:
         return packed
 
 
+@lru_cache(maxsize=64)  # commands poll the same few lists
 def decode_nodes(data: bytes) -> Members:
     """Decode the member list of a shard. Empty data means that the members never changed, and gives an empty
     list. Raises ValueError if the data is malformed."""
@@ -106,7 +108,8 @@ def shard_of(node: NodeId) -> ShardId:
 def members_of(nodes: Iterable[NodeSpec], numbers_used: int = 0) -> Members:
     """Build a shard's member list from `nodes`, sorted by id and with each node's `joining` flag cleared.
     `numbers_used` is the highest node number that the shard has assigned before."""
-    found = tuple(sorted((replace(node, joining=False) for node in nodes), key=lambda node: node.id))
+    cleared = (replace(node, joining=False) if node.joining else node for node in nodes)
+    found = tuple(sorted(cleared, key=lambda node: node.id))
     return Members(found, max([numbers_used, *(number_of(node.id) for node in found)]))
 
 

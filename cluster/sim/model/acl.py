@@ -5,6 +5,7 @@ and every user may access all keys and channels.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE, FUNCTION_COMMANDS
 from azimuth.cluster.sim.model.replies import Refused
@@ -29,6 +30,12 @@ def _categories(rows: Iterable[object]) -> Iterator[tuple[bytes, frozenset[bytes
 _NAMES = dict(_categories([*COMMAND_TABLE, *FUNCTION_COMMANDS]))
 
 
+@lru_cache(maxsize=4096)
+def _selected_by(selector: bytes) -> frozenset[bytes]:
+    """Return the commands that `selector` matches. Each start of an engine applies the same rules."""
+    return frozenset(command for command, names in _NAMES.items() if selector in names)
+
+
 class Users:
     """The commands that each user may run. `default` may run all."""
 
@@ -42,7 +49,7 @@ class Users:
         """Apply the rules of ACL SETUSER in order. Raises Refused for a rule that is not modelled."""
         allowed = self._allowed.get(user, frozenset())
         for rule in map(bytes.lower, rules):
-            named = {command for command, names in _NAMES.items() if rule[1:] in names}
+            named = _selected_by(rule[1:])
             if rule == b"reset":
                 allowed = frozenset()
             elif rule[:1] == b"+" and named:
