@@ -28,7 +28,7 @@ from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.audit import metadata
 from azimuth.cluster.control.lookup_time import lookup_time_s
 from azimuth.cluster.control.slowness import SystemClock, slowness
-from azimuth.cluster.operations.admin import Admin, Unreachable
+from azimuth.cluster.operations.admin import CALL_ROUND_TRIPS, Admin, Unreachable
 from azimuth.cluster.runtime.delayed_start import delay_reason
 from azimuth.cluster.runtime.logs.audit import RECIPIENT
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
@@ -37,7 +37,6 @@ from azimuth.cluster.types import NodeId
 
 CLOSE_TIMEOUT_S = 2.0
 WATCH_S = 1.0
-CALL_ROUND_TRIPS = 5  # TCP, TLS and HTTP/2 handshakes, the call, and the node's own check of its majority
 
 # Reconnect to a restarted node at once, instead of after gRPC's default backoff of up to two minutes.
 _CHANNEL_OPTIONS = (

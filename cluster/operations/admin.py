@@ -20,6 +20,8 @@ from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.types import NodeId, ShardId
 
+CALL_ROUND_TRIPS = 5  # TCP, TLS and HTTP/2 handshakes, the call, and the node's own check of its majority
+
 
 class Unreachable(AzimuthError):
     """The node did not answer in time."""

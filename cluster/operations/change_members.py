@@ -78,8 +78,12 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
 
 def _check_majority(shard: ShardSpec, answers: Mapping[NodeId, NodeStatus]) -> None:
     """Raise ConfigError unless `answers` show that a majority of the shard's voters may vote."""
-    newest = max(answers.values(), key=lambda answer: (answer.is_leader, answer.commit_index), default=None)
-    voters = newest.voters if newest else [node.id for node in shard.nodes if not node.joining]
+    if not answers:
+        raise ConfigError(
+            f"no node of shard {shard.id} answers: start them, or if they have all been replaced, copy "
+            "cluster.toml from a running node's host (if their disks are lost, see docs/operate/recovery.md)"
+        )
+    voters = max(answers.values(), key=lambda answer: (answer.is_leader, answer.commit_index)).voters
     lacking = [node for node in voters if node not in answers or answers[node].recovering]
     if 2 * len(lacking) >= len(voters):
         raise ConfigError(

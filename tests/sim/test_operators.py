@@ -31,7 +31,7 @@ def run(*kinds, **changes):
     return Simulation(replace(SMALL, commands=commands, **changes)).run()
 
 
-@pytest.mark.process
+@pytest.mark.ci
 def test_shard_is_added_gets_slots_returns_them_and_is_removed_deterministically():
     first, second = (run("shard add", "slots move", "undo", "shard remove") for _ in range(2))
     assert first.violations == [] and first.trace_hash == second.trace_hash
@@ -95,7 +95,7 @@ def first_error(job, sim):
     return job.error
 
 
-@pytest.mark.process
+@pytest.mark.ci
 def test_move_does_not_succeed_because_an_outdated_node_says_that_the_slot_is_in_place():
     sim = booted(shards=2)
     *others, outdated = sim.machines_in_order
@@ -106,7 +106,7 @@ def test_move_does_not_succeed_because_an_outdated_node_says_that_the_slot_is_in
     assert "no primary to confirm" in first_error(sim.planned.move([SlotRange(0, 0)], "0001"), sim)
 
 
-@pytest.mark.process
+@pytest.mark.ci
 def test_shard_can_be_added_after_another_directory_has_cancelled_an_addition():
     sim = booted()
     other = Directory("other", sim.topology)
@@ -128,7 +128,7 @@ def test_new_log_of_a_lost_shard_reports_no_slots_until_it_has_learned_their_own
     assert moves.owned() == []
 
 
-@pytest.mark.process
+@pytest.mark.ci
 def test_messages_of_operations_pass_the_real_codec(monkeypatch):
     def send_encoded(network, sender, to, message, send=Network.send):
         send(network, sender, to, decode_message(encode_message(message)))
@@ -140,7 +140,7 @@ def test_messages_of_operations_pass_the_real_codec(monkeypatch):
     assert outcome.violations == [] and outcome.marks["succeeded:function load"] == 2
 
 
-@pytest.mark.process
+@pytest.mark.ci
 def test_change_of_members_finds_a_leader_that_its_directory_lacks():
     sim = booted(primaries_return_after_us=0)
     other = Directory("other", sim.topology, notes={"node replace": {"0001": 0}})
@@ -150,3 +150,9 @@ def test_change_of_members_finds_a_leader_that_its_directory_lacks():
         "node replace", lambda it: replace_node.replace_node(it, "0001-001", ignore), other
     )
     assert not first_error(job, sim)
+
+
+def test_command_says_that_its_file_may_be_outdated_if_no_node_of_the_shard_answers():
+    sim = Simulation(SMALL)
+    job = sim.operators.run("node replace", lambda it: replace_node.replace_node(it, "0001-001", ignore))
+    assert "copy cluster.toml" in first_error(job, sim)

@@ -50,17 +50,13 @@ def wait_for_phase(sim: SimCluster, fault: PlannedFault) -> Undo:
     return nothing
 
 
-def _members(sim: SimCluster, shard: ShardId) -> list[Machine]:
-    return [machine for machine in sim.machines_in_order if machine.shard == shard]
-
-
 def _leader_or_member(sim: SimCluster, shard: ShardId) -> Machine | None:
     """Return a leader of `shard`, or else any member. Returns None if the shard has no machines."""
-    return max(_members(sim, shard), key=lambda one: one.node is not None and one.node.leads, default=None)
+    return max(sim.members_of(shard), key=lambda one: one.node is not None and one.node.leads, default=None)
 
 
 def _power_cut(sim: SimCluster, leader: Machine, fault: PlannedFault) -> Undo:
-    machines = _members(sim, leader.shard) if fault.amount < 0.3 else [leader]
+    machines = sim.members_of(leader.shard) if fault.amount < 0.3 else [leader]
     return sim.faults.kill(machines, lose_unsynced=True)
 
 
@@ -69,13 +65,13 @@ def _lose_zone(sim: SimCluster, leader: Machine, fault: PlannedFault) -> Undo:
 
 
 def _stall_disks(sim: SimCluster, leader: Machine, fault: PlannedFault) -> Undo:
-    machines = _members(sim, leader.shard) if fault.amount < 0.5 else [leader]
+    machines = sim.members_of(leader.shard) if fault.amount < 0.5 else [leader]
     return sim.faults.disk_stall(machines, fault.duration_us)
 
 
 def _slow_commits(sim: SimCluster, leader: Machine, fault: PlannedFault) -> Undo:
     """Delay Raft's responses in the leader's shard, by too little to cause an election."""
-    members = _members(sim, leader.shard)
+    members = sim.members_of(leader.shard)
     links = [sim.network.links[a.id, b.id] for a in members for b in members if a is not b]
     late_us = int((0.1 + 0.4 * fault.amount) * sim.config.raft.election_timeout_min_ms * 1000)
     for link in links:
@@ -132,7 +128,7 @@ def _duplicate_messages(sim: SimCluster, leader: Machine, fault: PlannedFault) -
 
 def _cut_leader(sim: SimCluster, leader: Machine, fault: PlannedFault) -> Undo:
     """Cut a leader off from its own shard. Clients and the other shards still reach it."""
-    members = _members(sim, leader.shard)
+    members = sim.members_of(leader.shard)
     repairs = [sim.faults.cut([leader], members), sim.faults.cut(members, [leader])]
 
     def repair() -> None:

@@ -15,7 +15,6 @@ from azimuth.cluster.operations.change_members import (
 )
 from azimuth.cluster.operations.move_slots import rebalance_slots
 from azimuth.cluster.operations.placement import Host
-from azimuth.cluster.operations.scaling import scale_replicas
 from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.sim.cluster import SimCluster
@@ -75,16 +74,6 @@ class PlannedOperations:
             self.move(slots, shard)
 
         return move_back
-
-    def scale(self, shard: ShardId, replicas: int) -> Job:
-        """Add or remove replicas until `shard` has this many, and give up any earlier such goal."""
-        name = f"replica scaling {shard}"
-        for job in self._operators.jobs:
-            if job.name == name:
-                job.kill()
-        return self._operators.run(
-            name, lambda it: scale_replicas(it, shard, replicas, ignore, cancel_opposite=True)
-        )
 
     def stop_moves(self) -> None:
         for job in self._operators.jobs:

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.operations.admin import Admin, Unreachable
+from azimuth.cluster.operations.admin import CALL_ROUND_TRIPS, Admin, Unreachable
 from azimuth.cluster.runtime.pb.admin_pb2 import ChangeMembersRequest
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.sim.cluster import SimCluster
@@ -28,7 +28,6 @@ CHANGES: Final = (
     "AcceptLoss",
 )
 RECONNECT_S: Final = 0.1
-ROUND_TRIPS: Final = 5  # as in the real client
 
 
 class SimTransport(Admin):
@@ -69,7 +68,7 @@ class SimTransport(Admin):
             world.after(process.draw_pause_us() if is_late else self._delay_us(), deliver)
         if requests:
             process.sleep(
-                timeout_s * process.slowness() + ROUND_TRIPS * self._sim.config.raft.round_trip_us / 1e6
+                timeout_s * process.slowness() + CALL_ROUND_TRIPS * self._sim.config.raft.round_trip_us / 1e6
             )
         return {node: replies[node] for node in requests if replies.get(node) is not None}
 

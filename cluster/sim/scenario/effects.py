@@ -53,6 +53,7 @@ class Applied:
     undo: Undo = nothing
     refusal: str = ""  # why the action did nothing, if the cluster knows that at once
     progress: Callable[[], Progress] | None = None  # for an action that takes time
+    undo_error: Callable[[], str] | None = None  # of the last attempt, if `undo` starts a command
 
 
 @dataclass(slots=True)
@@ -71,6 +72,7 @@ class StepDone:
     why_missed: str = ""  # it had an effect, but not at the moment that the file asks for
     is_running: bool = False  # an operation that has neither finished nor been undone
     error: str = ""  # of the last attempt at the operation's command
+    undo_error: str = ""  # likewise, of the command that undoes it
     shard: str = ""  # the id of the shard, if the target is one
     senders: tuple[NodeId, ...] = ()  # the ends of a cut
     receivers: tuple[NodeId, ...] = ()
@@ -187,6 +189,8 @@ def outcome_of(step: Step, repetitions: Sequence[StepDone], times: int) -> StepO
         status, detail = StepStatus.TOO_LATE, repetitions[0].why_missed
     elif any(done.is_running for done in repetitions):
         status, detail = StepStatus.UNFINISHED, "it was still running at the end"
+    elif failures := [done.undo_error for done in repetitions if done.undo_error]:
+        status, detail = StepStatus.UNFINISHED, f"it could not be undone: {failures[-1]}"
     elif times > 1:
         status, detail = StepStatus.DONE, f"{times - len(idle)} of {times} repetitions"
     else:

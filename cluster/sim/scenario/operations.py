@@ -65,10 +65,11 @@ class _Operation:
         self._has_slots_to_move = False
         self.interruptions = 0
         self._runner, self._name, self._work, self._earlier = runner, name, work, supersedes
-        self._is_superseded = self._is_cancelled = False
+        self._later: _Operation | None = None  # the operation that supersedes this one
+        self._is_cancelled = False
         self._attempts_running = 0
         if supersedes is not None:
-            supersedes._is_superseded = True
+            supersedes._later = self
         self._job = runner.run(name, self._attempt)
 
     def _attempt(self, platform: Platform) -> None:
@@ -91,8 +92,12 @@ class _Operation:
         is_finished = self.is_finished  # first, because the command may run in another thread
         return Progress(self.has_effect, is_finished, self._job.error)
 
+    def undo_error(self) -> str:
+        """Return the error of the last attempt at the operation that supersedes this one, or ""."""
+        return "" if self._later is None else self._later.progress().error
+
     def end_if_superseded(self) -> None:
-        if self._is_superseded:
+        if self._later is not None:
             raise _Superseded
 
     def note_effect(self, has_effect: bool = True) -> None:
@@ -205,7 +210,7 @@ class StepOperations:
             self._start("slots move", partial(_move, slots, shard), emptying)
 
         self._emptyings.append((emptying := self._start("slots rebalance", move_away), without))
-        return Applied(move_back, progress=emptying.progress)
+        return Applied(move_back, progress=emptying.progress, undo_error=emptying.undo_error)
 
     def _drain(self, az: str, nodes: Sequence[NodeId]) -> Applied:
         def stop_zone(operation: _Operation, platform: Platform) -> None:
@@ -220,7 +225,7 @@ class StepOperations:
 
         self.drained.update(nodes)
         draining = self._start("az drain", stop_zone)
-        return Applied(start_zone, progress=draining.progress)
+        return Applied(start_zone, progress=draining.progress, undo_error=draining.undo_error)
 
     def _upgrade(self, operation: _Operation, platform: Platform) -> None:
         # The first report of a part comes when the upgrade begins with its first node.

@@ -134,6 +134,7 @@ class StepRunner:
         self.done: list[StepDone] = []  # every repetition so far, in the order in which they began
         self._repetitions: list[list[StepDone]] = [[] for _ in steps]
         self._followed: list[tuple[StepDone, Callable[[], Progress]]] = []  # actions that take time
+        self._undo_errors: list[tuple[StepDone, Callable[[], str]]] = []
         self._over: set[int] = set()
         self._found: list[NodeId] = []  # the most recently resolved dynamic target
         self._lost_primaries: dict[ShardId, NodeId] = {}
@@ -152,6 +153,8 @@ class StepRunner:
         """Return the outcome of each step. Call it when the fault phase ends."""
         for done, progress in self._followed:
             self._update(done, progress())
+        for done, undo_error in self._undo_errors:
+            done.undo_error = undo_error()
         pairs = zip(self._steps, self._repetitions, strict=True)
         return [outcome_of(step, done, times_of(step, self._cluster)) for step, done in pairs]
 
@@ -255,6 +258,8 @@ class StepRunner:
         done.why_no_effect = applied.refusal or done.why_no_effect
         if not done.why_no_effect:
             self._follow_effect(done, applied)
+        if applied.undo_error is not None:
+            self._undo_errors.append((done, applied.undo_error))
         self._end_earlier(done)
         return done, applied.undo
 

@@ -13,6 +13,7 @@ from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.operators.commands import run_upgrade
 from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.simulation import Simulation
+from tests.sim.regressions.members import start_scaling
 from tests.sim.regressions.slots import TARGET, Move
 from tests.sim.regressions.stage import SECOND
 from tests.support.seeds import seeds
@@ -57,7 +58,7 @@ class Maintained(Simulation):
         third_us, work = self.config.duration_us // 3, self.config.seed % 3
         if work == 0:
             for number, replicas in enumerate((4, 1, 2)):
-                self.world.after(number * third_us, partial(self.planned.scale, self.shards[0], replicas))
+                self.world.after(number * third_us, partial(start_scaling, self, self.shards[0], replicas))
         elif work == 1:
             az = self.fault_rng.choice(self.config.azs)
             job = self.operators.run("az drain", lambda platform: drain(platform, az, ignore))

@@ -1,10 +1,13 @@
 """Membership changes: majorities always overlap, and a removed member has no influence."""
 
 from azimuth.cluster.errors import NotLeader
+from azimuth.cluster.operations.scaling import scale_replicas
 from azimuth.cluster.raft import Membership
 from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.operators.planned import OperatedCluster
+from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.workloads.history import Result
-from azimuth.cluster.types import NodeId
+from azimuth.cluster.types import NodeId, ShardId
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage, played_on
 from tests.sim.regressions.table import Regression
 
@@ -173,6 +176,15 @@ def scenario_39_node_that_stays_away(stage: Stage) -> None:
     stage.acked(stage.rpush(stage.primary()))
 
 
+def start_scaling(sim: OperatedCluster, shard: ShardId, replicas: int) -> None:
+    """Add or remove replicas until `shard` has this many, and give up any earlier such goal."""
+    name = f"replica scaling {shard}"
+    for job in sim.operators.jobs:
+        if job.name == name:
+            job.kill()
+    sim.operators.run(name, lambda it: scale_replicas(it, shard, replicas, ignore, cancel_opposite=True))
+
+
 def _any_number_of_replicas() -> list[str]:
     stage = Stage("list")
 
@@ -183,7 +195,7 @@ def _any_number_of_replicas() -> list[str]:
 
     def script() -> None:
         for replicas in (3, 1):
-            stage.sim.planned.scale(SHARD, replicas)
+            start_scaling(stage.sim, SHARD, replicas)
             stage.until(is_over, f"{replicas} replicas")
             for az in stage.sim.config.azs:
                 stage.settle()

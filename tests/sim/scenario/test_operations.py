@@ -8,6 +8,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.report.node_states import faults_of, states_of
 from azimuth.cluster.live.simulated import report_of
 from azimuth.cluster.sim.machine.process import SimProcess
+from azimuth.cluster.sim.scenario import operations
 from azimuth.cluster.sim.scenario_run import ScenarioSimulation
 from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.result.runs import scenario, simulate, step
@@ -42,6 +43,7 @@ def test_impossible_operation_is_refused(steps, error):
         scenario(*steps)
 
 
+@pytest.mark.ci
 def test_added_shard_gets_the_named_slots_and_appears_in_the_report():
     move = step("operations_done", "move_slots", "shard:0002", slots="0-99 200")
     sim, outcome = run(ADD, move, shards=1)
@@ -107,6 +109,19 @@ def test_asynchronous_replication_can_be_drained_and_upgraded(operation):
     assert outcome.status == "done", outcome
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("action", "target", "undo"), [("drain", "az-c", "undrain"), ("empty", "shard:0002", "move_slots")]
+)
+def test_operation_whose_undo_fails_is_unfinished(monkeypatch, action, target, undo):
+    def refuse(*arguments, **options):
+        raise ConfigError("refused")
+
+    monkeypatch.setattr(operations, undo, refuse)
+    (outcome,) = run(step(10, action, target, for_ms=500), ms=1500)[1].result.steps
+    assert (outcome.status, outcome.detail) == ("unfinished", "it could not be undone: refused")
+
+
 def test_connection_that_a_stopping_node_refuses_leaves_no_operation_in_doubt(monkeypatch):
     refused = []
 
@@ -121,6 +136,7 @@ def test_connection_that_a_stopping_node_refuses_leaves_no_operation_in_doubt(mo
     assert refused and all(op.result is not Result.DOUBT for op in sim.history)
 
 
+@pytest.mark.ci
 def test_replica_count_is_lowered_although_the_last_replica_of_a_zone_left_while_it_was_dead():
     steps = step(100, "kill", "0001-003"), step(2000, "replicas", "shard:0001", count=2)
     sim = ScenarioSimulation(scenario(*steps, ms=6000, rate=10, cluster={"shards": 1, "replicas": 4}), 1)
