@@ -87,7 +87,8 @@ test-sample: $(VENV)/.installed-dev
 	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e and not extended" --sample --cpu-report
 	$(BIN)/python -m tests.mutants sim_wal --simulator --one-per-test --seeds 0
 
-# The tests that start an engine, a command or another process. They often wait, so there are more workers.
+# The tests that start an engine, a command or another process, and those marked `ci`. They often wait, so there are
+# more workers.
 test-processes: $(VENV)/.installed-test
 	$(BIN)/pytest -n 3 --dist loadgroup --no-loadscope-reorder -m "process and not nightly" --cpu-report
 

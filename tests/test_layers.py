@@ -248,6 +248,7 @@ def breaches(root: Path) -> list[str]:
     return [*found, *cycle_breaches(imported)]
 
 
+@pytest.mark.ci
 def test_no_layer_imports_what_it_may_not_and_pure_packages_stay_pure() -> None:
     assert breaches(ROOT) == []
 

@@ -228,6 +228,7 @@ class Comparison:
             cluster.move_primary(cluster.home)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("seed", seeds(1, 40))
 @pytest.mark.parametrize("place", PLACES)
 def test_sessions_get_the_same_replies(place, seed):

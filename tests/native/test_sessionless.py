@@ -145,6 +145,7 @@ def test_client_that_has_not_logged_in_may_run_nothing(command):
     assert "NOAUTH" in str(client.call("GET", "k"))
 
 
+@pytest.mark.ci
 def test_silent_client_stays_logged_out_when_it_gets_its_session_and_times_out():
     world, member = with_users()
     leave(sessionless_client(world, LOGIN))

@@ -18,6 +18,7 @@ def runs_commands_in_c(config):
     return config.uses_native_path and config.read_mode == "lease"
 
 
+@pytest.mark.ci
 def test_at_least_half_of_the_seeds_run_commands_in_c_and_a_third_in_python():
     configs = [draw_client_config(seed) for seed in range(1_000)]
     assert 1 / 2 <= sum(map(runs_commands_in_c, configs)) / len(configs) <= 2 / 3

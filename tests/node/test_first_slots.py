@@ -63,6 +63,7 @@ def test_slots_that_the_file_gives_to_a_new_shard_stay_with_their_keys():
     assert (world.write(FIRST, key), world.write(SECOND_SHARD, key)) == ("OK", "MOVED")
 
 
+@pytest.mark.ci
 def test_shard_with_an_accepted_loss_waits_for_every_shard_and_remembers_the_moves():
     world = formed(3)
     given, received = key_of(world, FIRST), key_of(world, THIRD)
@@ -80,6 +81,7 @@ def test_shard_with_an_accepted_loss_waits_for_every_shard_and_remembers_the_mov
     assert (world.write(FIRST, given), world.write(FIRST, received)) == ("MOVED", "OK")
 
 
+@pytest.mark.ci
 def test_move_from_a_lost_log_ends_although_the_new_log_has_a_lower_term():
     world = formed(2)
     stop(world, SECOND_SHARD)
@@ -98,6 +100,7 @@ def test_move_from_a_lost_log_ends_although_the_new_log_has_a_lower_term():
     move(world, key, SECOND_SHARD, FIRST)
 
 
+@pytest.mark.ci
 def test_two_lost_shards_agree_on_one_owner_for_the_slots_of_a_removed_shard():
     world = formed(3)
     stop(world, FIRST, SECOND_SHARD, THIRD)
@@ -109,6 +112,7 @@ def test_two_lost_shards_agree_on_one_owner_for_the_slots_of_a_removed_shard():
     assert [world.write(shard, key_of(world, SECOND_SHARD)) for shard in world.lost] == ["MOVED", "OK"]
 
 
+@pytest.mark.ci
 def test_slot_that_was_moved_to_another_log_of_the_shard_is_served_only_once_its_loss_is_accepted():
     world = formed(2)
     key = key_of(world, FIRST)
@@ -127,6 +131,7 @@ def test_slot_that_was_moved_to_another_log_of_the_shard_is_served_only_once_its
     assert world.write(SECOND_SHARD, key) == "OK" and not node.moves.problems()
 
 
+@pytest.mark.ci
 def test_new_format_is_written_only_once_all_nodes_are_upgraded(monkeypatch):
     shards = (FIRST, SECOND_SHARD)
     monkeypatch.setattr(FormingWorld, "old", shards)

@@ -84,6 +84,7 @@ def configs(draw: st.DrawFn) -> ClusterConfig:
     )
 
 
+@pytest.mark.ci
 @given(configs())
 @settings(max_examples=25, deadline=None)
 def test_configuration_round_trips(config: ClusterConfig) -> None:
@@ -93,6 +94,7 @@ def test_configuration_round_trips(config: ClusterConfig) -> None:
         assert load(path) == config
 
 
+@pytest.mark.ci
 def test_the_largest_cluster_fits(tmp_path: Path) -> None:
     config = usual(shards=500, replicas=5)
     save(config, tmp_path / "c.toml")

@@ -49,6 +49,7 @@ def test_each_stream_of_a_multiplexed_connection_gets_its_own_replies():
     assert outcome.marks["stream_opened"] > 2
 
 
+@pytest.mark.ci
 def test_no_element_is_popped_for_a_client_that_has_disconnected():
     outcome = run(replace(BASE, impatient_consumer=True, duration_us=3_000_000))
     assert outcome.marks["abandoned_pop_checked"] > 10
@@ -64,6 +65,7 @@ def test_read_shows_no_key_of_an_uncommitted_command():
     )
 
 
+@pytest.mark.ci
 def test_leader_is_elected_after_all_followers_have_hung():
     config = profiles._hung_followers(random.Random(2), BASE)
     run(replace(config, plain=False, faults=config.faults[:1]))

@@ -51,6 +51,7 @@ def test_limits_are_restored_after_an_exception():
     assert before == source.BATCH_KEYS
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("router", [False, True])
 def test_replies_equal_the_reference_after_a_slot_move_with_the_lowest_limits(router):
     config = replace(SLOT_MOVE, router=router, native=bool(native.core), limits=LOWEST_LIMITS)

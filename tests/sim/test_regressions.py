@@ -15,10 +15,15 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 LONG = (8, 19, 24, 25, 28, 35, 36, 37, 42, 43, 46, 47)
+IN_CI = (4, 10, 29, 33, 39, 40, 41, 44, 45)
 
 
 @pytest.mark.parametrize(
-    "number", [pytest.param(n, marks=[pytest.mark.nightly] * (n in LONG)) for n in REGRESSIONS]
+    "number",
+    [
+        pytest.param(n, marks=[pytest.mark.nightly] * (n in LONG) + [pytest.mark.ci] * (n in IN_CI))
+        for n in REGRESSIONS
+    ],
 )
 def test_regression(number: int) -> None:
     regression = REGRESSIONS[number]

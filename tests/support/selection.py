@@ -3,7 +3,7 @@
 | markers                        | tier                        | target                  |
 |--------------------------------|-----------------------------|-------------------------|
 | none, or `quick`               | commit                      | `make test`             |
-| `process`                      | CI                          | `make test-processes`   |
+| `process` or `ci`              | CI                          | `make test-processes`   |
 | `e2e` and `feature` or `story` | CI                          | `make test-features`    |
 | `nightly`                      | CI, only those of a sample  | `make test-sample`      |
 | `nightly`                      | release                     | `make nightly-pure`     |
@@ -30,7 +30,7 @@ TESTS = Path(__file__).parents[1]
 PROCESS_FIXTURES = {"make_valkey", "valkey"}
 # A file's `pytestmark`, if it gives all its tests to other targets than `make test`.
 SLOW_FILE = re.compile(
-    r"(?m)^pytestmark = (?:\[\n(?: .*\n)*? .*|.*)pytest\.mark\.(?:process|nightly|extended|e2e)\b"
+    r"(?m)^pytestmark = (?:\[\n(?: .*\n)*? .*|.*)pytest\.mark\.(?:process|ci|nightly|extended|e2e)\b"
 )
 # Tests in these folders run on each kind of engine. Their cases for Redis are `nightly`.
 ENGINE_FOLDERS = {TESTS / "engine", TESTS / "runtime" / "valkey", TESTS / "sim" / "model"}
@@ -78,7 +78,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("nightly")
         fixtures = set(getattr(item, "fixturenames", ()))
         boots_engine = "make" in fixtures and params.get("kind") in ("valkey", "redis")
-        if boots_engine or fixtures & PROCESS_FIXTURES:
+        if "ci" in markers or boots_engine or fixtures & PROCESS_FIXTURES:
             item.add_marker("process")
 
 

@@ -120,6 +120,7 @@ def small_log(*, ends_with_sync_marker: bool) -> tuple[MemoryDisk, list[State], 
 some_and_all = pytest.mark.parametrize("step", [7, pytest.param(1, marks=pytest.mark.nightly)])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("ends_with_sync_marker", [False, True])
 @pytest.mark.parametrize("flip", [0x01, pytest.param(0x80, marks=pytest.mark.nightly)])
 @some_and_all
