@@ -28,7 +28,7 @@ from azimuth.cluster.shard.routing.members import decode_nodes, members_of
 from azimuth.cluster.shard.routing.slot_ownership import ShardStep, checked_shard_id
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.shard.settings import Changes, SettingsRecord
-from azimuth.cluster.shard.slot_moves.manager import HOLD_US, HOLD_US_MAX
+from azimuth.cluster.shard.slot_moves.manager import HOLD_US_MAX
 from azimuth.cluster.types import NodeId, ShardId, Slot
 
 CONFIRMED_S: Final = 0.5
@@ -134,7 +134,7 @@ class NodeAdmin:
                 for first, last in [parse_slot_range(text)]
                 for slot in range(first, last + 1)
             ]
-            hold_us = min(request.hold_ms * 1000, HOLD_US_MAX) or HOLD_US
+            hold_us = min(request.hold_ms * 1000, HOLD_US_MAX)
             export = self._node.moves.start(slots, ShardId(request.to_shard), hold_us)
         except (AzimuthError, ValueError) as error:
             return admin_pb2.MoveSlotsReply(reason=str(error))

@@ -25,10 +25,11 @@ from azimuth.cluster.shard.publications import COPY, publications_in
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves.source import DELETING
+from azimuth.cluster.shard.slot_moves.context import SlotState
+from azimuth.cluster.shard.slot_moves.effects import DELETING
 from azimuth.cluster.shard.stream import decode_header
 from azimuth.cluster.shard.uncommitted import KeysOf
-from azimuth.cluster.types import NodeId, Offset, Slot
+from azimuth.cluster.types import NodeId, Offset
 
 PATTERNS_PER_TURN_MAX: Final = 16  # matched in one iteration of the event loop
 RECEIVED_MAX: Final = 16_384  # messages of other nodes that are remembered, to recognize a duplicate
@@ -227,26 +228,16 @@ class CrossShardEffects(Part):
         self._remove([key for key in dict.fromkeys(keys) if not self._is_ours(key, b"UNLINK")])
 
     def _is_ours(self, key: bytes, command: bytes) -> bool:
-        """Return whether `command` may write `key` on this shard.
-
-        The shard must own the key's slot and must not be migrating it away. The exceptions are the deletions
-        and RESTORE commands that carry out a slot migration.
-        """
-        moves = self._context.moves
-        slot, record, export = key_slot(key), moves.record, moves.export
-        if command in DELETING and slot in record.leftovers:
-            return True
-        if command == b"RESTORE" and record.incoming is not None and slot in record.incoming.slots:
-            return True
-        is_given = export is not None and not export.can_stop and slot in export.step
-        owned = self._context.shard_map.owner(slot) == self._context.shard.id
-        return owned and (command in DELETING or not is_given)
+        """Return whether `command` may write `key` on this shard. Keys that are arriving or left over may
+        only be deleted, as by their expiry."""
+        state = self._context.moves.state_of(key_slot(key))
+        return state.is_served or (command in DELETING and state is not SlotState.ABSENT)
 
     def _remove(self, keys: Sequence[bytes]) -> None:
-        incoming = self._context.moves.record.incoming
-        coming = frozenset[Slot]() if incoming is None else incoming.slots
-        # Keep keys that a migration may have copied
-        strays = [key for key in keys if key_slot(key) not in coming]
+        # A changed arriving key fails its move, unless that is decided already.
+        strays = [
+            key for key in keys if self._context.moves.state_of(key_slot(key)) is not SlotState.ARRIVING
+        ]
         if strays:
             self._lanes.execute((b"UNLINK", *strays), lambda reply: None)
 

@@ -1,6 +1,6 @@
 """A node's interfaces to its shell, and its settings."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol, TypeVar
@@ -185,6 +185,11 @@ class HistoryStore(Protocol):
         ...
 
 
+KeyDecoder = Callable[
+    [Container[bytes]], Callable[[bytes], Iterator[list[list[bytes]]]]
+]  # see key_snapshot.py
+
+
 @dataclass(frozen=True, slots=True)
 class SnapshotSetup:
     """A node's snapshot services and policy, and the state that it found on disk at startup."""
@@ -197,6 +202,7 @@ class SnapshotSetup:
     forks: EngineForks | None = None  # None: every snapshot is built in a second engine
     check_copy: Callable[[Snapshot], DumpCheck] | None = None  # None: a sender's own check is trusted
     missing_log_bytes: MissingLogBytes | None = None  # None: the log is assumed to need no new segment
+    key_decoder: KeyDecoder | None = None  # None: the snapshots are RDB files
 
 
 @dataclass(frozen=True, slots=True)

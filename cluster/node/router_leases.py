@@ -78,9 +78,10 @@ class RouterLeases(Part):
         return not self.is_waiting
 
     def _update_granting(self) -> None:
+        export = self._context.moves.export
         if (native_path := self._find_native_path()) is not None:
             native_path.core.zone.set_grants_leases(
-                self._would_all_wait and self._context.moves.export is None
+                self._would_all_wait and not (export is not None and export.ends_read_leases)
             )
 
     @property

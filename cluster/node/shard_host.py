@@ -1,15 +1,21 @@
 """The adapters between the node and the shard layer's function replication and slot moves. `ShardHost` gives
 them access to other shards, the log and the engine, and a `Part` for each passes on the node's lifecycle."""
 
+from collections.abc import Callable, Container
 from functools import partial
 
+from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
+from azimuth.cluster.node.grace import Grace
+from azimuth.cluster.node.host import KeyDecoder
+from azimuth.cluster.node.key_snapshot import NodeKeySnapshot, decode_rdb
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.router_leases import RouterLeases
 from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.shard.log_reader import LogReader
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import shard_of
@@ -18,7 +24,15 @@ from azimuth.cluster.types import NodeId, Offset, Slot
 
 
 class ShardHost:
-    def __init__(self, context: NodeContext, clients: Clients, search: Search, leases: RouterLeases) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        clients: Clients,
+        search: Search,
+        leases: RouterLeases,
+        grace: Grace,
+        key_decoder: KeyDecoder | None,
+    ) -> None:
         self._context = context
         self._clients = clients
         self.now_us, self.call_later = context.host.now_us, context.call_later
@@ -27,7 +41,10 @@ class ShardHost:
         self.has_applied_entry_of_term = context.has_applied_entry_of_term
         self.execute, self.keys_of = clients.lanes.execute, clients.keys_of
         self.library_editor = clients.server_state.scripts.library_editor
-        self.deletes_early, self.on_step_finished = search.is_enabled, search.run_held_queries
+        self.on_step_finished = search.run_held_queries
+        self.wall_ms, self.expect_work = context.wall_ms, grace.expect
+        self.has_unfenced_commands = clients.has_unfenced_commands
+        self._key_decoder = key_decoder or decode_rdb
         self.settle, self.on_slots_given = clients.settle, clients.on_slots_given
         self.is_removed = context.roster.is_removed
         self.maybe_end_read_leases = leases.maybe_end_for_move
@@ -53,6 +70,25 @@ class ShardHost:
             return committed, committed  # no reads are served until all of this is applied
         replica.poll_offset()
         return committed, replica.applied_offset
+
+    def is_primary(self) -> bool:
+        return self._context.is_primary
+
+    def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
+        assert self._context.replica.engine is not None, "a primary has an engine"
+        return self._context.replica.engine.open_lane(on_data, on_closed)
+
+    def await_commit(self, offset: Offset) -> None:
+        self._context.replica.on_boundary(offset, is_awaited=True)
+
+    def read_log(self) -> LogReader:
+        return self._context.committed_log.read_from(self._context.replica.commit_offset)
+
+    def read_snapshot(self, keys: Container[bytes]) -> NodeKeySnapshot:
+        return NodeKeySnapshot(self._context.snapshots, self._key_decoder, keys)
+
+    def disk_refusal(self) -> str:
+        return self._clients.disk_refusal.reason
 
     def propose_slots(self, record: bytes) -> None:
         self._context.raft.propose(EntryKind.SLOTS, record)

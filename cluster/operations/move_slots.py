@@ -27,7 +27,6 @@ from azimuth.cluster.operations.waiting import NO_TIMEOUT, Deadline, Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import decode_ownership, decode_record, with_first_owners
-from azimuth.cluster.shard.slot_moves.manager import SLOTS_MAX
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
 NO_PROGRESS_TIMEOUT_S: Final = 60.0  # timeout without any slot moving
@@ -130,9 +129,7 @@ def move_slots(
         _check_is_ready(platform, client, to)
         if platform.config.modules:
             check_can_take_slots(platform, client, source, to)
-        mine, _ = split_ranges(
-            subtract_ranges(missing, complement_ranges(owners.slots_of(source))), SLOTS_MAX
-        )
+        mine = subtract_ranges(missing, complement_ranges(owners.slots_of(source)))
         begun_with = total - left
 
         def on_given(count: int) -> None:

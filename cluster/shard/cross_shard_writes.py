@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
 from azimuth.cluster.errors import InDoubt
+from azimuth.cluster.shard.slot_moves.effects import outside_pieces
 from azimuth.cluster.shard.stream import HEADER_BYTES, commands_in, decode_header
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Offset
@@ -113,7 +114,7 @@ class CrossShardWrites:
         self._recent.clear()
 
     def _strays_in(self, effects: bytes) -> Iterator[bytes]:
-        for effect in commands_in(effects, 0, PARSE_BYTES_MAX):
+        for effect in outside_pieces(commands_in(effects, 0, PARSE_BYTES_MAX)):
             if effect[0].upper() == b"SPUBLISH" and effect[1].startswith(_CHANNELS_OF_NODES):
                 continue
             for key in self._keys_of(effect) or ():

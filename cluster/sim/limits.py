@@ -80,6 +80,8 @@ JOB_LIMITS: Final[dict[str, tuple[int, ...]]] = {
     "shard.effect_scanner.STEP_BYTES": (50, 500),
     "shard.log_reader.READ_BYTES": (100, 1_000),
     "shard.sequencer.REMEMBERED_MAX": (5,),
+    "shard.slot_moves.copier.FOLLOWED_BYTES": (1, 1, 20),
+    "shard.slot_moves.copier.SNAPSHOT_BYTES": (40, 200, 200),
     "shard.slot_moves.manager.SCAN_KEYS": (1, 1, 1, 4),
     "shard.slot_moves.source.BATCH_KEYS": (3, 5),
     "shard.slot_moves.source.DISTANT_PIECE_KEYS": (8, 20),
@@ -95,6 +97,11 @@ JOB_LIMITS: Final[dict[str, tuple[int, ...]]] = {
 # Replay files keep the former names of these constants.
 _MOVED: Final = {
     "shard.publications._PIECE_BYTES": "shard.stream._PARSE_PIECE_BYTES",
+    "shard.slot_moves.source.BATCH_KEYS": "shard.slot_moves.requests.PIECE_COMMANDS",
+    "shard.slot_moves.source.DISTANT_PIECE_KEYS": "shard.slot_moves.requests.PIECE_COMMANDS",
+    "shard.slot_moves.source.PIECE_BYTES": "shard.slot_moves.requests.PIECE_BYTES",
+    "shard.slot_moves.source.SCAN_KEYS": "shard.slot_moves.copier.SCAN_KEYS",
+    "shard.slot_moves.source.STEP_KEYS": "shard.slot_moves.copier.DIRTY_KEYS_MAX",
     "shard.slot_moves.source._FEED_BYTES": "shard.stream._PARSE_PIECE_BYTES",
 }
 

@@ -41,7 +41,7 @@ UNRELATED = {
     "node.publication_queue:WAITING_BYTES_MAX",
     "node.script_replication:BATCH_BYTES_MAX",
     "router.merged_replies:DIGEST_BYTES",
-    "shard.slot_moves.manager:HOLD_US",
+    "shard.slot_moves.source:HOLD_US",
 }
 
 

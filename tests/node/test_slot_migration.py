@@ -60,7 +60,7 @@ def test_a_key_that_was_deleted_does_not_come_back_with_its_slot(monkeypatch: py
     assert world.client(first).call("GET", key) is None
 
 
-@pytest.mark.parametrize("after_us", [9_000, 45_000])
+@pytest.mark.parametrize("after_us", [6_000, 12_000])
 def test_migration_completes_when_the_first_user_is_configured(after_us: int) -> None:
     """That closes the clients' engine connections, but must not close the node's own."""
     world = with_shards()
@@ -91,14 +91,15 @@ def test_planned_failover_does_not_wait_for_the_deletion_of_migrated_keys(
     world.run(SECOND)
     moves = first.node.moves
     moves.start({key_slot(key.encode())}, SECOND_SHARD)
-    world.run_until(lambda: moves.export is None and moves._sweeping is not None, 20 * SECOND)
+    world.run_until(lambda: moves.export.phase is Phase.DECIDE, 20 * SECOND)
     monkeypatch.setattr(first.engine, "_defer", lambda act: world.at(world.now + 10_000, act))
+    world.run_until(lambda: moves.export is None and moves._sweeping is not None, 20 * SECOND)
     first.node.transfer(None)
     world.run(SECOND)
     assert not first.node.raft.is_leader
 
 
-@pytest.mark.parametrize("phase", [Phase.COPY, Phase.END, Phase.OVER])
+@pytest.mark.parametrize("phase", [Phase.COPY, Phase.HOLD, Phase.DECIDE, Phase.END, Phase.OVER])
 def test_script_writes_an_undeclared_key_during_its_migration(undeclared_write: None, phase: Phase) -> None:
     """Either the write survives, or the client that ran the script gets INDOUBT."""
     world = with_shards()
@@ -113,7 +114,7 @@ def test_script_writes_an_undeclared_key_during_its_migration(undeclared_write: 
     else:
         world.run_until(lambda: moves.export is not None and moves.export.phase is phase)
     if phase is Phase.COPY:  # wait until the key has been copied
-        world.run_until(lambda: second.node.moves.incoming.executing > 0)
+        world.run_until(lambda: moving.encode() in set(second.engine.keys()))
     reply = client.call("EVAL", STRAY, 1, named, moving)
     world.run(3 * SECOND)
     owner = first if first.node.clients.owns(key_slot(moving.encode())) else second
@@ -121,7 +122,6 @@ def test_script_writes_an_undeclared_key_during_its_migration(undeclared_write: 
 
 
 def test_script_writes_a_key_that_is_being_migrated_to_its_shard(undeclared_write: None) -> None:
-    """The imported key must not be mistaken for the script's stray write and deleted."""
     world = with_shards()
     first, second = world.primary("0001"), world.primary("0002")
     moving, named = key_of(world, FIRST), key_of(world, SECOND_SHARD, "n")
@@ -137,9 +137,8 @@ def test_script_writes_a_key_that_is_being_migrated_to_its_shard(undeclared_writ
     copied = next(key for key in come() if key in keys)
     reply = world.client(second).call("EVAL", STRAY, 1, named, copied)
     world.run(3 * SECOND)
-    assert moves.last is not None and not moves.last.trouble
-    value = world.client(second).call("GET", copied)
-    assert value == b"by script" or (value == b"v" and is_in_doubt(reply))
+    assert "changed the arriving key" in moves.last.trouble and come() == [named.encode()]
+    assert client.call("GET", copied) == b"v" and is_in_doubt(reply)
 
 
 def test_stray_write_is_detected_when_another_lane_reports_the_boundary_after_the_script(

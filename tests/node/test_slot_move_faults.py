@@ -1,4 +1,4 @@
-"""A slot move in several steps, with one fault at each of its messages, and moves that must be refused."""
+"""A slot move in several pieces, with one fault at each of its messages, and moves that must be refused."""
 
 from functools import partial
 from itertools import count
@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves import manager, source
+from azimuth.cluster.shard.slot_moves import copier, manager, requests, source
 from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveOver, MovePiece, MoveRequest
 from azimuth.cluster.types import ShardId
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, key_of, with_shards
@@ -20,9 +20,9 @@ class Move:
     """Two shards, of which the first has keys in two slots that are about to move, and in one that stays."""
 
     def __init__(self, monkeypatch):
-        for module, name in ((source, "STEP_KEYS"), (source, "SCAN_KEYS"), (manager, "SCAN_KEYS")):
-            monkeypatch.setattr(module, name, 3)
-        monkeypatch.setattr(source, "BATCH_KEYS", 2)
+        for module in (copier, manager):
+            monkeypatch.setattr(module, "SCAN_KEYS", 4)
+        monkeypatch.setattr(requests, "PIECE_COMMANDS", 4)
         world = self.world = with_shards()
         tags = [key_of(world, FIRST, beginning) for beginning in "abc"]
         self.slots = {key_slot(tag.encode()) for tag in tags[:2]}
@@ -92,7 +92,7 @@ def test_move_succeeds_promptly_if_any_one_message_is_lost_or_repeated(fault, mo
         assert (export.trouble, export.left, move.arrived) == ("", set(), move.slots)
         if not move.has_had_fault:
             break
-    assert number >= 16  # the offer, two pieces and the decision of each step, the end, and their answers
+    assert number >= 16  # the offer, the pieces, the decision, the end, and their answers
 
 
 @pytest.mark.parametrize("shard", [FIRST, SECOND_SHARD])
@@ -106,23 +106,26 @@ def test_no_key_is_lost_or_left_behind_if_a_primary_crashes_at_any_request(shard
         assert move.has_had_fault
 
 
-def test_move_ends_and_keeps_its_keys_if_a_key_is_too_large(monkeypatch):
+def test_move_ends_and_keeps_its_keys_if_a_large_key_can_get_no_snapshot(monkeypatch):
     move = Move(monkeypatch)
-    monkeypatch.setattr(source, "VALUE_BYTES_MAX", 3)
+    monkeypatch.setattr(copier, "VALUE_BYTES_MAX", 3)
+    monkeypatch.setattr(copier, "SNAPSHOT_BYTES", 2)
     export = move.moves.start(move.slots, SECOND_SHARD)
     move.finish(within_us=SECOND // 2)
     assert "too large" in export.trouble and export.gave_up and not move.arrived
 
 
-@pytest.mark.parametrize(("requests", "trouble"), [(0, "did not take them in time"), (1, "--pause-ms")])
-def test_move_ends_and_keeps_its_keys_if_the_target_stops_answering(requests, trouble, monkeypatch):
+@pytest.mark.parametrize(
+    ("answered", "trouble"), [(0, "did not take them in time"), (1, "did not answer in time")]
+)
+def test_move_ends_and_keeps_its_keys_if_the_target_stops_answering(answered, trouble, monkeypatch):
     monkeypatch.setattr(source, "OFFER_US", SECOND)
     monkeypatch.setattr(source, "END_US", SECOND)
     move = Move(monkeypatch)
     world, deliver = move.world, move.world.deliver
 
     def deliver_first_requests(sender, to, message):
-        if not isinstance(message, MoveRequest) or 0 < message.number <= requests:
+        if not isinstance(message, MoveRequest) or 0 < message.number <= answered:
             deliver(sender, to, message)
 
     world.deliver = deliver_first_requests
@@ -135,19 +138,6 @@ def test_move_ends_and_keeps_its_keys_if_the_target_stops_answering(requests, tr
     assert trouble in export.trouble and not move.arrived
 
 
-def test_keys_of_each_step_are_deleted_before_the_move_ends_if_a_search_index_would_show_them(monkeypatch):
-    move = Move(monkeypatch)
-    monkeypatch.setattr(move.moves.host, "deletes_early", lambda: True)
-    monkeypatch.setattr(source, "SCAN_KEYS", 2)
-    move.intercept(14, lose)  # the request that ends the move
-    move.moves.start(move.slots, SECOND_SHARD)
-    move.world.run_until(lambda: move.has_had_fault)
-    move.world.run(source.RESEND_US // 2)
-    assert move.moves.export is not None and not move.moves.has_foreign_keys
-    assert sorted(move.world.primary(FIRST).engine.keys()) == move.keys[6:]
-    move.finish(within_us=SECOND // 2)
-
-
 def test_impossible_moves_are_refused_with_the_reason(monkeypatch):
     move = Move(monkeypatch)
     world, moves = move.world, move.moves
@@ -155,15 +145,14 @@ def test_impossible_moves_are_refused_with_the_reason(monkeypatch):
     foreign = key_slot(key_of(world, SECOND_SHARD).encode())
     for start, slots, to, reason in (
         (replica.node.moves.start, move.slots, SECOND_SHARD, "not the shard's primary"),
-        (moves.start, (), SECOND_SHARD, "not 0"),
-        (moves.start, range(manager.SLOTS_MAX + 1), SECOND_SHARD, f"not {manager.SLOTS_MAX + 1}"),
+        (moves.start, (), SECOND_SHARD, "at least one"),
         (moves.start, move.slots, ShardId("0009"), "is not known here"),
         (moves.start, move.slots, FIRST, "owns them already"),
         (moves.start, {*move.slots, foreign}, SECOND_SHARD, f"does not own slot {foreign}"),
     ):
         with pytest.raises(ValueError, match=reason):
             start(slots, to)
-    moves.start(range(manager.SLOTS_MAX), SECOND_SHARD)
+    moves.start(range(8192), SECOND_SHARD)
     with pytest.raises(ValueError, match="is under way"):
         moves.start(move.slots, SECOND_SHARD)
 
@@ -222,16 +211,6 @@ def test_tick_before_the_commit_of_a_cleanup_does_not_delete_slots_that_return(m
     move.finish(5 * SECOND)
 
 
-def test_early_deletion_that_outlasts_the_cleanup_does_not_delete_slots_that_return(monkeypatch):
-    move = Move(monkeypatch)
-    monkeypatch.setattr(source, "SCAN_KEYS", 1)
-    monkeypatch.setattr(move.moves.host, "deletes_early", lambda: True)
-    release = delay_replies(move, monkeypatch, lambda words: words[0] == b"UNLINK" and move.moves.export)
-    move_there_and_back(move)
-    release()
-    move.finish(5 * SECOND)
-
-
 def test_primary_without_a_commit_in_its_term_does_not_report_the_end_of_a_move(monkeypatch):
     move = Move(monkeypatch)
     world, old = move.world, move.world.primary(FIRST)
@@ -275,4 +254,4 @@ def test_delayed_piece_is_refused_after_its_slot_has_moved_on(monkeypatch):
     target.start(move.slots, FIRST)
     world.run_until(lambda: target.record.leftovers == move.slots)
     target.on_message(first.id, pieces[0])
-    assert not target.incoming.executing  # the cleanup might have passed these keys
+    assert not target.incoming.running_bytes  # the cleanup might have passed these keys

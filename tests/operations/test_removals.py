@@ -11,8 +11,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.shard_changes import ShardStep, take_step
 from azimuth.cluster.operations import shards, waiting
-from azimuth.cluster.shard.slot_moves import manager, source
-from azimuth.cluster.types import SLOT_COUNT
+from azimuth.cluster.shard.slot_moves import source
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, stop, with_shards
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
@@ -88,7 +87,6 @@ def control(world, monkeypatch):
 
     monkeypatch.setattr(shards, "introduce", introduce)
     monkeypatch.setattr(waiting.Waiter, "sleep_or_raise", lambda *_, **__: world.run(SECOND // 10))
-    monkeypatch.setattr(manager, "SLOTS_MAX", SLOT_COUNT)
     return launcher, admin
 
 

@@ -10,7 +10,6 @@ from azimuth.cluster import native
 from azimuth.cluster.az.regions import Region, Regions
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.shard.slot_moves.manager import SLOTS_MAX
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_base_config
 from azimuth.cluster.sim.kernel.config import WorkloadConfig
@@ -146,7 +145,7 @@ def test_slots_move_over_the_longest_round_trip():
     emptying = 'at_ms = 4000, action = "empty", target = "shard:0002"'
     run = Run(text_of(emptying, seconds=45, shards=2, round_trip_ms=400, rate=60, clients=48, keys=400))
     assert {run.sim.owner(slot) for slot in range(16384)} == {"0001"}
-    assert len(run.seconds_of("move_started")) == 8192 // SLOTS_MAX, "a move was aborted and repeated"
+    assert len(run.seconds_of("move_started")) == 1, "a move was aborted and repeated"
 
 
 @pytest.mark.parametrize("seed", seeds(0, 24))

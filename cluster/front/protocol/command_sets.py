@@ -7,6 +7,7 @@ NOTED = REMEMBERED | {"select"}  # the session has to see the engine's reply
 # Allowed on a replica, whose engine rejects writes
 MAY_ONLY_READ = frozenset({"eval", "evalsha", "fcall", "pfcount"})
 SCRIPTS = frozenset({"eval", "evalsha", "fcall"})  # the script commands that may write
+ALL_SCRIPTS = SCRIPTS | {"eval_ro", "evalsha_ro", "fcall_ro"}
 # If one of these declares no key, it may change any key.
 CHANGES_ANY = frozenset({"flushall", "flushdb", "eval", "evalsha", "fcall"})
 # They write no data, but change the server. If the reply is lost, they are in doubt like a write.

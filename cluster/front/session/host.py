@@ -309,6 +309,12 @@ class EngineHost(SessionHost, Protocol):
         ...
 
     @property
+    def holds_scripts(self) -> bool:
+        """Whether all scripts have to wait, because they could use keys of slots that are being given
+        away."""
+        ...
+
+    @property
     def blocks_writes_to_any_key(self) -> bool:
         """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being
         migrated."""

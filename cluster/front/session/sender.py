@@ -74,7 +74,10 @@ class Sender:
         if node is not None and node.write_refusal and node.is_primary and spec.name in read_only.ALLOWED:
             write = False
         changes_any = slot is None and spec.name in command_sets.CHANGES_ANY
-        if changes_any and node is not None and node.blocks_writes_to_any_key:
+        if node is not None and (
+            (changes_any and node.blocks_writes_to_any_key)
+            or (spec.name in command_sets.ALL_SCRIPTS and node.holds_scripts)
+        ):
             self._pipeline.wait_for_primary(command)
             return False
         try:

@@ -30,6 +30,7 @@ from azimuth.cluster.front.engine.reply_rewriting import (
 )
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
+from azimuth.cluster.front.protocol.command_sets import ALL_SCRIPTS
 from azimuth.cluster.front.protocol.command_table import CHANGING, PUBSUB, CommandSpec, Disposition
 from azimuth.cluster.front.protocol.resp import OK, Command
 from azimuth.cluster.front.session.after_exec import AfterExec, DeferredCommand
@@ -308,8 +309,16 @@ class TransactionCommands:
         except ReplyError:
             self.discard()
             raise
-        is_migrating = host.engine_host is not None and host.engine_host.blocks_writes_to_any_key
-        if route is Route.WAIT or (transaction.changes_any and is_migrating):
+        node = host.engine_host
+        awaits_move = (
+            node is not None
+            and node.blocks_writes_to_any_key
+            and (
+                transaction.changes_any
+                or (node.holds_scripts and not ALL_SCRIPTS.isdisjoint(transaction.specs))
+            )
+        )
+        if route is Route.WAIT or awaits_move:
             self._pipeline.wait_for_primary(command, transaction.slot)
             return
         is_local, digests = route is not Route.LEADER, transaction.script_digests

@@ -111,6 +111,11 @@ class Lanes:
         else:
             lane.close()
 
+    @property
+    def has_abandoned(self) -> bool:
+        """Whether a lane whose session has ended is still open."""
+        return any(not lane.closed for lane in self._abandoned)
+
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
         """Open an engine connection for CLIENT TRACKING with REDIRECT. The invalidation messages that arrive
         on it are passed to `relay`."""

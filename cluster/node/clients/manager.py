@@ -547,6 +547,14 @@ class Clients(Part):
     def blocks_writes_to_any_key(self) -> bool:
         return self._context.moves.blocks_writes_to_any_key
 
+    @property
+    def holds_scripts(self) -> bool:
+        return self._context.moves.holds_scripts
+
+    def has_unfenced_commands(self) -> bool:
+        """Return whether the engine may still run commands whose client or lane has gone."""
+        return self._lane_loss is not None or self.lanes.has_abandoned
+
     def owns(self, slot: Slot) -> bool:
         return self.shard_map.owner(slot) == self._context.shard.id
 
@@ -663,7 +671,7 @@ class Clients(Part):
         retried when this value changes."""
         context, replica = self._context, self._context.replica
         held = self._holds_back(write=True), self._holds_back(write=False)
-        moving = context.moves.held, context.moves.blocks_writes_to_any_key
+        moving = context.moves.held, self.blocks_writes_to_any_key, self.holds_scripts
         return (
             replica.serving,
             replica.draining_to,

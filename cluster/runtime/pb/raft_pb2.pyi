@@ -363,28 +363,26 @@ class SlotSpan(_message.Message):
     def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ...) -> None: ...
 
 class MoveOffer(_message.Message):
-    __slots__ = ("slots", "closed")
+    __slots__ = ("slots", "closed", "sends_commands")
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
+    SENDS_COMMANDS_FIELD_NUMBER: _ClassVar[int]
     slots: _containers.RepeatedCompositeFieldContainer[SlotSpan]
     closed: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, slots: _Optional[_Iterable[_Union[SlotSpan, _Mapping]]] = ..., closed: _Optional[_Iterable[str]] = ...) -> None: ...
-
-class MoveItem(_message.Message):
-    __slots__ = ("key", "expires_ms", "value")
-    KEY_FIELD_NUMBER: _ClassVar[int]
-    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
-    VALUE_FIELD_NUMBER: _ClassVar[int]
-    key: bytes
-    expires_ms: int
-    value: bytes
-    def __init__(self, key: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
+    sends_commands: bool
+    def __init__(self, slots: _Optional[_Iterable[_Union[SlotSpan, _Mapping]]] = ..., closed: _Optional[_Iterable[str]] = ..., sends_commands: _Optional[bool] = ...) -> None: ...
 
 class MovePiece(_message.Message):
-    __slots__ = ("items",)
-    ITEMS_FIELD_NUMBER: _ClassVar[int]
-    items: _containers.RepeatedCompositeFieldContainer[MoveItem]
-    def __init__(self, items: _Optional[_Iterable[_Union[MoveItem, _Mapping]]] = ...) -> None: ...
+    __slots__ = ("commands", "crc32c", "memory_bytes", "is_last")
+    COMMANDS_FIELD_NUMBER: _ClassVar[int]
+    CRC32C_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_LAST_FIELD_NUMBER: _ClassVar[int]
+    commands: bytes
+    crc32c: int
+    memory_bytes: int
+    is_last: bool
+    def __init__(self, commands: _Optional[bytes] = ..., crc32c: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., is_last: _Optional[bool] = ...) -> None: ...
 
 class MoveRequest(_message.Message):
     __slots__ = ("move", "number", "offer", "piece", "given", "over")
@@ -403,14 +401,18 @@ class MoveRequest(_message.Message):
     def __init__(self, move: _Optional[_Union[MoveId, _Mapping]] = ..., number: _Optional[int] = ..., offer: _Optional[_Union[MoveOffer, _Mapping]] = ..., piece: _Optional[_Union[MovePiece, _Mapping]] = ..., given: _Optional[bytes] = ..., over: _Optional[bytes] = ...) -> None: ...
 
 class MoveAnswer(_message.Message):
-    __slots__ = ("move", "number", "error")
+    __slots__ = ("move", "number", "error", "replies", "is_temporary")
     MOVE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    REPLIES_FIELD_NUMBER: _ClassVar[int]
+    IS_TEMPORARY_FIELD_NUMBER: _ClassVar[int]
     move: MoveId
     number: int
     error: str
-    def __init__(self, move: _Optional[_Union[MoveId, _Mapping]] = ..., number: _Optional[int] = ..., error: _Optional[str] = ...) -> None: ...
+    replies: bytes
+    is_temporary: bool
+    def __init__(self, move: _Optional[_Union[MoveId, _Mapping]] = ..., number: _Optional[int] = ..., error: _Optional[str] = ..., replies: _Optional[bytes] = ..., is_temporary: _Optional[bool] = ...) -> None: ...
 
 class MoveQuestion(_message.Message):
     __slots__ = ("move",)

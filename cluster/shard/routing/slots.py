@@ -8,7 +8,7 @@ A range is written `0-5460` or `42`, as in CLUSTER NODES. For ownership see shar
 
 import binascii
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import Final
 
 from azimuth.cluster.az.topology import SlotRange
@@ -49,6 +49,11 @@ def key_slots(keys: Sequence[bytes]) -> Sequence[int]:
     if b"{" in b"".join(keys):
         return [key_slot(key) for key in keys]
     return [_crc(key, 0) & _MASK for key in keys]
+
+
+def keys_in(slots: Container[int], keys: Sequence[bytes]) -> list[bytes]:
+    """Return those of `keys` that belong to one of `slots`."""
+    return [key for key, slot in zip(keys, key_slots(keys), strict=True) if slot in slots]
 
 
 def tag_prefix(key: bytes) -> bytes:

@@ -3,23 +3,67 @@
 Only the primary changes the record, one change at a time, each through an entry in its log.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Generator, Sequence
 from dataclasses import replace
+from enum import Enum
 from typing import Any, Protocol
 
+from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import NotLeader
+from azimuth.cluster.shard.log_reader import LogReader
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
     Awaited,
     Ownership,
     SlotRecord,
 )
-from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
+from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.shard.slot_moves.messages import (
     SlotMessage,
     SlotUpdate,
 )
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot, Term
+
+# Work that waits by yielding: None for the next event or tick, or else a delay in microseconds.
+Steps = Generator[int | None, None, None]
+
+
+class SlotState(Enum):
+    """What a slot is to one node. Clients may see and change only the keys of slots that are served."""
+
+    OWNED = "owned"
+    LEAVING = "leaving"
+    ARRIVING = "arriving"
+    LEFT_OVER = "left over"
+    ABSENT = "absent"
+
+    @property
+    def is_served(self) -> bool:
+        return self in (SlotState.OWNED, SlotState.LEAVING)
+
+
+class MoveFailed(Exception):
+    """A slot move must end without a decision. If the cause `is_temporary`, another move may succeed."""
+
+    def __init__(self, why: str, *, is_temporary: bool = False) -> None:
+        super().__init__(why)
+        self.is_temporary = is_temporary
+
+
+class KeySnapshot(Protocol):
+    """Some keys as of one committed offset. It must be closed."""
+
+    failure: str  # why there will be no snapshot
+
+    def poll(self) -> Offset | None:
+        """Return the snapshot's offset, or None if it does not exist yet."""
+        ...
+
+    def read(self) -> Generator[int | None, None, Sequence[Sequence[bytes]] | None]:
+        """Return the next commands that build the keys, or None after the last. Raises MoveFailed."""
+        ...
+
+    def close(self) -> None: ...
 
 
 class Settling(Protocol):
@@ -31,7 +75,7 @@ class Settling(Protocol):
         ...
 
 
-class SlotsHost(Protocol):
+class SlotsHost(OpensLanes, Protocol):
     @property
     def orphans(self) -> frozenset[Slot]:
         """The slots that were initially assigned to shards that have since been removed from the cluster.
@@ -50,6 +94,9 @@ class SlotsHost(Protocol):
         ...
 
     def now_us(self) -> int: ...
+    def is_primary(self) -> bool: ...
+    def wall_ms(self) -> int: ...
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def is_removed(self, shard: ShardId) -> bool: ...
     def primary_of(self, shard: ShardId) -> NodeId | None:
         """Return the last known primary of `shard`, or None."""
@@ -107,13 +154,33 @@ class SlotsHost(Protocol):
         committed."""
         ...
 
-    def deletes_early(self) -> bool:
-        """Return whether the keys of each step must be deleted at once, because a search index would show
-        them."""
+    def await_commit(self, offset: Offset) -> None:
+        """Let an entry end at `offset`, where a command ends, and report its commit without delay."""
+        ...
+
+    def read_log(self) -> LogReader:
+        """Open a reader of the effects that commit from now on."""
+        ...
+
+    def read_snapshot(self, keys: Container[bytes]) -> KeySnapshot:
+        """Request a snapshot with everything that is committed now, to read `keys` from it."""
+        ...
+
+    def has_unfenced_commands(self) -> bool:
+        """Return whether the engine may still run commands that `settle` does not wait for, because their
+        client or their connection has gone."""
+        ...
+
+    def disk_refusal(self) -> str:
+        """Return why the shard's disks take no more data, or ""."""
+        ...
+
+    def expect_work(self, size: int) -> None:
+        """Ask the members to tolerate late heartbeats while this node copies `size` bytes at once."""
         ...
 
     def on_step_finished(self) -> None:
-        """Notify the node that `SlotMoves.has_foreign_keys` may have become false."""
+        """Notify the node that the last pause of a move may be over."""
         ...
 
     def on_route_changed(self) -> None:
@@ -130,7 +197,7 @@ class SlotLedger:
         self.record = SlotRecord()
         self.refusal = ""  # why no move to or from this shard may start
         self.unclaimed: frozenset[Slot] = frozenset()  # slots given to this shard but not in its log yet
-        self.emptied: frozenset[Slot] = frozenset()  # leftover slots whose keys are known to be deleted
+        self.arriving: frozenset[Slot] = frozenset()  # incoming slots that are not known to have been given
         self._proposed = (Term(0), 0)  # term and version of the last proposed change
 
     @property
@@ -177,17 +244,6 @@ class SlotLedger:
         Return whether the entry was proposed."""
         given = self.recordable_ownership().given(slots, to)
         return self.change(ownership=given, leftovers=self.record.leftovers | slots)
-
-    def delete_leftovers(self, keys: Iterable[bytes], on_done: Callable[[bool], None]) -> None:
-        """Delete those of `keys` whose slots are leftovers now, and tell `on_done` whether that succeeded.
-
-        A slot may have returned to this shard since the caller found its keys. If it returns later, its keys
-        follow this deletion on the same connection to the engine.
-        """
-        if found := [key for key in keys if key_slot(key) in self.record.leftovers]:
-            self.host.execute((b"UNLINK", *found), lambda reply: on_done(reply[:1] != b"-"))
-        else:
-            on_done(True)
 
     def owned(self) -> list[str]:
         """Return the slot ranges that this shard owns according to its own log, formatted for a manifest."""

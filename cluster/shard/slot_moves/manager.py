@@ -3,7 +3,8 @@
 The protocol is in source.py and target.py. The record in the shard's log is defined in
 routing/slot_ownership.py and context.py. This module drives both sides and owns:
 
-* **held slots** (`held`), whose commands wait: slots that are being copied to another shard, and slots that
+* **the state of each slot** (`state_of`), which decides whether clients may see and change its keys;
+* **held slots** (`held`), whose commands wait: slots in the last pause of their move, and slots that
   were given to this shard while its log does not record that yet or its engine has not caught up. The log
   records only slots that it has accepted as incoming, whatever gossip says. A new log holds all its slots
   until it has their first owners;
@@ -14,8 +15,7 @@ routing/slot_ownership.py and context.py. This module drives both sides and owns
 """
 
 from collections.abc import Callable, Iterable
-from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from azimuth.cluster.errors import clipped
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -27,8 +27,9 @@ from azimuth.cluster.shard.routing.slot_ownership import (
     decode_ownership,
     decode_record,
 )
-from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
-from azimuth.cluster.shard.slot_moves.context import SlotLedger, SlotsHost
+from azimuth.cluster.shard.routing.slots import keys_in, ranges_of
+from azimuth.cluster.shard.slot_moves.context import SlotLedger, SlotsHost, SlotState
+from azimuth.cluster.shard.slot_moves.engine_link import EngineLink
 from azimuth.cluster.shard.slot_moves.messages import (
     MoveAnswer,
     MoveOver,
@@ -37,12 +38,12 @@ from azimuth.cluster.shard.slot_moves.messages import (
     SlotMessage,
     SlotUpdate,
 )
-from azimuth.cluster.shard.slot_moves.source import SCAN_KEYS, Export, Phase, parsed
+from azimuth.cluster.shard.slot_moves.source import Export
 from azimuth.cluster.shard.slot_moves.target import Import, being_removed
+from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot, Term
 
-SLOTS_MAX: Final = 1_024  # per move, because the names of their keys are kept in memory
-HOLD_US: Final = 500_000
+SCAN_KEYS: Final = 1_000
 HOLD_US_MAX: Final = 60_000_000
 
 
@@ -64,7 +65,10 @@ class SlotMoves(SlotLedger):
         )
         self._sweeping: object = None
         self.awaits_owners = False  # the log is new, and does not say yet which slots are this shard's
-        self.incoming = Import(self, self.learn_update)
+        self._incomplete: frozenset[Slot] = frozenset()  # the held slots that are not leaving
+        self._conditions: object = None  # when the host was last notified
+        self.engine = EngineLink(host, self._resume)
+        self.incoming = Import(self, self.engine, self.learn_update)
 
     # -- the record ------------------------------------------------------------------------------------
 
@@ -78,8 +82,8 @@ class SlotMoves(SlotLedger):
         if record.version <= self.record.version:
             return
         news = record.ownership.news(self.record.ownership)
+        is_cleaned = not self.record.leftovers <= record.leftovers  # the engine may not be that far
         self.record, self.awaits_owners = record, bool(record.awaited)
-        self.emptied &= record.leftovers
         self.shard_map.learn_slots(record.ownership)
         new = frozenset(slot for change in news if change.since.shard == self.own for slot in change.slots)
         given = frozenset(
@@ -89,7 +93,7 @@ class SlotMoves(SlotLedger):
             for slot in change.slots
             if self._owned(slot, change.before)
         )
-        if new:
+        if new or is_cleaned:
             self._behind = new | (self._behind[0] if self._behind else frozenset()), None
         self._log.debug(
             "slots_changed", version=record.version, moved=len(record.ownership.runs),
@@ -117,7 +121,7 @@ class SlotMoves(SlotLedger):
         if leads:
             self.host.broadcast(SlotUpdate(self.shard_map.ownership.encode()))
             if self.export is not None:
-                self.export.on_record()
+                self.export.resume()
             self.incoming.on_record()
             self.host.on_step_finished()
 
@@ -127,16 +131,13 @@ class SlotMoves(SlotLedger):
         """Update the slot map with committed ownership information from a peer. If this shard has gained
         slots, also propose a Raft entry that records them."""
         if self.shard_map.learn_slots(ownership):
-            held = self.held
+            self._conditions = None
             self.update_held()
-            if self.held is held:
-                self.host.on_route_changed()
         self._claim()
 
     def _claim(self) -> None:
-        """Propose a Raft entry that records this shard as the owner of newly migrated slots. Does nothing
-        while migrated keys are still being written to the engine."""
-        if self.unclaimed and not self.incoming.executing and self.unclaimed != (missing := self.missing):
+        """Propose a Raft entry that records this shard as the owner of newly received slots."""
+        if self.unclaimed and self.unclaimed != (missing := self.missing):
             self.change(ownership=self.record.ownership.merged(self.shard_map.ownership.without(missing)))
 
     def await_owners(self, awaited: Awaited) -> None:
@@ -166,25 +167,44 @@ class SlotMoves(SlotLedger):
         if self.awaits_owners:
             owned = self.shard_map.slots_of(self.own)
             held |= {Slot(slot) for first, last in owned for slot in range(first, last + 1)}
-        if self.export is not None:
-            held |= self.export.step
         if self._behind is not None:
             held |= self._behind[0]
-        if held != self.held:
-            self.held = held
+        self._incomplete = held
+        if self.export is not None and self.export.is_holding:
+            held |= self.export.slots
+        incoming, self.arriving = self.record.incoming, frozenset()
+        if incoming is not None:
+            received = (range(first, last + 1) for first, last in self.shard_map.slots_of(self.own))
+            self.arriving = incoming.slots.difference(self.record.leftovers, *received)
+        conditions = self.record.version, self.has_foreign_keys, self.holds_scripts, self.busy
+        if held != self.held or conditions != self._conditions:
+            self.held, self._conditions = held, conditions
             self.host.on_route_changed()
+
+    def state_of(self, slot: Slot) -> SlotState:
+        """Return what `slot` is to this node. A received slot is arriving until the engine has all its
+        keys."""
+        if slot in self.arriving or slot in self._incomplete:
+            return SlotState.ARRIVING
+        if self.shard_map.owner(slot) != self.own:
+            return SlotState.LEFT_OVER if slot in self.record.leftovers else SlotState.ABSENT
+        return SlotState.LEAVING if self.export is not None and slot in self.export.left else SlotState.OWNED
+
+    @property
+    def holds_scripts(self) -> bool:
+        """Whether all scripts must wait, because they could use keys of slots that are about to be given."""
+        return self.export is not None and self.export.is_pausing
 
     @property
     def blocks_writes_to_any_key(self) -> bool:
-        """Whether a slot migration currently blocks commands that can change any key, such as FLUSHALL."""
-        return (self.export is not None and bool(self.export.step)) or self.incoming.blocks_writes_to_any_key
+        """Whether a slot move currently blocks commands that can change any key, such as FLUSHALL."""
+        return self.holds_scripts or self.incoming.blocks_writes_to_any_key
 
     @property
     def has_foreign_keys(self) -> bool:
-        """Whether the primary's engine may hold keys of slots that this shard does not serve, because they
-        are arriving or have not been deleted yet."""
-        are_arriving = self.incoming.blocks_writes_to_any_key
-        return are_arriving or bool(self.unclaimed) or not self.record.leftovers <= self.emptied
+        """Whether this node's engine may hold keys of slots that it does not serve, because they are arriving
+        or have not been deleted yet."""
+        return bool(self.arriving or self.unclaimed or self.record.leftovers) or self._behind is not None
 
     @property
     def shard_numbers_named(self) -> int:
@@ -217,8 +237,9 @@ class SlotMoves(SlotLedger):
 
     # -- moves -----------------------------------------------------------------------------------------
 
-    def start(self, slots: Iterable[Slot], to: ShardId, hold_us: int = HOLD_US) -> Export:
-        """Start moving `slots` to shard `to`. Raises ValueError with the reason if the move cannot start."""
+    def start(self, slots: Iterable[Slot], to: ShardId, hold_us: int = 0, bytes_per_s: int = 0) -> Export:
+        """Start moving `slots` to shard `to`. `hold_us` limits the last pause, and `bytes_per_s` the copy; 0
+        is their default. Raises ValueError with the reason if the move cannot start."""
         wanted = frozenset(slots)
         term = self.host.served_term()
         if term is None:
@@ -227,8 +248,8 @@ class SlotMoves(SlotLedger):
             raise ValueError(self.refusal)
         if self.export is not None:
             raise ValueError(f"a move of slots to shard {self.export.to} is under way")
-        if not wanted or len(wanted) > SLOTS_MAX:
-            raise ValueError(f"one move takes 1 to {SLOTS_MAX} slots, not {len(wanted)}")
+        if not wanted:
+            raise ValueError("a move takes at least one slot")
         if to not in (shard.id for shard in self.shard_map.topology.shards):
             raise ValueError(
                 f"shard {to} is not known here: was `azimuth shard add` or `remove` interrupted?"
@@ -244,9 +265,12 @@ class SlotMoves(SlotLedger):
             raise ValueError(f"shard {self.own} does not own slot {foreign[0] if foreign else min(wanted)}")
         self._number += 1
         move = MoveId(self.own, term, self._number)
-        self.export = Export(self, move, wanted, to, hold_us, self.update_held, self._on_export_over)
+        export = self.export = Export(
+            self, self.engine, move, wanted, to, hold_us, bytes_per_s, self.update_held, self._on_export_over
+        )
         self._log.info("move_started", slots=len(wanted), to=to)
-        return self.export
+        export.resume()
+        return export
 
     def _on_export_over(self, export: Export) -> None:
         self.export = None
@@ -261,13 +285,24 @@ class SlotMoves(SlotLedger):
         ownership change to Raft, because that change may still commit.
         """
         self._sweeping = None
-        self.incoming.forget()
+        if not is_primary:
+            self.engine.close()
+        self.incoming.forget(is_primary=is_primary)
         if self.export is not None and (self.export.can_stop or not is_primary):
             self.export.stop("the primary has lost its role, or its engine")
 
     def on_own_effects(self, payload: bytes) -> None:
         if self.export is not None:
-            self.export.on_effects(payload)
+            self.export.resume_after(0)
+        if self.incoming.pieces is not None:
+            self.incoming.pieces.on_effects(payload)
+            if self.incoming.running_bytes:
+                self.host.call_later(0, self.incoming.resume)
+
+    def _resume(self) -> None:
+        self.incoming.resume()
+        if self.export is not None:
+            self.export.resume()
 
     # -- messages and time -----------------------------------------------------------------------------
 
@@ -320,18 +355,13 @@ class SlotMoves(SlotLedger):
             self._catch_up()
         term = self.host.served_term()
         if self.export is not None:
-            if term != self.export.move.term and self.export.can_stop:
-                self.export.stop("the primary is handing over")
-            else:
-                self.export.on_tick()
+            self.export.on_tick()
         if term is None:
             return
         self._claim()
         self.incoming.on_tick()
-        # An offer must not delay the cleanup: its target may in turn be offering us the leftover slots.
-        is_exporting = self.export is not None and self.export.phase is not Phase.OFFER
         # The uncommitted change may end the last cleanup, after which its slots can return.
-        if self.record.leftovers and self._sweeping is None and not (is_exporting or self.is_changing):
+        if self.record.leftovers and self._sweeping is None and not self.is_changing:
             self._sweep(self.record.leftovers)
 
     # -- leftovers -------------------------------------------------------------------------------------
@@ -353,8 +383,11 @@ class SlotMoves(SlotLedger):
             if reply[:1] == b"-":
                 self._sweeping = None  # a script keeps the engine busy; retry on the next tick
                 return
-            cursor, keys = parsed(reply)
-            self.delete_leftovers((key for key in keys if key_slot(key) in slots), partial(go_on, cursor))
+            cursor, keys = next(commands_in(reply, 0))
+            if found := keys_in(slots, cast("list[bytes]", keys)):
+                self.host.execute((b"UNLINK", *found), lambda deleted: go_on(cursor, deleted[:1] != b"-"))
+            else:
+                go_on(cursor, True)
 
         def go_on(cursor: bytes, are_deleted: bool) -> None:
             if self._sweeping is not sweep:

@@ -1,22 +1,19 @@
 """The messages between two shards during a slot move (source.py, target.py).
 
-The source sends one request at a time and resends it until the target's current primary answers. `number`
-counts the requests of a move, so that delayed requests are recognised.
+The source resends each request until the target's current primary answers. `number` counts the requests of a
+move, so that the target can order them and recognise delayed ones.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, Final
 
 from azimuth.cluster.shard.routing.slot_ownership import MoveId
 from azimuth.cluster.types import ShardId, Slot
 
-
-class Item(NamedTuple):
-    """A key that is being moved, with its expiry time and serialised value."""
-
-    key: bytes
-    expires_ms: int  # Unix time; 0 if the key does not expire
-    value: bytes  # payload of DUMP
+PIECES_IN_FLIGHT_MAX: Final = 12
+DIGEST: Final = (b"DEBUG", b"DIGEST-VALUE")
+Command = tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,14 +23,17 @@ class MoveOffer:
 
     slots: frozenset[Slot]
     closed: frozenset[ShardId] = frozenset()  # the shards to which it must never pass them on
+    is_from_old_release: bool = False  # before 0.7.0, pieces had another form
 
 
 @dataclass(frozen=True, slots=True)
 class MovePiece:
-    """A batch of keys that one shard copies to another during a slot move. The receiving shard answers once
-    it has committed the keys."""
+    """Commands for the target's engine. The target answers once it has committed the writes."""
 
-    items: tuple[Item, ...]
+    writes: tuple[Command, ...] = ()
+    reads: tuple[Command, ...] = ()  # they run after the writes
+    memory_bytes: int = 0  # an estimate of what the writes add
+    is_last: bool = False  # the source may decide after the answer
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,11 +52,14 @@ class MoveOver:
     ownership: bytes
 
 
+MoveBody = MoveOffer | MovePiece | MoveGiven | MoveOver
+
+
 @dataclass(frozen=True, slots=True)
 class MoveRequest:
     move: MoveId
     number: int  # starts at 1; 0 in the reply to a MoveQuestion
-    body: MoveOffer | MovePiece | MoveGiven | MoveOver
+    body: MoveBody
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +67,8 @@ class MoveAnswer:
     move: MoveId
     number: int
     error: str  # why the target refuses; "" on success
+    replies: Sequence[Any] | None = ()  # to the reads of a piece; None from a release before 0.7.0
+    is_temporary: bool = False  # another move may succeed despite the error
 
 
 @dataclass(frozen=True, slots=True)

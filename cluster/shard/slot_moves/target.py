@@ -4,26 +4,23 @@
    primary knows where these keys come from, and deletes none until it knows the outcome of the move.
 2. Received keys are not served: clients are redirected to the source until the log records that this shard
    owns the slot.
-3. The log records that only after some node reports that the source has committed giving the slot away. It
-   also waits while keys of the move are still being written to the engine, because they could overwrite a
-   client's write.
+3. The log records that only after some node reports that the source has committed giving the slot away.
 4. If the source is silent for a while, the target asks the source's primary. A primary whose term is at least
    the move's knows the outcome, once an entry of its own term has committed.
 5. Keys of slots that were not given in the end are deleted (manager.py) before those slots are accepted
    again.
-6. A command that may change any key (FLUSHALL, a script without keys) waits from the first key until the
-   outcome is known, so that it never affects only part of the received keys. Scripts that call FLUSHALL are
-   refused (front/protocol/command_table.py).
+6. A command that may change any key (FLUSHALL, a script without keys) waits from the last piece until the
+   outcome is known. An earlier flush fails the move (pieces.py), and so does a change of primary. Scripts
+   that call FLUSHALL are refused (front/protocol/command_table.py).
 """
 
 from collections.abc import Callable
 from typing import Final
 
-from azimuth.cluster.shard.routing.slot_ownership import Incoming, MoveId, Ownership, decode_ownership
-from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves.context import Settling, SlotLedger
+from azimuth.cluster.shard.routing.slot_ownership import Incoming, Ownership, decode_ownership
+from azimuth.cluster.shard.slot_moves.context import MoveFailed, SlotLedger
+from azimuth.cluster.shard.slot_moves.engine_link import EngineLink
 from azimuth.cluster.shard.slot_moves.messages import (
-    Item,
     MoveAnswer,
     MoveGiven,
     MoveOffer,
@@ -32,10 +29,12 @@ from azimuth.cluster.shard.slot_moves.messages import (
     MoveQuestion,
     MoveRequest,
 )
+from azimuth.cluster.shard.slot_moves.pieces import Pieces
 from azimuth.cluster.types import NodeId, ShardId
 
 SILENCE_US: Final = 1_000_000  # ask the source after it has been silent for this long
 QUESTION_INTERVAL_US: Final = 300_000
+_INTERRUPTED: Final = "its primary has changed, or has lost its engine"
 
 
 def being_removed(shard: ShardId) -> str:
@@ -47,26 +46,28 @@ class Import:
     """The state of an incoming slot migration, kept in memory on the target shard's primary. It is not
     replicated, so a new primary starts without it."""
 
-    def __init__(self, ledger: SlotLedger, learn_update: Callable[[Ownership], None]) -> None:
+    def __init__(
+        self, ledger: SlotLedger, engine: EngineLink, learn_update: Callable[[Ownership], None]
+    ) -> None:
         self._learn_update = learn_update
-        self._ledger = ledger
-        self._host = ledger.host
-        self.forget()
+        self._ledger, self._host, self._engine = ledger, ledger.host, engine
+        self.pieces: Pieces | None = None  # of the move whose offer this primary has accepted
+        self.forget(is_primary=False)
 
-    def forget(self) -> None:
-        """Reset the state of the incoming slot migration, because the engine has stopped serving.
-
-        The node then no longer knows whether the engine holds migrated keys. To be safe, it assumes that the
-        engine does.
-        """
-        self._done: tuple[MoveId, int] | None = None  # the last piece that was committed here
+    def forget(self, *, is_primary: bool) -> None:
+        """Take no more pieces of the incoming move, because the clients' connections to the engine are
+        lost."""
         self._last: tuple[NodeId, MoveRequest] | None = None  # the unanswered request and its sender
         self._ask_us = self._host.now_us() + QUESTION_INTERVAL_US
-        self.executing = 0  # number of keys being written to the engine
-        # Wait for commands that may change any key, before the first key
-        self._settling: Settling | None = None
-        self._has_keys = True  # the engine may hold keys of slots that are not owned yet
-        self._saw_offer = False  # this primary accepted the offer, so it has seen every piece
+        if not is_primary:
+            self.pieces = None
+        elif self.pieces is not None:
+            self.pieces.fail(MoveFailed(_INTERRUPTED, is_temporary=True))
+
+    @property
+    def running_bytes(self) -> int:
+        """The size of the pieces that the engine may still execute, or that are not committed yet."""
+        return 0 if self.pieces is None else self.pieces.running_bytes
 
     @property
     def source(self) -> str:
@@ -76,9 +77,12 @@ class Import:
 
     @property
     def blocks_writes_to_any_key(self) -> bool:
-        """Whether an incoming slot migration blocks commands that can change any key, such as FLUSHALL. They
-        are blocked while the engine may hold migrated keys whose ownership is still undecided."""
-        return self._has_keys and self._ledger.record.incoming is not None
+        """Whether commands that can change any key, such as FLUSHALL, must wait because the source may be
+        deciding. A new primary has to assume that."""
+        ledger = self._ledger
+        if ledger.record.incoming is None or not (ledger.arriving or ledger.unclaimed):
+            return False
+        return self._host.is_primary() if self.pieces is None else self.pieces.is_sealed
 
     # -- from the source -------------------------------------------------------------------------------
 
@@ -88,7 +92,8 @@ class Import:
         incoming = self._ledger.record.incoming
         if incoming is not None and incoming.move == request.move:
             self._ask_us = self._host.now_us() + SILENCE_US
-        self._last = sender, request
+        if not isinstance(request.body, MovePiece):
+            self._last = sender, request
         match request.body:
             case MoveOffer():
                 self._on_offer(request, request.body)
@@ -97,28 +102,18 @@ class Import:
             case MoveGiven():
                 self._learn_update(decode_ownership(request.body.ownership))
                 if not self._ledger.unclaimed:
-                    self._has_keys = self._has_keys and not self._is_newest(request)
                     self._answer("")
                     self._ledger.host.on_step_finished()
             case MoveOver():
                 self._on_over(request, request.body)
 
-    def _is_newest(self, request: MoveRequest) -> bool:
-        """Return whether the ownership transfer message `request` covers all keys received so far in a slot
-        migration.
-
-        If so, this shard owns the slots of all those keys. The result is False if a later batch of keys has
-        arrived or a batch is still being processed. It is also False if this primary has not seen the
-        migration from its start.
-        """
-        late = self._done is not None and self._done[0] == request.move and self._done[1] > request.number
-        return self._saw_offer and not late and not self.executing and self._settling is None
-
     def on_record(self) -> None:
         """Retry the pending slot migration request from the source shard, if there is one. Call this after a
         change to this shard's slot state has committed, because the request may have been waiting for that
         change."""
-        if self._last is not None and not isinstance(self._last[1].body, MovePiece):
+        if self._ledger.record.incoming is None and not self._ledger.is_changing and self._host.served_term():
+            self.pieces = None
+        if self._last is not None:
             self.on_request(*self._last)
 
     def _answer(self, error: str) -> None:
@@ -131,6 +126,8 @@ class Import:
         record = self._ledger.record
         if record.incoming is not None and record.incoming.move == request.move:
             self._answer("")
+        elif offer.is_from_old_release:
+            self._answer(f"the upgrade must finish first: upgrade the primary of shard {request.move.source}")
         elif self._ledger.refusal:
             self._answer(self._ledger.refusal)
         elif self._ledger.own in record.closed:
@@ -145,56 +142,17 @@ class Import:
             self._answer("it owns some of them already")
         elif record.incoming is None and not record.leftovers & offer.slots:
             incoming = Incoming(request.move, offer.slots)
-            self._saw_offer = self._ledger.change(incoming=incoming, closed=record.closed | offer.closed)
-            self._has_keys = self._has_keys and not self._saw_offer
+            if self._ledger.change(incoming=incoming, closed=record.closed | offer.closed):
+                self.pieces = Pieces(self._ledger, self._engine, incoming, request.number)
         # Otherwise another move must end first, or its leftovers must be deleted.
 
     def _on_piece(self, sender: NodeId, request: MoveRequest, piece: MovePiece) -> None:
-        incoming = self._ledger.record.incoming
-        if self._done is not None and self._done[0] == request.move and request.number <= self._done[1]:
-            self._answer("")
-        elif self.executing or self._settling is not None:
-            return
-        elif incoming is None or incoming.move != request.move:
-            self._answer("it knows nothing of this move")
-        elif any(not self._may_take(incoming, item) for item in piece.items):
-            self._answer("it owns some of them already")
-        elif self._has_keys:
-            self._take(sender, request, piece)
+        if self.pieces is not None and self.pieces.move == request.move:
+            self.pieces.on_piece(sender, request.number, piece)
         else:
-            self._has_keys = True
-            self._settling = self._host.settle(frozenset(), lambda settled: self._on_settled(settled))
-
-    def _on_settled(self, settled: bool) -> None:
-        if self._settling is None:
-            return
-        self._settling = None
-        self._has_keys = settled
-        if self._last is not None:
-            self.on_request(*self._last)
-
-    def _may_take(self, incoming: Incoming, item: Item) -> bool:
-        ledger, slot = self._ledger, key_slot(item.key)
-        was_received = ledger.shard_map.owner(slot) == ledger.own or slot in ledger.record.leftovers
-        return slot in incoming.slots and not was_received
-
-    def _take(self, sender: NodeId, request: MoveRequest, piece: MovePiece) -> None:
-        self.executing = len(piece.items)
-        errors: list[str] = []
-
-        def on_reply(reply: bytes) -> None:
-            if reply != b"+OK\r\n":
-                errors.append(reply[1:200].decode("utf-8", "replace").strip())
-            self.executing -= 1
-            if not self.executing:
-                if not errors:
-                    self._done = request.move, request.number
-                self._last = sender, request
-                self._answer(errors[0] if errors else "")
-
-        for key, expires_ms, value in piece.items:
-            words = (b"RESTORE", key, b"%d" % expires_ms, value, b"REPLACE", b"ABSTTL")
-            self._host.execute(words, on_reply)
+            self._host.send_slots(
+                sender, MoveAnswer(request.move, request.number, _INTERRUPTED, is_temporary=True)
+            )
 
     def _on_over(self, request: MoveRequest, over: MoveOver) -> None:
         ledger = self._ledger
@@ -208,16 +166,22 @@ class Import:
     def _end_move(self, incoming: Incoming) -> None:
         """Propose that the `incoming` move is over, once the slots that it has delivered are recorded."""
         ledger = self._ledger
-        if ledger.unclaimed == ledger.missing and not self.executing and self._settling is None:
+        if self.pieces is not None:
+            self.pieces.fail(MoveFailed("the move is over"))
+        if ledger.unclaimed == ledger.missing and not self.running_bytes:  # the cleanup would miss their keys
             left = {slot for slot in incoming.slots if ledger.shard_map.owner(slot) != ledger.own}
             ledger.change(incoming=None, leftovers=ledger.record.leftovers | left)
 
     # -- timers --
 
+    def resume(self) -> None:
+        """Continue with the pieces, after a reply of the engine or a commit."""
+        if self.pieces is not None:
+            self.pieces.resume()
+
     def on_tick(self) -> None:
         now_us = self._host.now_us()
-        if self._settling is not None:
-            self._settling.look()
+        self.resume()
         incoming = self._ledger.record.incoming
         if incoming is not None and now_us >= self._ask_us:
             self._ask_us = now_us + QUESTION_INTERVAL_US

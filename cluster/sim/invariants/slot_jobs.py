@@ -18,7 +18,9 @@ from typing import Final
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.routing.slot_ownership import MoveId
 from azimuth.cluster.shard.routing.slots import key_slot, parse_slot_range
+from azimuth.cluster.shard.slot_moves.engine_link import EngineCall
 from azimuth.cluster.shard.slot_moves.messages import (
+    Command,
     MoveGiven,
     MoveOffer,
     MoveOver,
@@ -27,7 +29,6 @@ from azimuth.cluster.shard.slot_moves.messages import (
     SlotMessage,
     SlotUpdate,
 )
-from azimuth.cluster.shard.slot_moves.source import Export
 from azimuth.cluster.sim.invariants.interception import intercept
 from azimuth.cluster.sim.invariants.slot_log import SlotLog, SlotState, slot_mask
 from azimuth.cluster.sim.machine.process import SimProcess
@@ -69,6 +70,7 @@ class _NodeJobs:
         moves = node.inner.moves
         intercept(moves.host, "execute", self._on_execute)
         intercept(moves.host, "send_slots", self._on_send)
+        intercept(moves.engine, "send", self._on_copy)
         intercept(moves, "give", self._on_decision)
         intercept(moves, "owned", self._on_report)
         intercept(moves, "_sweep", self._on_cleanup)
@@ -94,17 +96,20 @@ class _NodeJobs:
         self._sim.phases.reach("cleanup", self._shard, self._id)
         begin(slots)
 
-    def _on_execute(self, execute: Callable[..., None], words: Sequence[bytes], on_reply: object) -> None:
-        if words[0] == b"RESTORE":
-            slot = key_slot(words[1])
+    def _on_copy(self, send: Callable[..., EngineCall], commands: Sequence[Command]) -> EngineCall:
+        for words in commands:
+            if words[0] == b"SCAN":
+                self._count_batch("find")
+        if slots := {key_slot(words[1]) for words in commands if words[0] in (b"RESTORE", b"UNLINK")}:
             self._require(
-                lambda it: it.is_arriving(slot), f"restores into slot {slot}, which is not arriving"
+                lambda it: all(map(it.is_arriving, slots)), "restores into a slot that is not arriving"
             )
-        elif words[0] == b"UNLINK":
+        return send(commands)
+
+    def _on_execute(self, execute: Callable[..., None], words: Sequence[bytes], on_reply: object) -> None:
+        if words[0] == b"UNLINK":
             slots = frozenset(map(key_slot, words[1:]))
             self._require(lambda it: slots <= it.record.leftovers, "deletes keys that are not leftovers")
-        elif words[0] == b"SCAN" and isinstance(getattr(on_reply, "__self__", None), Export):
-            self._count_batch("find")
         elif words[0] == b"SCAN":
             slots = self._cleanup_slots
             self._require(

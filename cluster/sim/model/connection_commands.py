@@ -136,7 +136,9 @@ def _config(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
 
 
 def _debug(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
-    """Handle DEBUG REPLICATE, the only subcommand in the model."""
+    """Handle DEBUG REPLICATE and DIGEST-VALUE, the only subcommands in the model."""
+    if argv[1].lower() == b"digest-value":
+        return [engine.digest_value(key) for key in argv[2:]]
     if argv[1].lower() != b"replicate" or len(argv) < 3:
         raise Refused("ERR this DEBUG subcommand is not in the model")
     engine.replicate(argv[2:])

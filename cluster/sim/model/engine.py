@@ -48,6 +48,7 @@ from azimuth.cluster.sim.model.commands import COMMAND_TABLE, FUNCTION_COMMANDS,
 from azimuth.cluster.sim.model.effects import as_stream
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.model.lane import ModelLane
+from azimuth.cluster.sim.model.move import digest_value
 from azimuth.cluster.sim.model.parser import CommandReader, cut_whole, pack
 from azimuth.cluster.sim.model.replies import NULL_ARRAY, OK, Push, Refused, Reply, Status, encode
 from azimuth.cluster.sim.model.snapshot import SnapshotFiles
@@ -640,6 +641,9 @@ class ModelEngine:
         for key in keys:
             lane.watched.setdefault((lane.database, key), self._db.is_expired(key))
         return OK
+
+    def digest_value(self, key: bytes) -> Reply:
+        return digest_value(self._db, key)
 
     def role(self) -> Reply:
         if self._db.primary:

@@ -7,7 +7,8 @@ exists throughout the scan, regardless of other changes. Its MATCH and TYPE opti
 
 import zlib
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
@@ -17,7 +18,7 @@ from azimuth.cluster.errors import EngineError
 from azimuth.cluster.sim.model import snapshot as model_snapshot
 from azimuth.cluster.sim.model.data import Handler
 from azimuth.cluster.sim.model.keyspace import SYNTAX, Keyspace, integer
-from azimuth.cluster.sim.model.replies import OK, Refused, Reply
+from azimuth.cluster.sim.model.replies import OK, Refused, Reply, Status
 
 MAGIC, NEWER_MAGIC = b"AZVALUE1", b"AZVALUE2"
 _WRONG: Final = Refused("ERR DUMP payload version or checksum are wrong")
@@ -93,6 +94,30 @@ def _restore(db: Keyspace, argv: Sequence[bytes]) -> Reply:
 
 def _expires_at(db: Keyspace, argv: Sequence[bytes]) -> Reply:
     return -2 if db.find(argv[1]) is None else db.expires.get(argv[1], -1)
+
+
+def digest_value(db: Keyspace, key: bytes) -> Reply:
+    """Return the digest of a key's value and of whether it has an expiry time, also if that has passed."""
+    if (value := db.data.get(key)) is None:
+        return Status(b"0" * 40)
+    content = msgpack.packb([model_snapshot.canonical(value), key in db.expires])
+    return Status(b"%040x" % (zlib.crc32(content) + 1))
+
+
+def decode_keys(keys: Container[bytes]) -> Callable[[bytes], Iterator[list[list[bytes]]]]:
+    """Return the decoder of a model engine's snapshot, as `decode_rdb` of node/key_snapshot.py does."""
+    data = bytearray()
+
+    def feed(chunk: bytes) -> Iterator[list[list[bytes]]]:
+        data.extend(chunk)
+        db = Keyspace(lambda members, count: members[:count])
+        with suppress(EngineError):  # the file is still incomplete
+            model_snapshot.load(db, bytes(data), newer=True)
+        for key in filter(keys.__contains__, db.data):
+            payload = MAGIC + msgpack.packb(model_snapshot.canonical(db.data[key]))
+            yield [[b"RESTORE", key, b"%d" % db.expires.get(key, 0), payload, b"REPLACE", b"ABSTTL"]]
+
+    return feed
 
 
 HANDLERS: Final[dict[bytes, Handler]] = {

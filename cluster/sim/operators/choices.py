@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from azimuth.cluster.shard.routing.slots import ranges_of
-from azimuth.cluster.shard.slot_moves.manager import SLOTS_MAX
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.workloads.slots import tag_slot
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
@@ -102,7 +101,7 @@ class Choices:
                     return ["shard add"]  # that is much cheaper than emptying a shard
                 shard = self._choose_shard(rng, empty or sim.shards[1:])
                 ranges = ranges_of(it for it in map(Slot, range(SLOT_COUNT)) if sim.owner(it) == shard)
-                if len(ranges) == 1 and ranges[0].last - ranges[0].first < SLOTS_MAX:
+                if len(ranges) == 1:
                     return [f"slots move {ranges[0]} --to {sim.shards[0]}", f"{kind} {shard}"]
                 empties = not empty and rng.random() < 0.7
                 return [*[f"slots rebalance --without {shard}"] * empties, f"{kind} {shard}"]

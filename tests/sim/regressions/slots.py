@@ -168,7 +168,7 @@ def _replicas_read() -> list[str]:
 
 def scenario_35_slot_move() -> list[str]:
     lines = _under_load() + _decision_is_cut_off() + _replicas_read()
-    for phase in (Phase.FIND, Phase.HOLD, Phase.COPY, Phase.DECIDE, Phase.TELL, Phase.END):
+    for phase in (Phase.VERIFY, Phase.HOLD, Phase.COPY, Phase.DECIDE, Phase.TELL, Phase.END):
         for victims in ([SHARD], [TARGET], [SHARD, TARGET]):
             lines += _dies_in(phase, victims, lose=phase is Phase.DECIDE)
     return lines
@@ -233,9 +233,9 @@ def _effects_without_keys() -> list[str]:
         source = move.start()
         node = stage.node(source).inner
         node._shard_host.keys_of = lambda effect: None
-        move.until_phase(source, Phase.FIND)
+        move.until_phase(source, Phase.COPY)
         wire, sent = stage.wire(source), 0
-        while node.moves.export is not None and node.moves.export.phase is Phase.FIND:
+        while node.moves.export is not None and node.moves.export.phase is Phase.COPY:
             wire.send("SET", f"{{{stage.sim.tags[SHARD]}}}late{sent}", "x")
             stage.go(MS // 10)
             sent += 1
