@@ -7,6 +7,7 @@
     parser.py     a whole file as events; keys come as records in the engine's format
     commands.py   a whole file as commands that re-create its keys
     large_values.py  the commands for a value that is too large for one RESTORE
+    exact_copy.py  commands that also keep the state of streams, for a file that can be read twice
     payload.py    the payloads of DUMP and RESTORE
     bloom.py      the Bloom filters that are refused
     module_data.py  the records that modules keep outside of keys

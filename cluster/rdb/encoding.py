@@ -18,6 +18,8 @@ VALKEY_VERSION_MAX: Final = 81
 TIME_BYTES: Final = 8
 _LENGTH_32, _LENGTH_64, _INTEGER_8, _COMPRESSED = 0x80, 0x81, 0xC0, 0xC3  # first byte of a length or string
 _LZF_RATIO_MAX: Final = 88  # a back reference of 3 bytes stands for at most 264
+_LZF_ITEM_BYTES_MAX, _LZF_DISTANCE_MAX = 33, 8192
+_NOT_LZF: Final = "damaged: a compressed string cannot be decompressed"
 
 Skip = Callable[[bytes, int], int]  # maps the start position of an item to its end position
 
@@ -155,11 +157,20 @@ def encode_time(time_ms: int) -> bytes:
 
 
 def decompress(lzf: bytes, size: int) -> bytes:
-    """Decompress LZF data, which consists of literal runs and back references that may overlap their own
-    output. Raises RdbError unless the result has `size` bytes."""
-    plain, at, end = bytearray(), 0, len(lzf)
+    """Decompress LZF data. Raises RdbError unless the result has `size` bytes."""
+    plain, end = bytearray(), len(lzf)
+    if size > end * _LZF_RATIO_MAX or _decompress_into(plain, size, lzf, end) != end or len(plain) != size:
+        raise RdbError(_NOT_LZF)
+    return bytes(plain)
+
+
+def _decompress_into(plain: bytearray, size: int, lzf: bytes, end: int) -> int:
+    """Append the LZF items that begin before `end` to `plain`, and return the position of the next item. An
+    item is a literal run, or a back reference that may overlap its own output. Raises RdbError if one is
+    damaged, or if `plain` exceeds `size` bytes."""
+    at = 0
     try:
-        while at < end and len(plain) < size <= end * _LZF_RATIO_MAX:
+        while at < end and len(plain) < size:
             control = lzf[at]
             if control < 32:
                 plain += lzf[at + 1 : at + 2 + control]
@@ -171,14 +182,43 @@ def decompress(lzf: bytes, size: int) -> bytes:
                 count += lzf[at]
             back = ((control & 31) << 8 | lzf[at + 1]) + 1
             if back > len(plain):
-                break
+                raise RdbError(_NOT_LZF)
             if back > count:
                 plain += plain[-back : count - back]
             else:
                 plain += (plain[-back:] * (count // back + 1))[:count]
             at += 2
     except IndexError:
-        at = -1
-    if at != end or len(plain) != size:
-        raise RdbError("damaged: a compressed string cannot be decompressed")
-    return bytes(plain)
+        raise RdbError(_NOT_LZF) from None
+    if not end <= at <= len(lzf) or len(plain) > size:
+        raise RdbError(_NOT_LZF)
+    return at
+
+
+class StringDecoder:
+    """An incremental decoder of one string, so that a long one is neither kept nor decompressed at once."""
+
+    def __init__(self, header: bytes) -> None:
+        (self.unread_bytes, self.size), _ = read_string_header(header, 0)
+        self._header = header
+        self._undecoded = b""
+        self._window = bytearray()  # the output that back references can still reach
+        self._missing_bytes = self.size
+
+    def feed(self, stored: bytes) -> bytes:
+        """Return the text that the next `stored` bytes complete. Raises RdbError if they are damaged."""
+        self.unread_bytes -= len(stored)
+        if self._header[0] < _INTEGER_8:
+            return stored
+        data = self._undecoded = self._undecoded + stored
+        if self._header[0] != _COMPRESSED:
+            return b"" if self.unread_bytes else read_string(self._header + data, 0)[0]
+        window, begin = self._window, len(self._window)
+        end = len(data) - (_LZF_ITEM_BYTES_MAX if self.unread_bytes else 0)
+        self._undecoded = data[_decompress_into(window, begin + self._missing_bytes, data, end) :]
+        text = bytes(window[begin:])
+        del window[:-_LZF_DISTANCE_MAX]
+        self._missing_bytes -= len(text)
+        if self._missing_bytes and not self.unread_bytes:
+            raise RdbError(_NOT_LZF)
+        return text

@@ -3,7 +3,7 @@
 Live migration feeds it from an RDB file, and a restore from a DUMP payload.
 
 Commands cannot set everything in a stream. Consumers lose their idle time, and a group loses those pending
-entries that were deleted from the stream, as it would when a consumer claims them.
+entries that were deleted from the stream, as it would when a consumer claims them. exact_copy.py keeps both.
 """
 
 import struct
@@ -15,6 +15,7 @@ from typing import Final
 from azimuth.cluster.rdb import packed
 from azimuth.cluster.rdb.encoding import (
     RdbError,
+    StringDecoder,
     read_length,
     read_lengths,
     read_string,
@@ -34,8 +35,10 @@ from azimuth.cluster.rdb.values import (
 from azimuth.cluster.value_types.table import HASH, LIST, SET, SORTED_SET, STREAM, STRING, ValueType
 
 Command = list[bytes]
+Convert = Callable[[Section], Iterator[Command]]  # yields the commands for the next section of a value
 
 VALUE_BYTES_MAX: Final = 64 << 20  # the engine's limit on a string, and so on an element or a payload
+STREAM_TYPES: Final = (Type.STREAM_1, Type.STREAM_2, Type.STREAM_3)
 BATCH_BYTES: Final = 256 << 10
 _ELEMENTS_MAX: Final = 1000  # in one command
 _ID: Final = struct.Struct(">QQ")
@@ -65,8 +68,9 @@ class LargeValue:
         *,
         batch_bytes: int = BATCH_BYTES,
         replaces: bool = True,
+        convert: Convert | None = None,
     ) -> None:
-        """`replaces` is whether the commands begin by deleting `key`."""
+        """`replaces` is whether the commands begin by deleting `key`. `convert` overrides the conversion."""
         self.expire_ms = expire_ms
         self._key = key
         self._type = value_type
@@ -74,30 +78,30 @@ class LargeValue:
         self._batch_bytes_max = batch_bytes
         self._batch_bytes = 0
         self._whole = bytearray()  # a value that can only be decoded as a whole
-        self._stream = _Stream(key, value_type)
+        if convert is None and value_type in STREAM_TYPES:
+            convert = StreamConverter(key, value_type).commands
+        elif convert is None and value_type is Type.STRING:
+            convert = _StringConverter(key, batch_bytes).commands
+        self._convert = convert
 
     def add(self, section: Section) -> Iterator[list[Command]]:
-        if section.kind is Kind.BYTES:
+        if self._convert is not None:
+            yield from self._batches(self._convert(section))
+        elif section.kind is Kind.BYTES:
             self._whole += section.data
             is_string = self._type in SINGLE_STRING_TYPES
             size = read_string_header(bytes(self._whole[:32]), 0)[0][1] if is_string else len(self._whole)
             _check_size(size)
-        elif self._type in (Type.STREAM_1, Type.STREAM_2, Type.STREAM_3):
-            yield from self._batches(self._stream.commands(section))
         elif section.kind is Kind.ELEMENTS:
             yield from self._batches(self._element_commands(section.data))
 
     def finish(self) -> Iterator[list[Command]]:
         """Yield the remaining batches, at least one."""
         whole = bytes(self._whole)
-        if self._type is Type.MODULE:
+        if whole and self._type is Type.MODULE:
             yield [restore_command(self._key, self.expire_ms, self._type, whole)]
             return
-        if self._type is Type.STRING:
-            yield from self._batches(
-                string_commands(self._key, read_string(whole, 0)[0], self._batch_bytes_max)
-            )
-        elif whole:
+        if whole:
             yield from self._batches(self._element_commands(whole))
         if self.expire_ms != NO_EXPIRY:
             self._batch.append([b"PEXPIREAT", self._key, b"%d" % self.expire_ms])
@@ -151,7 +155,27 @@ def _check_size(size: int) -> None:
         raise TooLarge(f"its value, or an element of it, is larger than {VALUE_BYTES_MAX >> 20} MB")
 
 
-class _Stream:
+class _StringConverter:
+    """The conversion of a string to parts of `part_bytes`. Its first section is the string's header."""
+
+    def __init__(self, key: bytes, part_bytes: int) -> None:
+        self._key, self._part_bytes = key, part_bytes
+        self._decoder: StringDecoder | None = None
+        self._text = b""
+
+    def commands(self, section: Section) -> Iterator[Command]:
+        if self._decoder is None:
+            self._decoder = StringDecoder(section.data)
+            _check_size(self._decoder.size)
+        else:
+            self._text += self._decoder.feed(section.data)
+        end = len(self._text) - (len(self._text) % self._part_bytes if self._decoder.unread_bytes else 0)
+        if end or not self._decoder.size:
+            yield from string_commands(self._key, self._text[:end], self._part_bytes)
+            self._text = self._text[end:]
+
+
+class StreamConverter:
     """The conversion of a stream. It keeps 32 bytes for each pending entry of the current group, because the
     file names the entries' consumers only after all of them."""
 

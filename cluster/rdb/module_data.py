@@ -10,7 +10,9 @@ _STRING: Final = 5
 _FLOAT_BYTES: Final = {3: 4, 4: 8}  # by tag. The other tags introduce whole numbers, and 0 is the end.
 
 
-class _AnyName:
+class AnyName:
+    """A container of module types that accepts every name."""
+
     def __contains__(self, name: object) -> bool:
         return True
 
@@ -20,7 +22,7 @@ def read_module_data(pieces: Iterable[bytes]) -> list[ModuleData]:
 
     A search module always has a record before the keys. If there is none, the rest is not read.
     """
-    parser, found = Parser(_AnyName(), removes_padding=False), list[ModuleData]()
+    parser, found = Parser(AnyName(), removes_padding=False), list[ModuleData]()
     for piece in pieces:
         for event in parser.feed(piece):
             if isinstance(event, ModuleData):

@@ -1,0 +1,169 @@
+"""Tests of the conversion of large keys for slot moves, against a real engine."""
+
+import tracemalloc
+from contextlib import contextmanager
+
+import pytest
+import redis
+
+from azimuth.cluster.rdb import exact_copy, large_values
+from azimuth.cluster.rdb.encoding import RdbError
+from azimuth.cluster.rdb.exact_copy import ExactReader
+from azimuth.cluster.rdb.parser import Refused
+from tests.rdb.samples import (
+    compressed_run,
+    contents,
+    fill,
+    rdb_file,
+    record,
+    saved,
+    server_of,
+    strings,
+)
+from tests.support import modules
+from tests.support.source_servers import source_server
+from tests.support.stock_engine import valkey_binary
+from tests.support.waiting import wait_until
+
+# By the name of a stream with the entries 1 to 300: the commands that remove some of its pending entries.
+REMOVALS = {
+    b"whole": [],
+    b"trimmed": [("XTRIM", "MAXLEN", 170)],
+    b"deleted": [("XDEL", 1, 7, 8, 150, 300)],
+    b"both": [("XDEL", 2, 200), ("XTRIM", "MINID", 120)],
+    b"emptied": [("XTRIM", "MAXLEN", 0)],
+}
+
+
+def convert(data, chunk_bytes=997, wants=lambda key: True, **options):
+    reader = ExactReader(wants, **{"restore_bytes_max": 0, **options})
+    while not reader.is_complete:
+        yield from reader.feed(data[reader.position : reader.position + chunk_bytes])
+
+
+def apply(client, events):
+    pipeline = client.pipeline(transaction=False)
+    for event in events:
+        for command in event.commands:
+            pipeline.execute_command(*command)
+        if event.is_last and event.expire_ms > 0:
+            pipeline.pexpireat(event.key, event.expire_ms)
+    pipeline.execute()
+
+
+def stream_state(client, key, ignored):
+    """Return the reply of XINFO STREAM FULL, without the fields that begin with one of `ignored`."""
+
+    def pruned(reply):
+        if isinstance(reply, dict):
+            reply = [word for pair in reply.items() for word in pair]
+        if not isinstance(reply, list):
+            return reply
+        pairs = zip([None, *reply], reply, strict=False)
+        return [
+            pruned(it) for name, it in pairs if not (isinstance(name, bytes) and name.startswith(ignored))
+        ]
+
+    return pruned(client.execute_command(b"XINFO", "STREAM", key, "FULL", "COUNT", 0))
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("kind", ["redis7", "valkey"])
+@pytest.mark.parametrize("groups_fit", [True, False])
+def test_stream_keeps_its_groups_and_the_pending_entries_that_were_removed(
+    tmp_path, monkeypatch, kind, groups_fit
+):
+    ignored = (b"radix-tree",) if groups_fit else (b"radix-tree", b"seen-time", b"active-time")
+    if not groups_fit:
+        monkeypatch.setattr(exact_copy, "PAYLOAD_BYTES_MAX", 1000)
+    with server_of(kind, tmp_path) as server:
+        client = server.client
+        for name in client.config_get("sanitize-dump-payload"):  # newer engines have no such option
+            client.config_set(name, "yes")
+        for key, removals in REMOVALS.items():
+            client.eval("for n = 1, 300 do redis.call('XADD', KEYS[1], n, 'n', n) end", 1, key)
+            for group, count in (("all", 100), ("some", 45)):
+                client.xgroup_create(key, group, id="0")
+                client.xgroup_createconsumer(key, group, "idle")
+                for consumer in ("one", "two", "one"):
+                    client.xreadgroup(group, consumer, {key: ">"}, count=count)
+            client.xack(key, "all", 7, 121, 250)
+            client.xclaim(key, "some", "two", 0, ["8"])
+            for name, *words in removals:
+                client.execute_command(name, key, *words)
+        expected = {key: stream_state(client, key, ignored) for key in REMOVALS}
+        events = list(convert(saved(server)))
+        client.flushall()
+        apply(client, events)
+        for key in REMOVALS:
+            assert stream_state(client, key, ignored) == expected[key], key
+    assert groups_fit or max(len(word) for it in events for words in it.commands for word in words) < 1000
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("policy", "option", "restore_bytes_max"),
+    [("lru", b"IDLETIME", 0), ("lfu", b"FREQ", 0), ("lfu", b"FREQ", 500)],
+)
+def test_every_encoding_is_replaced_and_gets_its_eviction_statistics(
+    tmp_path, policy, option, restore_bytes_max
+):
+    with server_of("valkey", tmp_path) as server, server.client.client() as client:
+        client.config_set("maxmemory", "1gb", "maxmemory-policy", f"allkeys-{policy}", "lfu-decay-time", 0)
+        fill(client, "valkey")
+        expected, data = contents(client), saved(server)
+        client.mset(dict.fromkeys(expected, "replaced"))
+        server.client.client_no_touch("ON")  # the pipeline reuses this connection
+        apply(
+            client,
+            convert(data, restore_options=lambda key: [option, b"200"], restore_bytes_max=restore_bytes_max),
+        )
+        assert [key for key in expected if client.execute_command(b"OBJECT", option, key) < 199] == []
+        assert contents(client) == expected
+
+
+@contextmanager
+def bloom_server(directory, *options):
+    directory.mkdir(exist_ok=True)
+    options += ("--loadmodule", modules.BLOOM, "--dir", str(directory), "--repl-diskless-sync-delay", "0")
+    with source_server(valkey_binary(), *options) as server, redis.Redis("127.0.0.1", server.port) as client:
+        yield client, server.port
+
+
+@pytest.mark.process
+@modules.needs_modules
+def test_bloom_filter_above_the_limit_reaches_a_replica_and_a_cuckoo_filter_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(exact_copy, "PAYLOAD_BYTES_MAX", 5000)
+    monkeypatch.setattr(large_values, "VALUE_BYTES_MAX", 10_000)
+    with (
+        bloom_server(tmp_path) as (client, port),
+        bloom_server(tmp_path / "replica", "--replicaof", "127.0.0.1", str(port)) as (replica, _),
+    ):
+        client.execute_command("BF.INSERT", "bloom", "CAPACITY", 1000, "ITEMS", *range(7300))
+        client.execute_command("CF.INSERT", "cuckoo", "CAPACITY", 20_000, "ITEMS", *range(12_000))
+        wait_until(lambda: replica.info()["master_link_status"] == "up", "the replica")
+        client.save()
+        expected, data = client.dump("bloom"), (tmp_path / "dump.rdb").read_bytes()
+        client.set("bloom", "replaced")
+        apply(client, convert(data, 100, b"bloom".__eq__))
+        client.set("end", 1)
+        wait_until(lambda: replica.exists("end"), "the replica")
+        assert client.dump("bloom") == replica.dump("bloom") == expected and len(expected) > 10_000
+    assert list(map(type, convert(data, 100, b"cuckoo".__eq__))) == [Refused]
+
+
+def test_compressed_string_is_converted_in_bounded_memory():
+    size = 264 * 30_000 + 1
+    data = rdb_file(11, record(0, b"long", compressed_run(size)))
+    tracemalloc.start()
+    appended = sum(
+        it[2].count(b"x") for event in convert(data) for it in event.commands if it[0] == b"APPEND"
+    )
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert appended == size - large_values.BATCH_BYTES and peak < size // 2
+
+
+def test_truncated_file_raises():
+    with pytest.raises(RdbError, match="truncated"):
+        list(convert(rdb_file(11, record(0, b"key", strings(b"value")))[:-3]))
