@@ -145,6 +145,10 @@ class NodeContext(ABC):
         file."""
         return self.host.now_us() < self.file_due_us
 
+    def awaits_slots(self) -> bool:
+        """Return whether the slot map gives this shard slots that this node does not serve yet."""
+        return bool(self.moves.unclaimed)
+
     def served_term(self) -> Term | None:
         """Return the current term if this node serves as the primary. Returns None on any other node, and
         during a planned failover."""

@@ -12,7 +12,7 @@ does. It has no engine and no users, and stores nothing.
 | `redirects.py` | which commands run again after a redirect or a lost reply |
 | `in_flight.py` | the order of one client's commands for several shards |
 | `cross_slot.py`, `splitting.py` | which commands with keys in several slots are refused or split, and how |
-| `keyless.py`, `merged_replies.py` | how a command without a key covers all shards |
+| `keyless.py`, `keyspace.py`, `merged_replies.py` | how a command without a key covers all shards |
 | `known_scripts.py` | the scripts that clients have sent, for shards that lack them |
 | `monitor.py` | the connections of a client that runs MONITOR |
 | `logins.py` | the check of a login at a node |

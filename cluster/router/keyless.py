@@ -9,16 +9,13 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.commands.routes import ROUTES, Layout, decode_report
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.engine.client_record import SETTINGS
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
-from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
+from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.router import merged_replies
-from azimuth.cluster.router.routing_table import RoutingTable
-from azimuth.cluster.types import ShardId
 
 HOLDS_SHARED_STATE = False
 
@@ -46,6 +43,7 @@ ON_ALL_SHARDS: Final[dict[str, Callable[[Sequence[bytes]], bytes]]] = {
     "pubsub|shardnumsub": merged_replies.total,
     "randomkey": merged_replies.any_key,
     "role": merged_replies.role,
+    "scan": merged_replies.first,  # one shard for each call
     "script|exists": merged_replies.minimum,
     "script|flush": merged_replies.first,
     "script|kill": merged_replies.first,
@@ -57,10 +55,6 @@ ON_ALL_SHARDS: Final[dict[str, Callable[[Sequence[bytes]], bytes]]] = {
 }
 # These run on all shards too, and their replies are merged by a `merged_replies.Union`.
 LISTING_ALL_SHARDS: Final = frozenset({"keys", "pubsub|channels", "pubsub|shardchannels"})
-_NODE_CURSORS: Final = 10**14  # see front/engine/cursors.py
-_EXACT_PREFIXES: Final = 89  # a cursor with a greater prefix exceeds 2^53
-_ALL_PREFIXES: Final = 89_999  # below 2^63
-_LAYOUTS_MIN: Final = 4  # the number of successive layouts that a cursor tells apart
 
 
 def check_covers_all_shards(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> None:
@@ -86,7 +80,7 @@ def _refusal(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> s
         return "it declares no key, so it would see only one shard"
     if not spec.is_keyless or _runs_on_any_shard(spec):
         return ""
-    if name == "scan" or name in ON_ALL_SHARDS or name in SETTINGS or name in LISTING_ALL_SHARDS:
+    if name in ON_ALL_SHARDS or name in SETTINGS or name in LISTING_ALL_SHARDS:
         return "a transaction runs on one shard, so send it outside MULTI" if in_transaction else ""
     return "it would describe only one of them, so send it to a node"
 
@@ -101,47 +95,3 @@ def _runs_on_any_shard(spec: CommandSpec) -> bool:
         or spec.name == "command"
         or name.endswith("|help")
     )
-
-
-class ScanStep:
-    """One call of SCAN, which reads the shards one after another.
-
-    The client's cursor is a node's cursor with a prefix, which names the shard and the layout. After slots
-    have moved, the scan starts again: a key may have moved to a shard that it has passed. The router may
-    learn of a move late, so each step asks its node for the layout, right behind the SCAN.
-    """
-
-    def __init__(self, args: list[bytes], routes: RoutingTable) -> None:
-        """Translate the client's command `args`. Raises Err if its cursor is not a number."""
-        cursor, count = strict_integer(args[1]), len(routes.shards)
-        if cursor is None or cursor < 0:
-            raise Err("invalid cursor")
-        available = _EXACT_PREFIXES if count * _LAYOUTS_MIN <= _EXACT_PREFIXES else _ALL_PREFIXES
-        prefixes = [1 + (routes.shards_seen + place) % available for place in range(count)]
-        prefix, at_node = divmod(cursor, _NODE_CURSORS)
-        place, at_node = (prefixes.index(prefix), at_node) if prefix in prefixes else (0, 0)
-        self._prefixes = prefixes[place:]  # of this shard and the later ones
-        self.shard: ShardId = routes.shards[place]
-        self.raw = encode_command([args[0], b"%d" % at_node, *args[2:]])
-        self._first_cursor = prefixes[0] * _NODE_CURSORS
-        self._layout = routes.layout
-        primary = routes.primaries.get(self.shard)
-        known = None if primary is None else routes.reports[primary.node].layout
-        known_id = "-" if known is None or self._has_moved_in(known) else known.id
-        self.layout_query = encode_command([ROUTES, known_id.encode()])
-
-    def _has_moved_in(self, layout: Layout) -> bool:
-        """Return whether a layout of the step's shard shows a move that the router did not know of."""
-        has_other_slots = layout.slots.get(self.shard) != self._layout.slots[self.shard]
-        return has_other_slots or layout.epoch > self._layout.epoch
-
-    def for_client(self, replies: Sequence[bytes]) -> bytes:
-        """Return the client's reply, given the shard's successful replies to `raw` and `layout_query`."""
-        page, report = replies
-        _, _, at_node, keys = page.split(b"\r\n", 3)
-        left = self._prefixes[1:] if at_node == b"0" else self._prefixes
-        cursor = left[0] * _NODE_CURSORS + int(at_node) if left else 0
-        layout = decode_report(report.partition(b"\r\n")[2][:-2]).layout
-        if layout is not None and self._has_moved_in(layout):
-            cursor = self._first_cursor
-        return b"*2\r\n" + encode_bulk(b"%d" % cursor) + keys

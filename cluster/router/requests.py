@@ -18,7 +18,8 @@ from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, par
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.router.host import CrossSlotMode
-from azimuth.cluster.router.keyless import LISTING_ALL_SHARDS, ON_ALL_SHARDS, ScanStep
+from azimuth.cluster.router.keyless import LISTING_ALL_SHARDS, ON_ALL_SHARDS
+from azimuth.cluster.router.keyspace import ABOUT_ALL_KEYS, KeyspaceCommand, ScanStep
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.router.splitting import (
     SPLIT_COMMANDS,
@@ -62,6 +63,7 @@ class Request:
     setting: Sequence[bytes] = ()  # the arguments of a command such as CLIENT TRACKING
     split: Split | None = None  # set if it is the part for one of several slots
     union: merged_replies.Union | None = None  # must read the reply before it is delivered
+    keyspace: KeyspaceCommand | None = None  # if set, other requests are sent in place of this one
     reply: bytes | None = None
     position: int = 0  # among the client's requests
     received_us: int = 0
@@ -107,6 +109,17 @@ class _Merger:
             self.receiver.deliver(merged, 1)
 
 
+@dataclass(slots=True)
+class _Callback:
+    """A receiver that passes a reply to a function, and lets the lane charge the reply to a client."""
+
+    receiver: Receiver
+    on_reply: Callable[[bytes], None]
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self.on_reply(data)
+
+
 class RequestPlanner:
     """The factory for requests."""
 
@@ -143,8 +156,8 @@ class RequestPlanner:
             return self._plan_setting(session, request, receiver, args)
         elif request.name in NEED_OWN_LANE:
             request.shard = self._serving_shards()[0]
-        elif request.name == "scan":
-            return self._plan_scan(session, request, receiver, args)
+        elif request.name in ABOUT_ALL_KEYS:
+            self._plan_keyspace(request, args, spec)
         elif request.name in ON_ALL_SHARDS or request.name in LISTING_ALL_SHARDS:
             return self._for_all_shards(session, request, receiver, spec)
         return [request]
@@ -208,19 +221,36 @@ class RequestPlanner:
         merger = _Merger(session, receiver, len(shards), partial(_merge_setting, session))
         return [replace(request, receiver=merger, shard=shard, setting=args) for shard in shards]
 
-    def _plan_scan(
-        self, session: Session, request: Request, receiver: Receiver, args: list[bytes]
-    ) -> list[Request]:
+    def _plan_keyspace(self, request: Request, args: list[bytes], spec: CommandSpec) -> None:
+        if request.name != "scan":
+            request.keyspace = KeyspaceCommand(self._routes, request.raw, is_flush=spec.is_write)
+            return
         try:
-            step = ScanStep(args, self._routes)
+            request.keyspace, request.skipped = ScanStep(self._routes, args), 0  # without CLIENT CACHING
         except Err as error:
             request.reply = error.resp()
-            return [request]
-        merge = partial(merged_replies.merge, merge_successes=step.for_client, if_partial="")
-        request.receiver, request.shard = _Merger(session, receiver, 2, merge), step.shard
-        request.skipped = 0  # without CLIENT CACHING
-        query = replace(request, raw=step.layout_query, kind=RequestKind.REPEATABLE)
-        return [replace(request, raw=step.raw), query]
+
+    def plan_attempt(self, session: Session, whole: Request, shard: ShardId) -> list[Request]:
+        """Return the requests that run a command about all keys at `shard`, or [] if they must wait."""
+        assert whole.keyspace is not None
+        if (commands := whole.keyspace.begin(shard)) is None:
+            return []
+        on_reply = _Callback(session, partial(whole.keyspace.on_reply, shard))
+        on_report = _Callback(session, partial(whole.keyspace.on_report, shard))
+        part = replace(whole, receiver=on_reply, raw=commands[0], shard=shard, keyspace=None)
+        return [
+            part,
+            replace(part, receiver=on_report, raw=commands[1], skipped=0, kind=RequestKind.REPEATABLE),
+        ]
+
+    def plan_result(self, session: Session, whole: Request) -> list[Request]:
+        """Return answered requests that deliver the result of a finished command about all keys."""
+        assert whole.keyspace is not None and whole.receiver is not None
+        replies, receiver = whole.keyspace.take_replies(), whole.receiver
+        session.memory.on_replies_delivered(max(0, whole.keyspace.received_bytes - sum(map(len, replies))))
+        if len(replies) > 1:
+            receiver = self._merger(session, whole, receiver, len(replies))
+        return [replace(whole, receiver=receiver, reply=reply, keyspace=None) for reply in replies]
 
     def _for_all_shards(
         self, session: Session, request: Request, receiver: Receiver, spec: CommandSpec
@@ -232,15 +262,20 @@ class RequestPlanner:
             if spec.name == "info":
                 request.receiver = Rewritten(receiver, merged_replies.as_standalone)
             return [request]
+        merger = self._merger(session, request, receiver, len(shards))
+        return [replace(request, receiver=merger, shard=shard) for shard in shards]
+
+    def _merger(self, session: Session, request: Request, receiver: Receiver, count: int) -> _Merger:
+        """Return the receiver of `count` shards' replies, and give `request` a union if it needs one."""
+        has_effects = request.kind.is_write or request.kind is RequestKind.UNSETTLED
         if request.name in LISTING_ALL_SHARDS:
             request.union = merged_replies.Union(self._turns, session.memory)
         merge = partial(
             merged_replies.merge,
             merge_successes=ON_ALL_SHARDS[request.name] if request.union is None else request.union.merge,
-            if_partial=_ONLY_SOME_SHARDS if spec.is_write or request.kind is RequestKind.UNSETTLED else "",
+            if_partial=_ONLY_SOME_SHARDS if has_effects else "",
         )
-        merger = _Merger(session, receiver, len(shards), merge)
-        return [replace(request, receiver=merger, shard=shard) for shard in shards]
+        return _Merger(session, receiver, count, merge)
 
 
 def _merge_setting(session: Session, replies: Sequence[bytes]) -> bytes:

@@ -9,6 +9,7 @@
    has failed. So a failure rarely leaves the command half done.
 5. An invalidation never overtakes a reply, which the client would then cache for good.
 6. A link carries a request only while it agrees with the client's record (front/engine/record_copy.py).
+7. A command about all keys runs alone, because it may have to be repeated at a shard (keyspace.py).
 
 A shard's lane settles the commands whose connection is lost, except that it leaves reads to this lane. If a
 write stays in doubt, this lane is lost too.
@@ -42,6 +43,7 @@ from azimuth.cluster.front.session.session import READ_RETRIES_MAX, Session
 from azimuth.cluster.front.settlement.refusals import OUTAGE
 from azimuth.cluster.router.host import PipelineOrder, RouterHost
 from azimuth.cluster.router.in_flight import InFlight
+from azimuth.cluster.router.keyspace import SLOTS_MOVING, KeyspaceCommand
 from azimuth.cluster.router.poller import POLL_US
 from azimuth.cluster.router.redirects import OVERTAKEN, Decision, Outcome, decide, is_redirect
 from azimuth.cluster.router.requests import Request, RequestPlanner, Split
@@ -229,6 +231,9 @@ class RoutingLane(ClientLane):
                 request.receiver.deliver(request.reply, 1)
             if request.setting and not any(one.setting for one in self._requests):
                 self.follow_record()  # only some links have the setting, which may also have failed
+            if self._requests and self._requests[0].keyspace is not None:
+                self._send_unsent()
+                self._report_sent()
         if not self._requests:
             self._waiting_since_us.clear()
             self._retry_us = RETRY_FIRST_US
@@ -262,6 +267,10 @@ class RoutingLane(ClientLane):
     def _send_unsent(self) -> None:
         while self._unsent and not (self._refused or self._runs_alone or self._is_backing_off):
             request = self._unsent[0]
+            if request.keyspace is not None:
+                if request is self._requests[0] and self._maybe_advance(request, request.keyspace):
+                    continue
+                return
             try:
                 if (refusal := self._session.refusal) is not None:
                     self._answer(request, refusal.resp())
@@ -270,6 +279,29 @@ class RoutingLane(ClientLane):
             except ClientRefused as error:  # by the request's shard; the other shards are not affected
                 self._answer(request, error.resp())
             self._unsent.popleft()
+
+    def _maybe_advance(self, request: Request, command: KeyspaceCommand) -> bool:
+        """Queue the next attempt of the oldest request, which is about all keys, or replace that request with
+        its result. Returns False if it must wait."""
+        services, session = self._services, self._session
+        if (shard := command.next_shard()) is None:
+            del self._unsent[0], self._requests[0]
+            self._requests.extendleft(reversed(services.planner.plan_result(session, request)))
+        elif parts := services.planner.plan_attempt(session, request, shard):
+            for part in parts:
+                part.position = next(self._positions)
+            self._requests.extendleft(reversed(parts))
+            self._unsent.extendleft(reversed(parts))
+        elif self._has_timed_out(request, shard):
+            session.pipeline.on_wait_timeout(shard)
+            error = SLOTS_MOVING if shard in services.routes.primaries else services.explain(OUTAGE)
+            command.fail(shard, error.resp())
+        else:
+            session.on_outage()
+            services.on_waiting()
+            self._schedule_retry()
+            return False
+        return True
 
     def _maybe_send(self, request: Request) -> bool:
         """Send `request`, or answer it if it cannot run. Returns False if it must wait."""

@@ -124,7 +124,6 @@ class Excuse(Enum):
         "reference/exactly-once.md#client-side-caches",
         "With BCAST, only the changes that are still in the new primary's log are invalidated by name.",
     )
-    KEYS_DURING_SLOT_MOVE = "reference/router.md#commands-without-keys", "KEYS can miss a key that is moving."
     REDIRECTED_COMMAND_LATE = (
         "reference/router.md#the-order-of-a-pipeline",
         "A redirected command can run after a later command for another slot.",

@@ -134,7 +134,7 @@ def test_refused_commands_are_sent_again_in_their_order(world, keys, monkeypatch
         ("GET {}", "GET {}", [None, None], None),
         ("SET {} 5", "INCR {}", ["REFUSED", 1], b"1"),
         ("GET {}", "INCR {}", ["REFUSED", 1], b"1"),
-        ("FLUSHALL", "INCR {}", ["INDOUBT", 1], b"1"),  # the first shard is flushed
+        ("FLUSHALL", "INCR {}", [b"OK", 1], b"1"),  # a flush runs alone
     ],
 )
 def test_refused_command_never_runs_after_a_later_one_that_depends_on_it(

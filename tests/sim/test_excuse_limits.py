@@ -18,7 +18,6 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.archive.checker import RestoreChecker
 from azimuth.cluster.sim.archive.history import Execution, Write
 from azimuth.cluster.sim.forwarder_checks.caches import BroadcastCacheCheck
-from azimuth.cluster.sim.forwarder_checks.several_slots import KeylessCheck
 from azimuth.cluster.sim.invariants.abandoned_commands import ABANDONED
 from azimuth.cluster.sim.invariants.pipeline_waits import PipelineWait
 from azimuth.cluster.sim.invariants.settlement import UNSETTLED
@@ -250,15 +249,6 @@ def test_incomplete_search_excuses_only_a_stale_key_whose_write_is_compacted(has
     sim.safety.shards[SHARD].compacted = 10
     cache._writer.changed["k"] = SHARD, 10 if has_reason else 11
     assert cache.is_excused("k") == has_reason
-
-
-@both
-def test_keys_may_miss_only_a_key_whose_slot_has_moved(has_reason):
-    stage = booted(Stage("counter", shards=2, router=True))
-    keys = [f"{{{stage.sim.tags[shard]}}}keyless" for shard in stage.sim.shards]
-    move_slot(stage, keys[0])
-    found = keys[1:] if has_reason else keys[:1]
-    assert KeylessCheck(stage.sim, 0, stage.sim.router)._differs_by_moves(found, keys, 0) == has_reason
 
 
 # -- clients -----------------------------------------------------------------------------------------------

@@ -233,12 +233,6 @@ DIRECTED_RUNS = {
         victim=1,
         snapshot_bytes=4_000,
     ),
-    Excuse.KEYS_DURING_SLOT_MOVE: directed(
-        *moves(),
-        *at("late_replies", 140, 440, 740, pick=LEADER, lasts_ms=250),
-        forwarder_checks=("keyless",) * 8,
-        **SHARDED_ROUTER,
-    ),
     Excuse.FAILED_LOGIN: log_in_at_a_node_that_is_behind,
     Excuse.EXPIRY_CLOCK_SKEW: lambda seed: run_seed(
         seed, scenario=load(SCENARIOS / "incident_clock_steps.toml")

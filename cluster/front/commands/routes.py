@@ -63,6 +63,8 @@ class NodeReport(NamedTuple):
     # For this long after it has sent the request, a router may repeat the logins of `users_version`.
     login_lease_us: int = 0
     settles_database_writes: bool = False  # FLUSHALL, FLUSHDB and SWAPDB may have a number
+    awaits_slots: bool = False  # its layout gives its shard slots that it does not serve yet
+    cursor_mark: int = 0  # of its engine (front/engine/cursors.py)
 
 
 def layout_of(shard_map: ShardMap) -> Layout:

@@ -73,6 +73,17 @@ def for_client_of_shard(reply: bytes, mark: int, cursor: bytes, shard: ShardId) 
     return reply if place == b"0" else b"*2\r\n" + encode_bulk(b"%d" % restart) + keys
 
 
+def is_issued_by(cursor: int, mark: int) -> bool:
+    """Return whether a marked cursor comes from the engine with `mark`."""
+    return bool(_place_of(b"%d" % cursor, mark))
+
+
+def with_shifted_mark(cursor: int, shift: int) -> int:
+    """Add `shift` to the digits of the mark in a marked cursor. The opposite shift restores the cursor."""
+    length_digit, rest = divmod(cursor, 10**13)
+    return length_digit * 10**13 + (rest + shift * int(10 ** (length_digit + 1))) % 10**13
+
+
 def _place_of(cursor: bytes, mark: int) -> int:
     """Return the engine's position in a client's positive `cursor`, or 0 if another engine has issued it."""
     place = int(cursor[-1 - int(cursor[:1]) :])

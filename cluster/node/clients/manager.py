@@ -1094,6 +1094,7 @@ class Clients(Part):
             idle_timeout_s=self._idle_timeout_s,
             revocations_version=self._tickets.revocations_version,
             opening_epoch=self._settlement.opening_epoch if self._settlement.can_bind else None,
+            cursor_mark=self.engine_mark,
             serves_reads=self._serves_zone_reads,
             serves_in_c=self.native_path is not None and self.native_path.serves,
         )

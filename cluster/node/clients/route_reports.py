@@ -27,6 +27,7 @@ class RouteReports:
         opening_epoch: int | None,
         serves_reads: bool,
         serves_in_c: bool,
+        cursor_mark: int,
     ) -> NodeReport:
         context, layout = self._context, self._layout()
         accepts_opening = Feature.OPENING in context.settings.features
@@ -59,6 +60,8 @@ class RouteReports:
             zone=real_zone or context.spec.az,
             # A node does not know the others' real zones, so routers then accept any zone.
             zones=() if real_zone else sorted({node.az for node in context.topology.nodes}),
+            awaits_slots=context.awaits_slots(),
+            cursor_mark=cursor_mark,
             serves_reads=serves_reads,
             reads_several_slots=serves_in_c and Feature.OPENING in context.settings.features,
         )

@@ -8,17 +8,13 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import IN_DOUBT, Dialogue, Words, error_code
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
-from azimuth.cluster.sim.invariants.settlement import IN_TRANSIT_US_MAX
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.workloads.history import ORDER
 from azimuth.cluster.types import NodeId, Slot
 
 
 class KeylessCheck(DialogueClient):
-    """A client that writes a key in each shard, and then lists these keys.
-
-    The shards answer one after another, so KEYS may miss a moving key, or name it twice.
-    """
+    """A client that writes a key in each shard, and then lists these keys."""
 
     kind = "keyless"
 
@@ -28,19 +24,9 @@ class KeylessCheck(DialogueClient):
         words = ("KEYS", f"*{self.kind}")
         while not any(map(error_code, replies)) and not self.sim.faults_are_permanent:
             yield self.rng.randrange(100_000)
-            # A router asks a shard that had no slots only after its next poll.
-            since_us = self.sim.world.now - IN_TRANSIT_US_MAX * bool(self.sim.owners.emptied_shards)
             replies = yield [words]
             found = sorted(map(bytes.decode, replies[0])) if isinstance(replies[0], list) else replies[0]
-            is_moving = isinstance(found, list) and self._differs_by_moves(found, keys, since_us)
-            if not Excuse.KEYS_DURING_SLOT_MOVE.use_if(is_moving, self.sim.trace.marks):
-                self.sim.trace.marks["keyless_checked"] += self.check_reply(words, found, keys)
-
-    def _differs_by_moves(self, found: list[str], keys: list[str], since_us: int) -> bool:
-        """Return whether `found` differs from `keys`, and only in keys that have moved since `since_us`."""
-        moved = {key for key in keys if self.sim.owners.has_moved(key_slot(key.encode()), since_us)}
-        unmoved = [[key for key in names if key not in moved] for names in (found, keys)]
-        return found != keys and unmoved[0] == unmoved[1]
+            self.sim.trace.marks["keyless_checked"] += self.check_reply(words, found, keys)
 
 
 class SplitCheck(DialogueClient):
