@@ -7,6 +7,7 @@ SERVICE, HOST = "cluster/node/search/service.py", "cluster/node/search/host.py"
 HITS, CHECK = "cluster/front/search/hits.py", "cluster/front/search/lua/check_index.lua"
 PERMISSIONS = "cluster/front/search/permissions.py"
 ASKING, DEFINING = "tests/search/test_fan_out.py::", "tests/search/test_definitions.py::"
+FILTERING = "tests/search/test_slot_filter.py::"
 ON_NODES, FAULTS = "tests/e2e/test_search.py::", "tests/e2e/test_search_faults.py::"
 
 MUTANTS = (
@@ -32,25 +33,39 @@ MUTANTS = (
         test=ASKING + "test_shard_with_another_definition_is_an_error_and_gets_repaired",
     ),
     Mutant(
-        why="a shard answers while it holds keys of another shard",
+        why="a shard shows the documents of another shard",
         file=SHARD,
-        old="return query.reads_documents and self._host.has_foreign_keys()",
-        new="return False",
-        test=ASKING + "test_query_waits_while_a_shard_has_keys_of_another",
+        old="if run.had_foreign_keys and needs_filter(query.words):",
+        new="if False:",
+        test=FILTERING + "test_results_equal_those_of_one_engine[0]",
     ),
     Mutant(
         why="a shard claims slots whose keys were deleted before its query ran",
         file=SHARD,
-        old="if query.reads_documents and slots != host.own_slots():",
-        new="if False:",
+        old="have_keys_arrived or run.slots != self._host.own_slots()",
+        new="have_keys_arrived",
         test=ASKING + "test_query_is_repeated_if_slots_are_given_away_while_it_runs",
     ),
     Mutant(
-        why="the target of a slot move counts keys that it does not own yet",
-        file="cluster/shard/slot_moves/manager.py",
-        old="return are_arriving or bool(self.unclaimed) or not",
-        new="return not",
-        test=FAULTS + "test_moving_slots_cause_neither_duplicates_nor_gaps",
+        why="a query counts arriving keys that have overtaken it",
+        file=SHARD,
+        old="(have_keys_arrived or ",
+        new="(",
+        test=FILTERING + "test_query_is_repeated_if_foreign_keys_overtake_it",
+    ),
+    Mutant(
+        why="a filtered query uses an outdated list of keys",
+        file="cluster/front/search/slot_filter.py",
+        old=".intersection(keys)) >= needed",
+        new=".intersection(keys)) >= 0",
+        test=FILTERING + "test_nearest_documents_are_found_if_the_listed_ones_are_deleted",
+    ),
+    Mutant(
+        why="DD deletes arriving documents",
+        file=SHARD,
+        old="slot_table(run.slots) if run.had_foreign_keys else",
+        new="slot_table(run.slots) if False else",
+        test=FILTERING + "test_only_served_documents_are_deleted",
     ),
     Mutant(
         why="a search shows data that are not committed",

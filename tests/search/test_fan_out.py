@@ -25,7 +25,7 @@ class Shard:
         self.world, self.name, self.slots = world, name, slots
         self.documents = name.encode()
         self.stamp, self.is_filling = b"1", False
-        self.serves, self.foreign, self.copies, self.is_busy = True, False, False, False
+        self.serves, self.awaits, self.is_paused, self.is_busy = True, False, False, False
         self.executed, self.checks = 0, []
         self.queries, self.memory, self.discards = ShardQueries(self), search_memory(), b""
         self.now_us = world.now_us
@@ -40,10 +40,13 @@ class Shard:
         return self.slots
 
     def has_foreign_keys(self):
-        return self.foreign
+        return False
 
-    def is_copying_slots(self):
-        return self.copies
+    def awaits_slots(self):
+        return self.awaits
+
+    def is_paused_for_move(self):
+        return self.is_paused
 
     def has_valkey_search(self):
         return False
@@ -141,7 +144,7 @@ def test_shard_passes_the_last_state_to_its_check_until_the_engine_stops_serving
 
 
 def test_query_about_definitions_goes_to_the_first_shard_only(world):
-    world.shards["b"].serves, world.shards["a"].foreign = False, True
+    world.shards["b"].serves, world.shards["a"].awaits = False, True
     assert world.ask(SEARCH._replace(reads_documents=False)) == ["a"]
 
 
@@ -196,9 +199,9 @@ def test_answers_from_before_and_after_a_move_are_not_combined(world, a, b):
     assert world.ask() == ["a after", "b after", "c"]
 
 
-def test_query_waits_while_a_shard_has_keys_of_another(world):
-    vars(world.shards["b"]).update(foreign=True, documents=b"b and a")
-    world.after(700_000, "b", foreign=False, documents=b"b")
+def test_query_waits_until_a_shard_serves_its_new_slots(world):
+    vars(world.shards["b"]).update(awaits=True, documents=b"a part of b")
+    world.after(700_000, "b", awaits=False, documents=b"b")
     assert world.ask() == ["a", "b", "c"]
 
 
@@ -224,15 +227,15 @@ def test_removed_shard_is_not_awaited(world):
 
 
 @pytest.mark.parametrize(
-    ("state", "why"), [("foreign", "is moving slots"), ("is_busy", "is busy with a script")]
+    ("state", "why"), [("awaits", "is moving slots"), ("is_busy", "is busy with a script")]
 )
 def test_error_says_why_a_shard_does_not_answer(world, state, why):
     setattr(world.shards["c"], state, True)
     assert world.ask().startswith(f"-TRYAGAIN Shard c {why}")
 
 
-def test_documents_are_not_deleted_while_their_slot_is_copied(world):
-    world.shards["a"].copies = True
+def test_documents_are_not_deleted_during_the_last_pause_of_a_move(world):
+    world.shards["a"].is_paused = True
     assert world.ask(ShardQuery(0, b"idx", (), deletes_with_stamp=b"1")).startswith("-TRYAGAIN Shard a")
     assert world.shards["a"].executed == 0
 

@@ -67,7 +67,7 @@ class Primary:
         self.queries = ShardQueries(self)
         self.configured, self.dropped, self.is_filling = OK, 0, False
         self.has_valkey_search = self.is_serving = lambda: True
-        self.has_foreign_keys = lambda: False
+        self.has_foreign_keys = self.awaits_slots = lambda: False
         self.own_slots = lambda: ((0, 16383),)
 
     def send(self, to, message):

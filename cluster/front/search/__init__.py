@@ -10,6 +10,7 @@
 | cursors.py | FT.CURSOR |
 | summaries.py | FT.INFO, FT.TAGVALS and FT.SPELLCHECK |
 | index_state.py | the check of an index that precedes each query in the engine |
+| slot_filter.py | how a shard leaves out the documents of slots that it does not serve |
 | rescan.py | the repair of indexes in an engine that has replayed the log late |
 | definitions.py, definition_store.py | index definitions, and how a shard stores them |
 | definition_guards.py, query_guards.py | what is refused because it can crash the module |

@@ -29,18 +29,19 @@ _DELETE: Final = load_lua(
 )
 
 
-def command_to_delete_documents(name: bytes, stamp: bytes, index: Index | None) -> Words:
+def command_to_delete_documents(name: bytes, stamp: bytes, index: Index | None, slots: bytes = b"") -> Words:
     """Return the command that deletes some or all documents of the index `name`, if it still has `stamp`.
 
     `index` is the shard's definition of the index, if it has one. The reply is an empty string if the command
-    has deleted the last documents. The reply repeats if the documents cannot be deleted.
+    has deleted the last documents. The reply repeats if the documents cannot be deleted. With `slots`,
+    which is a `slot_filter.slot_table`, the documents of other slots are kept.
     """
     head = (b"EVAL", _DELETE, b"0", name, stamp)
     if index is None or index.stamp != stamp or not _has_graph(index):
-        return *head, b"%d" % DELETED_AT_ONCE
+        return *head, b"%d" % DELETED_AT_ONCE, slots
     changes = Definitions().changes_to(Definitions({name: index}))
     commands = [part for change in changes for part in _in_parts(change.executed_words)]
-    return *head, b"%d" % VECTORS_DELETED_AT_ONCE, msgpack.packb(commands, use_bin_type=False)
+    return *head, b"%d" % VECTORS_DELETED_AT_ONCE, slots, msgpack.packb(commands, use_bin_type=False)
 
 
 def _has_graph(index: Index) -> bool:

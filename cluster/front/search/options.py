@@ -146,6 +146,7 @@ class Knn(NamedTuple):
 
     nearest: int  # the number of documents
     distance: bytes  # the name of the field that holds each document's distance
+    count_span: tuple[int, int]  # where the query has the count
 
 
 def find_knn(query: bytes, options: Mapping[bytes, Option]) -> Knn | None:
@@ -162,7 +163,7 @@ def find_knn(query: bytes, options: Mapping[bytes, Option]) -> Knn | None:
     alias = _ALIAS.search(b"%b %b" % (clause["options"], clause["attributes"] or b""))
     distance = alias[1] if alias else b"__%b_score" % _ESCAPE.sub(rb"\1", clause["field"])
     count = parameters.get(clause["count"], clause["count"])
-    return Knn(whole_number(count, b"KNN"), parameters.get(distance, distance))
+    return Knn(whole_number(count, b"KNN"), parameters.get(distance, distance), clause.span("count"))
 
 
 def checked_distance(value: object) -> float:

@@ -202,10 +202,7 @@ class FanOut:
                 outdated = [
                     shard for shard, answer in request.answers.items() if answer.slots != owners.get(shard)
                 ]
-                # Every other retry is immediate, to fit between two steps of a slot move.
-                self._retry(
-                    request, outdated, "Slots are moving between shards", request.retries % 2 * POLL_US
-                )
+                self._retry(request, outdated, "Slots are moving between shards", POLL_US)
                 return None
         states = {shard: read_state(answer.state) for shard, answer in answers.items()}
         for state in filter(None, states.values()):

@@ -6,6 +6,7 @@ from functools import partial
 from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.search import replies
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.node.clients.lanes import Lanes
@@ -35,6 +36,7 @@ class SearchHost:
         self.memory = memory
         self.now_us, self.call_later = context.host.now_us, context.host.call_later
         self.primary_of, self.served_term = context.primary_of, context.served_term
+        self.awaits_slots = context.awaits_slots
         self.execute, self.send_functions = lanes.execute, self.send
 
     def send(self, to: NodeId, message: Message) -> None:
@@ -68,13 +70,13 @@ class SearchHost:
     def has_foreign_keys(self) -> bool:
         return self._context.moves.has_foreign_keys
 
-    def is_copying_slots(self) -> bool:
+    def is_paused_for_move(self) -> bool:
         return self._context.moves.blocks_writes_to_any_key
 
     def unavailable(self, text: str) -> ReplyError:
         return ClusterDown(text) if self._context.cluster_enabled else Loading(text)
 
     def transact(self, commands: list[Words], protocol: int, on_reply: Callable[[bytes], None]) -> None:
-        block = b"".join([_MULTI, *map(encode_command, commands), _EXEC])
+        block = b"".join([_MULTI, *(replies.encode(list(words), 2) for words in commands), _EXEC])
         lane = self._lanes.shared(Route.PRIMARY, protocol, None)
         lane.submit_block(MeteredReply(self.memory, on_reply), block, skipped=len(commands) + 1)

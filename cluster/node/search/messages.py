@@ -25,7 +25,7 @@ class ShardQuery(NamedTuple):
     words: Words  # a command that only reads; empty if only the state is wanted
     protocol: int = 2
     expiry_check: Words = ()
-    reads_documents: bool = True  # the shard must hold exactly the keys of its own slots
+    reads_documents: bool = True  # the answer must cover exactly the shard's own slots
     deletes_with_stamp: bytes | None = (
         None  # instead of `words`: delete documents, if the index has this stamp
     )

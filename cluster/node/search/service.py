@@ -127,12 +127,8 @@ class Search(Part):
 
     # -- events ----------------------------------------------------------------------------------------------
 
-    def is_enabled(self) -> bool:
-        """Return whether the engine has a search module."""
-        return self._host.has_command("ft.search")
-
     def run_held_queries(self) -> None:
-        """Run the queries that were waiting for a step of a slot move to finish."""
+        """Run the queries that were waiting for a slot move."""
         self._queries.run_held()
 
     def on_topology(self) -> None:

@@ -2,10 +2,10 @@
 
 1. A query runs on a gated lane. So its answer shows only committed data, and every write that this shard
    acknowledged before the query arrived.
-2. A query waits while the engine holds keys of slots that the shard does not serve, which happens during each
-   step of a slot move. The answer names the shard's slots, and holds exactly their documents. Arriving keys
-   cannot overtake a query, because a move drains all lanes before it writes the first key of a step.
-3. Documents are deleted only while no slot is being copied, because a copy would bring them back.
+2. The answer names the shard's slots, and holds exactly their documents. While the engine has keys of other
+   slots too, queries are filtered (front/search/slot_filter.py). These run one at a time, so that they leave
+   the engine to other commands in between. A query that cannot be filtered waits until those keys are gone.
+3. No documents are deleted during the last pause of a slot move, because the target would keep its copies.
 4. With valkey-search, a new primary reports an index as being filled until its queue of writes has been empty
    once. Later writes are acknowledged only after they are indexed.
 """
@@ -22,6 +22,7 @@ from azimuth.cluster.front.search.definition_store import command_to_read, read_
 from azimuth.cluster.front.search.document_deletion import command_to_delete_documents
 from azimuth.cluster.front.search.index_state import command_to_check, read_state, without_version
 from azimuth.cluster.front.search.plan import Words
+from azimuth.cluster.front.search.slot_filter import CannotFilter, SlotFilter, needs_filter, slot_table
 from azimuth.cluster.node.search.memory import MEMORY_DELAY, NO_MEMORY, TOO_LARGE, SearchMemory
 from azimuth.cluster.node.search.messages import Message, ShardAnswer, ShardDelay, ShardQuery
 from azimuth.cluster.types import NodeId
@@ -43,7 +44,8 @@ class ShardQueriesHost(Protocol):
 
     def own_slots(self) -> Slots: ...
     def has_foreign_keys(self) -> bool: ...
-    def is_copying_slots(self) -> bool: ...
+    def awaits_slots(self) -> bool: ...
+    def is_paused_for_move(self) -> bool: ...
     def has_valkey_search(self) -> bool: ...
 
     def transact(self, commands: list[Words], protocol: int, on_reply: Callable[[bytes], None]) -> None:
@@ -57,13 +59,25 @@ class ShardQueriesHost(Protocol):
 class _Held:
     query: ShardQuery
     until_us: int
+    obstacle: str  # why the query cannot be filtered, if that is known
+
+
+@dataclass(slots=True)
+class _Execution:
+    """A query that the engine is executing, and the state of the shard when it began."""
+
+    sender: NodeId
+    query: ShardQuery
+    slots: Slots
+    had_foreign_keys: bool
+    filter: SlotFilter | None = None
 
 
 class ShardQueries:
     def __init__(self, host: ShardQueriesHost) -> None:
         self._host = host
         self._held: dict[tuple[NodeId, int], _Held] = {}
-        self._running: set[tuple[NodeId, int]] = set()
+        self._running: dict[tuple[NodeId, int], _Execution] = {}
         self._caught_up: set[bytes] = set()  # the indexes of valkey-search that have all replicated writes
         self._known_states: dict[bytes, bytes] = {}  # by index: the last reply to its check, with a version
 
@@ -85,52 +99,78 @@ class ShardQueries:
             host.send(sender, ShardDelay(query.number, "is still executing the query"))
         elif not _only_reads(query.words) or not _only_reads(query.expiry_check):
             host.send(sender, ShardAnswer(query.number, (), b"", Err("Not a search command").resp()))
-        elif self._must_wait(query):
+        elif self._must_wait(query, obstacle := self._held[key].obstacle if key in self._held else ""):
             if key in self._held:
-                host.send(sender, ShardDelay(query.number, "is moving slots"))
-            self._held[key] = _Held(query, host.now_us() + HELD_US)
+                reason = f"is moving slots ({obstacle})" if obstacle else "is moving slots"
+                host.send(sender, ShardDelay(query.number, reason))
+            self._hold(sender, query, obstacle)
         else:
             self._held.pop(key, None)
             self._execute(sender, query)
 
-    def _must_wait(self, query: ShardQuery) -> bool:
-        if query.deletes_with_stamp is not None and self._host.is_copying_slots():
+    def _hold(self, sender: NodeId, query: ShardQuery, obstacle: str = "") -> None:
+        self._running.pop((sender, query.number), None)
+        self._held[sender, query.number] = _Held(query, self._host.now_us() + HELD_US, obstacle)
+
+    def _must_wait(self, query: ShardQuery, obstacle: str = "") -> bool:
+        host = self._host
+        if query.reads_documents and host.awaits_slots():
             return True
-        return query.reads_documents and self._host.has_foreign_keys()
+        if query.deletes_with_stamp is not None:
+            return host.is_paused_for_move()
+        if not (host.has_foreign_keys() and needs_filter(query.words)):
+            return False
+        return bool(obstacle) or host.has_valkey_search() or any(one.filter for one in self._running.values())
 
     def run_held(self) -> None:
         """Execute the queries that have waited for a slot move, if that is possible now."""
         for key, held in list(self._held.items()):
             if held.until_us < self._host.now_us() or not self._host.is_serving():
                 del self._held[key]
-            elif not self._must_wait(held.query):
+            elif not self._must_wait(held.query, held.obstacle):
                 del self._held[key]
                 self._execute(key[0], held.query)
 
     def _execute(self, sender: NodeId, query: ShardQuery) -> None:
-        self._running.add((sender, query.number))
-        if query.index_name is None or query.deletes_with_stamp is None:
-            self._run(sender, query, query.words)
-        else:
-            on_reply = partial(self._delete, sender, query, query.index_name, query.deletes_with_stamp)
+        run = _Execution(sender, query, self._host.own_slots(), self._host.has_foreign_keys())
+        self._running[sender, query.number] = run
+        if query.index_name is not None and query.deletes_with_stamp is not None:
+            on_reply = partial(self._delete, run, query.index_name, query.deletes_with_stamp)
             self._host.transact([command_to_read()], 2, on_reply)
+            return
+        if run.had_foreign_keys and needs_filter(query.words):
+            try:
+                run.filter = SlotFilter(query.words, query.expiry_check, run.slots)
+            except CannotFilter as obstacle:
+                self._hold(sender, query, str(obstacle))
+                return
+            self._run(run, run.filter.commands())
+        else:
+            self._run(run, [query.words] if query.words else [])
 
-    def _delete(self, sender: NodeId, query: ShardQuery, name: bytes, stamp: bytes, reply: bytes) -> None:
+    def _is_outdated(self, run: _Execution) -> bool:
+        """Return whether slots or foreign keys have arrived, or slots have left, since a query began."""
+        have_keys_arrived = self._host.has_foreign_keys() and not run.had_foreign_keys
+        return run.query.reads_documents and (have_keys_arrived or run.slots != self._host.own_slots())
+
+    def _delete(self, run: _Execution, name: bytes, stamp: bytes, reply: bytes) -> None:
         """Delete documents of the index `name`, given the `reply` with the shard's definitions."""
-        if self._must_wait(query):
-            self._running.discard((sender, query.number))
-            self.on_query(sender, query)
+        if self._must_wait(run.query) or self._is_outdated(run):
+            self._hold(run.sender, run.query)
+            self.run_held()
             return
         try:
             index = read_definitions(replies.decode(reply)[0]).indexes.get(name)
         except replies.UNEXPECTED_SHAPE:
             index = None  # the deletion works without the definition, but is slow for vectors
-        self._run(sender, query, command_to_delete_documents(name, stamp, index))
+        slots = slot_table(run.slots) if run.had_foreign_keys else b""
+        self._run(run, [command_to_delete_documents(name, stamp, index, slots)])
 
-    def _run(self, sender: NodeId, query: ShardQuery, words: Words, error: bytes = b"") -> None:
-        """Execute the command `words`, if there is one, together with the check of the query's index. An
-        `error` is sent instead of the command's reply."""
-        commands = [words] if words else []
+    def _run(self, run: _Execution, commands: list[Words], error: bytes = b"") -> None:
+        """Execute `commands` together with the check of the query's index. An `error` is sent instead of
+        their reply."""
+        query, words = run.query, commands[-1] if commands else ()
+        self._running[run.sender, query.number] = run
         if (name := query.index_name) is not None:
             waits = self._host.has_valkey_search() and name not in self._caught_up
             known = self._known_states.get(name, b"") if query.words else b""
@@ -138,20 +178,26 @@ class ShardQueries:
         is_guarded = name is not None and valkey_search.is_query(words) and self._host.has_valkey_search()
         if is_guarded:
             commands = valkey_search.guarded(*commands)
-        on_reply = partial(self._on_reply, sender, query, self._host.own_slots(), is_guarded, error)
+
+        def on_reply(reply: bytes) -> None:
+            try:
+                self._on_reply(run, is_guarded, error, reply)
+            except CannotFilter as obstacle:
+                self._hold(run.sender, query, str(obstacle))
+            self.run_held()
+
         self._host.transact(commands, query.protocol, on_reply)
 
-    def _on_reply(
-        self, sender: NodeId, query: ShardQuery, slots: Slots, is_guarded: bool, error: bytes, reply: bytes
-    ) -> None:
-        host = self._host
-        self._running.discard((sender, query.number))
-        if query.reads_documents and slots != host.own_slots():
-            self.on_query(sender, query)  # keys may have been deleted before the query ran
+    def _on_reply(self, run: _Execution, is_guarded: bool, error: bytes, reply: bytes) -> None:
+        host, sender, query = self._host, run.sender, run.query
+        self._running.pop((sender, query.number), None)
+        if self._is_outdated(run):
+            self._hold(sender, query)
             return
+        if reply == TOO_LARGE and run.filter is not None:
+            raise CannotFilter("the reply and the keys of all matches are too large together")
         if reply == TOO_LARGE and not error:  # the sender needs the state too, to check the permissions
-            self._running.add((sender, query.number))
-            self._run(sender, query, (), host.memory.reply_too_large().resp())
+            self._run(run, [], host.memory.reply_too_large().resp())
             return
         if reply == NO_MEMORY:
             host.send(sender, ShardDelay(query.number, MEMORY_DELAY))
@@ -175,7 +221,11 @@ class ShardQueries:
                 self._remember_state(query.index_name, content)
             if host.has_valkey_search() and (index := read_state(state)) and not index.is_filling:
                 self._caught_up.add(query.index_name)
-        host.send(sender, ShardAnswer(query.number, slots, state, error or bytes(reply[at:])))
+        result = error or bytes(reply[at:])
+        if run.filter is not None and not (result := run.filter.on_replies(state, result)):
+            self._run(run, run.filter.commands())
+        else:
+            host.send(sender, ShardAnswer(query.number, run.slots, state, result))
 
     def _remember_state(self, name: bytes, content: bytes) -> None:
         if len(self._known_states) >= KNOWN_STATES_MAX:

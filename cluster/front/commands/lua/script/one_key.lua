@@ -1,14 +1,6 @@
 -- A key with the hash tag of KEYS[1] passes at once. If the slots are unknown, so does a key that exists.
--- luacheck: globals found passed slots, read globals ask home tag_of, ignore 211/judge
-local function slot_of(tag)
-  local crc, xor, band, shift = 0, bit.bxor, bit.band, bit.rshift
-  for at = 1, #tag do
-    local x = xor(shift(crc, 8), tag:byte(at))
-    x = xor(x, shift(x, 4))
-    crc = band(xor(crc * 256, x * 4096, x * 32, x), 65535)
-  end
-  return crc % 16384
-end
+-- luacheck: globals found passed slots, read globals ask home slot_of tag_of, ignore 211/judge
+include('slot_of.lua')
 local function judge(key)
   if type(key) == 'number' then key = ('%.17g'):format(key) elseif type(key) ~= 'string' then return end
   local tag = tag_of(key)
