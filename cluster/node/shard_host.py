@@ -53,6 +53,13 @@ class ShardHost:
     def orphans(self) -> frozenset[Slot]:
         return self._context.roster.orphans
 
+    @property
+    def hidden_owned_slots(self) -> frozenset[Slot]:
+        return self._clients.foreign_slots.owned
+
+    def are_foreign_keys_hidden(self) -> bool:
+        return self._clients.foreign_slots.is_current
+
     def members_not_upgraded(self) -> list[NodeId]:
         members, features = sorted(self._context.raft.membership.members), self._context.features
         return [member for member in members if not features.all_have([member], Feature.OPERATIONS)]

@@ -197,6 +197,7 @@ class Admission(Part):
         if self.access.version:
             self.engine.tell(self.access.version, self._admitted)
         self.engine.restrict_default_user()
+        self.engine.retry_foreign_slots()
 
     def on_serving_changed(self, serving: Serving) -> None:
         if serving is Serving.BOOTING:

@@ -99,6 +99,7 @@ class ShardReplica:
         use_lease: bool,
         keys_of: KeysOf,
         may_feed: Callable[[], bool],
+        feed_limit: Callable[[], Index | None],
         may_promote: Callable[[], bool],
         journals: frozenset[NodeId] = frozenset(),
         start: Snapshot | None = None,
@@ -114,6 +115,7 @@ class ShardReplica:
         `keys_of` returns the keys that a replicated command may change. `start` is the snapshot to start
         from, and Raft delivers the entries after it. `has_databases` means that clients may select databases
         other than 0. `may_feed` and `may_promote` return False while modules are being loaded.
+        `feed_limit` returns the last index that the engine may apply for now, or None.
         `on_cut_wanted` is called when the `ledger` keeps an entry from ending; `on_cut` must then follow.
         Unproposed effects beyond `backlog_bytes_max` are left in the engine. `entry_bytes_max` returns the
         current limit on the effects of one command, script or transaction.
@@ -148,6 +150,7 @@ class ShardReplica:
         self.undone_error = b""  # the reply to the commands that ran after `undone_from`
         self.outdated = ""  # why the engine was stopped as unable to apply the log; "" if it was not
         self.may_feed = may_feed
+        self._host_feed_limit = feed_limit
         self.may_promote = may_promote
         self.command_table: object = None
         self.applied_offset = Offset(0)  # offset that the engine is known to have applied
@@ -643,6 +646,8 @@ class ShardReplica:
             self._replace_engine()
             return
         last_index = self.stream.index if self._feed_limit is None else self._feed_limit
+        if (limit := self._host_feed_limit()) is not None:
+            last_index = min(last_index, limit)
         while self._fed_index < last_index and not engine.feed_full_up():
             if not self._maybe_feed_chunk(engine, last_index):
                 return
@@ -716,6 +721,10 @@ class ShardReplica:
             self._on_cut_wanted()
 
     # -- the engine's offset ---------------------------------------------------------------------------
+
+    def has_applied(self, index: Index) -> bool:
+        """Return whether a replica's engine was fed the log up to `index`, and has applied all its feed."""
+        return self._fed_index >= index and self.applied_offset >= self._fed_offset
 
     def poll_offset(self) -> None:
         """Ask the engine how far it has applied the replication stream. The answer arrives later in

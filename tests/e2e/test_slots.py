@@ -100,7 +100,7 @@ def stored(cluster: RunningCluster) -> int:
     total = 0
     for shard in cluster.launcher.topology.shards:
         with cluster.node_client(cluster.primary(shard.id)) as client:
-            total += int(client.dbsize())
+            total += client.info("keyspace").get("db0", {}).get("keys", 0)  # DBSIZE omits leftovers
     return total
 
 

@@ -9,7 +9,8 @@ source hides its calls, or is too long to analyse, `redis` itself is replaced, a
 gives access to it. That is slower, and errors lose their line number.
 
 A script receives the shard's slots and the engine's mark as a hidden last argument. FCALL does not show
-whether its function was edited, so a library reads them from INFO.
+whether its function was edited, so a library reads them from INFO. Both can be outdated during a slot move,
+so the keys that it copies or leaves behind have their own check (front/engine/foreign_keys.py).
 """
 
 import re
@@ -21,6 +22,7 @@ from typing import Final
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.front.commands import determinism, script_limits
 from azimuth.cluster.front.engine import cursors
+from azimuth.cluster.front.engine.foreign_keys import LISTINGS
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.lua_files import LuaTemplate, load_lua
@@ -46,6 +48,8 @@ _GUARD: Final = LuaTemplate(__file__, "lua/script/guard.lua")
 _CHECK_KEYS: Final = load_lua(__file__, "lua/script/check_keys.lua")
 _CHECK_CURSOR: Final = load_lua(__file__, "lua/script/check_cursor.lua")
 _CHECK_PUBLISH: Final = load_lua(__file__, "lua/script/check_publish.lua")
+_CHECK_LISTING: Final = load_lua(__file__, "lua/script/check_listing.lua")
+_HIDING: Final = load_lua(__file__, "lua/script/listings.lua")
 _JUDGE: Final = load_lua(__file__, "lua/script/one_key.lua")
 _JUDGE_ALL: Final = LuaTemplate(__file__, "lua/script/all_keys.lua")
 _BEGIN_SCRIPT: Final = load_lua(__file__, "lua/script/begin_script.lua")
@@ -84,7 +88,7 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
         spec = named and table.specs.get(named[1].lower().decode())
         if named and not spec and b"." in named[1]:
             named = None  # its module may be loaded later
-        scans = spec is not None and spec.name in cursors.CURSOR_AT
+        scans = spec is not None and (spec.name in cursors.CURSOR_AT or (keys and spec.name in LISTINGS))
         rewrites = bool(named and spec and (named[1] == COPY or _needs_check(spec, table, bare, named.end())))
         if (
             named
@@ -147,6 +151,9 @@ def _wrappers(
         )
         parts += [_JUDGE, _JUDGE_ALL.fill(SHAPES=shapes) if commands else b""]
         checks.append(_CHECK_KEYS)
+        if commands & LISTINGS:
+            parts.append(_HIDING)
+            checks.append(_CHECK_LISTING)
     if commands & cursors.CURSOR_AT.keys():
         parts.append(cursors.IN_LUA)
         checks.append(_CHECK_CURSOR)

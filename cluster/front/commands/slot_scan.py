@@ -52,11 +52,12 @@ class SlotScan:
         self.receiver = receiver
         self._send = send
         self._slot = slot if owns(Slot(slot)) else None
+        self._owns = owns
         self._limit = limit[0] if limit else None
         self._found: dict[bytes, None] = {}  # SCAN may return a key twice
 
     def begin(self) -> None:
-        self._send(self, _scan(b"0"))
+        self._send(self, scan_command(b"0"))
 
     def deliver(self, data: bytes, count: int) -> None:
         """Handle the reply to a SCAN: send the next one, or deliver the result or error to the client."""
@@ -67,9 +68,11 @@ class SlotScan:
         reader.feed(data)
         cursor, keys = reader.gets()
         self._found.update((key, None) for key in keys if key_slot(key) == self._slot)
+        if self._slot is None or not self._owns(Slot(self._slot)):  # it may have moved during the scan
+            cursor, self._found = b"0", {}
         enough = self._limit is not None and len(self._found) >= self._limit
         if cursor != b"0" and not enough:
-            self._send(self, _scan(cursor))
+            self._send(self, scan_command(cursor))
         elif self._limit is None:
             self.receiver.deliver(encode_integer(len(self._found)), 1)
         else:
@@ -77,5 +80,5 @@ class SlotScan:
             self.receiver.deliver(encode_array(named), 1)
 
 
-def _scan(cursor: bytes) -> bytes:
+def scan_command(cursor: bytes) -> bytes:
     return encode_command([b"SCAN", cursor, b"COUNT", b"%d" % PIECE_KEYS])

@@ -64,6 +64,12 @@ def denials_for_everyone(table: CommandTable | None) -> list[str]:
     return [f"-{spec.full_name}" for spec in added if _is_refused(spec) and spec.family != "search"]
 
 
+def with_rule_in_selectors(rules: list[str], added: str) -> list[str]:
+    """Return `rules` with the rule `added` at the end of each selector in parentheses."""
+    root, *selectors = split_selectors(rules) or [rules]
+    return [*root, *(f"({' '.join([*each, added])})" for each in selectors)]
+
+
 def _is_refused(spec: CommandSpec) -> bool:
     return spec.disposition is Disposition.REFUSED
 

@@ -8,6 +8,7 @@ from azimuth.cluster.front.commands import determinism, rule_table
 from azimuth.cluster.front.commands.replica_read import NOT_TOUCHING, may_read_at_replicas
 from azimuth.cluster.front.commands.rule import CommandRule, EntryPoint
 from azimuth.cluster.front.engine.cursors import CURSOR_AT
+from azimuth.cluster.front.engine.foreign_keys import LISTINGS
 from azimuth.cluster.front.engine.forwarded import is_data_command
 from azimuth.cluster.front.engine.native_core import FIRST_ARGUMENT, Flag, Kind, NativeCommand, Rule
 from azimuth.cluster.front.protocol.command_sets import SCRIPTS
@@ -101,5 +102,6 @@ def _flags(spec: CommandSpec, *, knows_keys: bool, limits_names: bool) -> Flag:
         Flag.READS_AT_REPLICAS: may_read_at_replicas(spec),
         Flag.READS_FIELDS: "@hash" in spec.categories,
         Flag.DOES_NOT_TOUCH: spec.name in NOT_TOUCHING,
+        Flag.LISTS_KEYS: spec.name in LISTINGS,
     }
     return Flag(sum(flag for flag, is_set in flags.items() if is_set))

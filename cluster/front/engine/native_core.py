@@ -48,6 +48,7 @@ class Flag(IntFlag):
     READS_AT_REPLICAS = 512
     READS_FIELDS = 1024
     DOES_NOT_TOUCH = 2048
+    LISTS_KEYS = 4096
 
 
 FIRST_ARGUMENT = KeySpec(None, 1, False, last_key=0, limit=0, count_at=0, first_at=0, step=1)
@@ -99,6 +100,7 @@ class Policy(NamedTuple):
         False  # scripts that may write go to Python; at a router, digests that C has not learnt
     )
     holds_publishers: bool = False  # PUBLISH and scripts go to Python (node/publication_queue.py)
+    holds_listings: bool = False  # KEYS and the like go to Python, which hides foreign keys
     may_be_busy: bool = False  # a long script may be running, so Python queues transactions
     is_unavailable: bool = False  # PING must fail (node/clients/availability.py)
     has_memory_limit: bool = False  # `maxmemory` is set
@@ -269,6 +271,7 @@ class UpstreamCore(Protocol):
     def close(self, upstream: int, /) -> bool: ...
     def take_events(self) -> list[UpstreamEvent]: ...
     def resume(self, upstream: int, /) -> None: ...
+    def set_direct_delivery(self, upstream: int, is_direct: bool, /) -> None: ...
     def unpack_batches(self, upstream: int, position: bytes, /) -> None: ...
     def hand_off_messages(self, upstream: int, handoff: BatchHandoff, handled_bytes: int, /) -> bool: ...
     def refresh_position(self, upstream: int, offset: int, /) -> None: ...

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
+from azimuth.cluster.front.engine.foreign_keys import FENCE, FENCE_REPLY, is_notification_about
 from azimuth.cluster.front.engine.message_batches import (
     BATCH,
     NO_POSITION,
@@ -29,6 +30,7 @@ from azimuth.cluster.front.engine.message_batches import (
     kind_of_push,
 )
 from azimuth.cluster.front.engine.upstreams import Upstream
+from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.resp import (
     OK,
     ReplySplitter,
@@ -36,6 +38,7 @@ from azimuth.cluster.front.protocol.resp import (
     encode_command,
     encode_integer,
 )
+from azimuth.cluster.types import Slot
 
 HOLDS_SHARED_STATE = False
 
@@ -54,6 +57,11 @@ class SubscriptionOwner(Protocol):
     @property
     def needs_positions(self) -> bool:
         """Whether the client must get every message, or else be disconnected."""
+        ...
+
+    @property
+    def foreign_slots(self) -> frozenset[Slot]:
+        """The slots whose keyspace notifications the client must not get, if the engine sends them now."""
         ...
 
     @property
@@ -110,6 +118,9 @@ class Subscriptions:
         self._own_replies_due = 0  # outstanding replies to this object's own commands
         # Commands held until AUTH is answered; None: no AUTH is pending
         self._held: list[bytes] | None = None
+        # The slots whose notifications are dropped now, and after each unanswered fence. The list is empty
+        # if the client gets no notifications straight from the engine.
+        self._hidden: list[frozenset[Slot]] = []
         self.is_paused = False  # the owner must call `unpause` (message_batches.py)
         self.lost = False  # the connection is gone, and the subscriptions must be renewed
 
@@ -152,6 +163,28 @@ class Subscriptions:
             self._held.append(raw)
         elif self._lane is not None:
             self._lane.write(raw)
+
+    def prepare_filter(self, args: Sequence[bytes]) -> None:
+        """Start to drop notifications about foreign keys, if the command `args` may subscribe to them."""
+        names = ((), args[1:]) if args[0].lower() == b"psubscribe" else (args[1:], ())
+        if not (self._hidden or self._owner.needs_positions) and covers_notifications(*names):
+            self._set_hidden([self._owner.foreign_slots])
+
+    def send_fence(self) -> None:
+        """Apply the owner's foreign slots to the notifications that the engine sends from now on."""
+        if self._hidden and self._lane is not None:
+            self._hidden.append(self._owner.foreign_slots)
+            self.send(FENCE)
+
+    @property
+    def has_fence(self) -> bool:
+        """Whether the reply to a fence is outstanding."""
+        return len(self._hidden) > 1 and self._lane is not None
+
+    def _set_hidden(self, hidden: list[frozenset[Slot]]) -> None:
+        self._hidden = hidden
+        if isinstance(self._lane, Upstream):
+            self._lane.set_direct_delivery(not hidden[0])
 
     def lose(self) -> None:
         """Close the pub/sub connection because the engine is unavailable. Any subscriptions are marked to be
@@ -204,6 +237,8 @@ class Subscriptions:
         self._own_replies_due, self._held = 0, None
         if not self._owner.needs_positions:
             self._open(engine, user)
+            if self._hidden:
+                self._set_hidden([self._owner.foreign_slots])
             for command, names in zip(SUBSCRIBING, self._names, strict=True):
                 for name in names:
                     self._send_own(encode_command([command, name]))
@@ -286,7 +321,10 @@ class Subscriptions:
             if kind == BATCH:
                 self.on_batch(decode_batch(reply))
             elif kind is not None and kind not in _KINDS:
-                self._owner.on_messages(reply)
+                if not (self._hidden and self._hidden[0] and is_notification_about(self._hidden[0], reply)):
+                    self._owner.on_messages(reply)
+            elif self.has_fence and reply.startswith(FENCE_REPLY):
+                self._set_hidden(self._hidden[1:])
             elif self._own_replies_due:
                 self._on_own_reply(reply)
             elif kind is None:

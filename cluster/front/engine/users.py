@@ -19,6 +19,8 @@ commands need not wait.
    would close that user's shared lanes, which the node takes for an engine failure.
 6. The rules for the commands of modules depend on the command table (acl_rules.py). When it changes, the
    users are sent again, and their lanes stay open meanwhile.
+7. During a slot move, all users have further rules, from which scripts read the foreign slots
+   (foreign_keys.py).
 """
 
 from collections import deque
@@ -32,6 +34,7 @@ from azimuth.cluster.engine.protocol import Engine, Lane
 from azimuth.cluster.errors import Busy, TryAgain
 from azimuth.cluster.front.commands import determinism
 from azimuth.cluster.front.engine import acl_rules
+from azimuth.cluster.front.engine.foreign_keys import NO_FOREIGN_SLOTS, acl_rules_for
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import (
     ReplySplitter,
@@ -43,7 +46,7 @@ from azimuth.cluster.front.protocol.resp import (
 )
 from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.shard.acl import ALL_PERMISSIONS, Access, User
-from azimuth.cluster.types import Log
+from azimuth.cluster.types import Log, Slot
 
 HOLDS_SHARED_STATE = True
 
@@ -99,6 +102,8 @@ class EngineUsers:
         self._users_table: CommandTable | None = None  # the table for which the users were last sent
         self._denials: list[str] = []  # the rules that the engine's `default` user should have
         self._confirmed_denials: list[str] = []  # those that it has
+        self._foreign_rules: list[str] = []  # empty until the first slot move
+        self.knows_foreign_slots = True  # the engine has confirmed those rules for all users
 
     def learn(self, table: CommandTable) -> None:
         """Use a new command table for the users' rules. The next `tell` and `restrict_default_user` send
@@ -121,7 +126,29 @@ class EngineUsers:
                 self._confirmed_denials = denials
 
         if self._confirmed_denials != denials and not self._expected:
-            self._send(["ACL", "SETUSER", DEFAULT, "+@all", *denials], answered)
+            self._send(["ACL", "SETUSER", DEFAULT, "+@all", *denials, *self._foreign_rules], answered)
+
+    def set_foreign_slots(self, slots: frozenset[Slot]) -> None:
+        """Make the engine's scripts refuse and hide the keys in `slots`."""
+        self._foreign_rules, self.knows_foreign_slots = acl_rules_for(slots), False
+        self._send_foreign_slots()
+
+    def retry_foreign_slots(self) -> None:
+        """Send the foreign slots again, unless the engine has them or earlier requests are unanswered."""
+        if not (self.knows_foreign_slots or self._expected):
+            self._send_foreign_slots()
+
+    def _send_foreign_slots(self) -> None:
+        rules, names, replies = self._foreign_rules, [DEFAULT, *sorted(self._known)], list[bytes]()
+
+        def answered(reply: bytes) -> None:
+            replies.append(reply)
+            if len(replies) == len(names) and rules is self._foreign_rules and set(replies) == {b"+OK\r\n"}:
+                self.knows_foreign_slots = True
+                self._on_change()
+
+        for name in names:
+            self._send(["ACL", "SETUSER", name, *rules], answered)
 
     def forget(self) -> None:
         """Discard all state about the engine, because its process has stopped or been replaced."""
@@ -130,6 +157,7 @@ class EngineUsers:
         self._known.clear()
         self._confirmed = set()
         self._confirmed_denials = []
+        self.knows_foreign_slots = not self._foreign_rules
         self._on_closed()
 
     def tell(self, version: int, users: Mapping[str, User]) -> None:
@@ -159,6 +187,7 @@ class EngineUsers:
         self._confirmed &= names
         for name, user in users.items():
             access = acl_rules.rules_for_engine(user.access, self._table)
+            access = [*acl_rules.with_rule_in_selectors(access, NO_FOREIGN_SLOTS), *self._foreign_rules]
             rules = ["reset", "on", "nopass", *access, *LANE_RULES, *determinism.ACL_RULES]
             self._send(["ACL", "SETUSER", engine_name(name), *rules], partial(answered, name))
 

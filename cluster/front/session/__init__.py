@@ -18,6 +18,7 @@ are in its record (front/engine/connection_record.py).
 | `Subscriber` | the subscriptions and their pending confirmations |
 | `LaneSelector` | the dedicated lane, and its copy of the client's record (front/engine/client_record.py) |
 | `StateChange` | a pending or failed SELECT, AUTH or the like |
+| `Listings` | the count of the served keys, while a slot move has left others in the engine |
 | `Sender`, `Preflight` | single commands for the engine or the leader, and the checks that precede them |
 | `NodeCommands` | the commands that the node answers |
 | `TransactionCommands` | the open `Transaction` |

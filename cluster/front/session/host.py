@@ -24,6 +24,7 @@ from azimuth.cluster.front.engine.arrival_order import ArrivalOrder
 from azimuth.cluster.front.engine.client_errors import ClientErrors
 from azimuth.cluster.front.engine.client_record import ClientRecord
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.foreign_keys import HiddenSlots
 from azimuth.cluster.front.engine.identity import NodeIdentity
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
@@ -481,6 +482,9 @@ class SharedServerState:
     script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts
     # Runs an encoded command in a database of the primary, with the node's own rights.
     execute_in: Callable[[int, bytes, Callable[[bytes], None]], None] | None = None
+    # Runs an encoded read in database 0 of a serving primary or replica, with the node's own rights.
+    read_engine: Callable[[bytes, Callable[[bytes], None]], None] | None = None
+    hidden_slots: HiddenSlots | None = None  # None in a router
     order: ArrivalOrder | None = None  # None: the commands of different clients have no order
     lane_queue: LaneQueue | None = None  # None: blocking commands open their lanes at once
     # Whether this node of a plain cluster has long been without a leader (node/clients/availability.py).

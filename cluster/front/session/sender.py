@@ -26,6 +26,7 @@ from azimuth.cluster.front.session.across_shards import ListedCommand, needs_lis
 from azimuth.cluster.front.session.blocking_timeout import BlockingTimeout
 from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.lane_selector import LaneSelector
+from azimuth.cluster.front.session.listings import Listings
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.preflight import Preflight
 from azimuth.cluster.front.session.reply_queue import Effect
@@ -49,6 +50,7 @@ class Sender:
         timeout: BlockingTimeout,
     ) -> None:
         self.preflight = Preflight(client, host, pipeline, lanes)
+        self.listings = Listings(client, host, pipeline)
         self._client = client
         self._host = host
         self._pipeline = pipeline
@@ -111,6 +113,8 @@ class Sender:
         ):
             return False
         if spec.name == "spop" and self.preflight.maybe_check_pop(command):
+            return False
+        if self.listings.maybe_hold(command, (spec.full_name,)):
             return False
         command_id = self._pipeline.command_id
         if command_id is not None and spec.is_blocking and self._tracking.is_on:
@@ -319,7 +323,7 @@ class Sender:
         raw, rewrite = translated(command, spec, engine_of(self._host), server, self._client.protocol)
         if rewrite is not None and spec.full_name == "config|set":
             return raw, lambda reply: self._audit_config_set(command.args, rewrite(reply))
-        return raw, rewrite
+        return raw, self.listings.add_filter(spec.name, rewrite)
 
     def cache_evaluated_script(self, command: Command, spec: CommandSpec, *, is_forwarded: bool) -> None:
         """Add the script of an EVAL to the node's cache, if the user may run that command.

@@ -218,6 +218,7 @@ class Subscriber:
             engine, user = self._host.engine_for_link(self._client)
             self.subscriptions = Subscriptions(self, Resumption())
             self.subscriptions.renew(engine, user, self._client.protocol)
+        self.subscriptions.prepare_filter(command.args)
         expected = self.subscriptions.expected(command.args[0].lower(), command.args[1:])
         self._in_flight.append(_InFlight(command, expected, for_exec))
         self.subscriptions.send(encode_command(command.args))
@@ -249,6 +250,11 @@ class Subscriber:
     @property
     def needs_positions(self) -> bool:
         return self._is_forwarder or not self._host.cluster_enabled
+
+    @property
+    def foreign_slots(self) -> frozenset[Slot]:
+        slots = self._host.server_state.hidden_slots
+        return frozenset() if slots is None else slots.in_engine
 
     @property
     def waited_us(self) -> int:

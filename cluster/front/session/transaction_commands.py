@@ -332,6 +332,8 @@ class TransactionCommands:
             )
         if is_local and digests is not None and self._sender.preflight.maybe_load_scripts(command, digests):
             return
+        if is_local and self._sender.listings.maybe_hold(command, transaction.specs):
+            return
         if transaction.has_subscription and self._subscriber.is_reconnecting:
             self._pipeline.wait_for_primary(command)
             return
@@ -488,6 +490,8 @@ class TransactionCommands:
                 rewrites[position] = rewrite
         if is_local:
             add_probes(transaction.queued, self._host.table, commands, rewrites)
+            if "dbsize" in transaction.specs:
+                rewrites = self._sender.listings.add_size_probe(commands, rewrites)
         return commands, rewrites
 
     def _answer_on_node(self, command: Command, spec: CommandSpec, placeholder_reply: bytes) -> bytes:

@@ -46,6 +46,8 @@ HandoffReason route_request(const Front *front, const Client *client, const Requ
         return REASON_TRANSACTION; /* Python can take over only a primary's lane */
     if (front->policy.holds_scripts && request->spec->flags & COMMAND_RUNS_SCRIPT)
         return REASON_SCRIPT;
+    if (front->policy.holds_listings && request->spec->flags & COMMAND_LISTS_KEYS)
+        return REASON_COMMAND;
     if (request->slot == NO_SLOT && starts_with(request->args[0], "PUBLIsH"))
         return REASON_COMMAND; /* Python changes this spelling, which marks a relayed message */
     if (front->policy.holds_publishers &&

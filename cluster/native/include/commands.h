@@ -63,6 +63,7 @@ enum {
     COMMAND_READS_AT_REPLICAS = 512, /* a replica gives the primary's reply, unless a key expires (zone_reads.h) */
     COMMAND_READS_FIELDS = 1024,     /* of a hash, which can expire one by one */
     COMMAND_DOES_NOT_TOUCH = 2048,   /* a read that does not count as a use of its keys */
+    COMMAND_LISTS_KEYS = 4096,       /* lists or counts the keys of all slots */
 };
 
 enum { HASH_NAME_BYTES_MAX = 1 << 10 }; /* as in cluster/rdb/values.py */

@@ -44,7 +44,7 @@ enum {
 /* The node's state that C must follow. Python sets it; see `Policy` in native_core.py. */
 typedef struct {
     bool holds_commands, holds_scripts, holds_publishers, may_be_busy, has_memory_limit, checks_slots, has_other_shards;
-    bool holds_writes, has_clients, is_unavailable, reads_ahead, groups_by_shard;
+    bool holds_writes, holds_listings, has_clients, is_unavailable, reads_ahead, groups_by_shard;
     int64_t slow_us;
     size_t command_bytes_max;
     char cursor_mark[CURSOR_MARK_DIGITS + 1];

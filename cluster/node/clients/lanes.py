@@ -91,6 +91,11 @@ class Lanes:
         lost first."""
         self.shared(Route.PRIMARY, 2, None, database).submit(ReplyTo(on_reply), raw)
 
+    def read(self, raw: bytes, on_reply: Callable[[bytes], None]) -> None:
+        """Run the RESP-encoded read `raw` like `execute_in`, in database 0 of a primary or a replica."""
+        route = Route.PRIMARY if self._context.is_primary else Route.REPLICA
+        self.shared(route, 2, None).submit(ReplyTo(on_reply), raw)
+
     def open_own(
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
     ) -> ClientLane:
@@ -250,6 +255,9 @@ class Lanes:
         for key, lane in list(self._shared.items()):
             if key[2] is not None and lane.is_idle and lane not in in_use:
                 self._shared.pop(key).close()
+
+    def all_shared(self) -> list[ClientLane]:
+        return list(self._shared.values())
 
     def of_primary(self) -> list[ClientLane]:
         return [lane for (route, *_), lane in self._shared.items() if route is Route.PRIMARY]

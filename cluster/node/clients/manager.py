@@ -74,6 +74,7 @@ from azimuth.cluster.node.clients.unblock_queue import UnblockQueue
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.features import Feature
+from azimuth.cluster.node.foreign_slots import ForeignSlots
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.server import PsyncServer
@@ -152,6 +153,7 @@ class Clients(Part):
         self.sessions = sessions
         self.turns = turns
         self.lanes = lanes
+        self.foreign_slots = ForeignSlots(context, lanes, sessions)
         self.forwarder = forwarder = lanes.forwarder
         self.tokens = tokens
         self.parameters = parameters
@@ -233,6 +235,8 @@ class Clients(Part):
             disk_refusal=lambda: self.disk_refusal,
             script_loader=loader,
             execute_in=lanes.execute_in,
+            read_engine=lanes.read,
+            hidden_slots=self.foreign_slots,
             order=self._order,
             lane_queue=self._lane_queue,
             is_unavailable=self._availability.is_unavailable,
@@ -549,14 +553,17 @@ class Clients(Part):
 
     @property
     def holds_scripts(self) -> bool:
-        return self._context.moves.holds_scripts
+        return self._context.moves.holds_scripts or self.foreign_slots.holds_scripts
 
     def has_unfenced_commands(self) -> bool:
         """Return whether the engine may still run commands whose client or lane has gone."""
         return self._lane_loss is not None or self.lanes.has_abandoned
 
     def owns(self, slot: Slot) -> bool:
-        return self.shard_map.owner(slot) == self._context.shard.id
+        return (
+            self.shard_map.owner(slot) == self._context.shard.id
+            and slot not in self.foreign_slots.in_listings
+        )
 
     def engine_client(self, session_id: int) -> int:
         session = self.sessions.get(session_id)
@@ -1049,6 +1056,7 @@ class Clients(Part):
             or self.logs_all,  # the native path can record only some commands for SLOWLOG
             holds_writes=bool(self.write_refusal or self.disk_refusal.reason) and self.is_primary,
             holds_scripts=context.moves.busy or self.cross_shard.has_found_strays,
+            holds_listings=bool(self.foreign_slots.in_listings),
             holds_publishers=self.cross_shard.publications.is_full,
             may_be_busy=self.may_be_busy,
             is_unavailable=self._availability.is_unavailable(),

@@ -85,8 +85,17 @@ class SlotsHost(OpensLanes, Protocol):
         ...
 
     @property
+    def hidden_owned_slots(self) -> frozenset[Slot]:
+        """The received slots whose keys and notifications the node still hides from its clients."""
+        ...
+
+    @property
     def round_trip_us(self) -> int:
         """The longest network round trip between two nodes, as configured."""
+        ...
+
+    def are_foreign_keys_hidden(self) -> bool:
+        """Return whether arriving and left-over keys can be written without clients seeing that."""
         ...
 
     def members_not_upgraded(self) -> list[NodeId]:

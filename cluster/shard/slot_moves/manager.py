@@ -169,6 +169,7 @@ class SlotMoves(SlotLedger):
             held |= {Slot(slot) for first, last in owned for slot in range(first, last + 1)}
         if self._behind is not None:
             held |= self._behind[0]
+        held |= self.host.hidden_owned_slots
         self._incomplete = held
         if self.export is not None and self.export.is_holding:
             held |= self.export.slots
@@ -372,6 +373,8 @@ class SlotMoves(SlotLedger):
         The finished cleanup is recorded in the Raft log. One SCAN pass is enough, because clients cannot
         create new keys in slots that the shard does not own.
         """
+        if not self.host.are_foreign_keys_hidden():
+            return  # retry on the next tick
         sweep = self._sweeping = object()
 
         def scan(cursor: bytes) -> None:

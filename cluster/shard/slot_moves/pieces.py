@@ -131,7 +131,7 @@ class Pieces:
         """Send the next piece to the engine, unless it must wait for the running ones. Raises MoveFailed if
         it is refused."""
         piece, host = self._waiting[self._next], self._host
-        if host.served_term() is None:
+        if host.served_term() is None or not host.are_foreign_keys_hidden():
             return False
         if refusal := self._ledger.refusal or (piece.writes and host.disk_refusal()):
             raise MoveFailed(refusal)

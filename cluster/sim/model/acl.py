@@ -27,6 +27,7 @@ def _categories(rows: Iterable[object]) -> Iterator[tuple[bytes, frozenset[bytes
                 yield from _categories(subcommands)
 
 
+_FOR_LUA = (b"+eval|", b"+failover|", b"-failover")  # these allow one script, or name the foreign slots
 _NAMES = dict(_categories([*COMMAND_TABLE, *FUNCTION_COMMANDS]))
 
 
@@ -56,7 +57,7 @@ class Users:
                 allowed |= named
             elif rule[:1] == b"-" and named:
                 allowed -= named
-            elif rule not in _WITHOUT_EFFECT and not rule.startswith(b"+eval|"):  # allows one Lua script
+            elif rule not in _WITHOUT_EFFECT and not rule.startswith(_FOR_LUA):
                 raise Refused(f"ERR Error in ACL SETUSER modifier '{rule.decode()}': not in the model")
         self._allowed[user] = allowed
 

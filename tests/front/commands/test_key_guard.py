@@ -12,10 +12,12 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.front.commands.key_guard import TEXT_BYTES_MAX, guarded
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.engine import cursors
+from azimuth.cluster.front.engine.acl_rules import with_rule_in_selectors
+from azimuth.cluster.front.engine.foreign_keys import NO_FOREIGN_SLOTS, acl_rules_for
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import CommandParser, encode_bulk, encode_command
-from azimuth.cluster.shard.routing.slots import SlotRange, parse_slot_range
+from azimuth.cluster.shard.routing.slots import SlotRange, key_slot, parse_slot_range
 from tests.support.stock_engine import StockEngine, redis_binary, stock_engine, valkey_binary
 from tests.support.waiting import wait_until
 
@@ -249,6 +251,35 @@ def test_function_without_keys_may_access_only_local_keys(pair: list[Server], us
         server.load(GET.replace("redis", way))
         assert server("FCALL", "f", "0", THEIRS, user=user).startswith(NON_LOCAL), way
         assert server("FCALL", "f", "1", OURS, f"{{{OURS}}}new", user=user) == b"$-1\r\n"
+
+
+@pytest.mark.parametrize("rights", ["+@all", "+@all -info", "+@all -info (~x +@admin)"])
+def test_scripts_and_functions_see_no_foreign_key(pair: list[Server], rights: str) -> None:
+    server = pair[0]
+    server.slots = "0-8191"  # outdated, like the slots in INFO
+    server("FLUSHALL")
+    keys = [OURS, ALSO_OURS, *(f"{{{ALSO_OURS}}}{number}" for number in range(500))]
+    server("MSET", *(word for key in keys for word in (key, "v")))
+    rules = with_rule_in_selectors(["reset", "on", "nopass", "~*", *rights.split()], NO_FOREIGN_SLOTS)
+    foreign = range(key_slot(OURS.encode()) + 1, 8000)
+    assert server("ACL", "SETUSER", "mover", *rules, *acl_rules_for(foreign)) == b"+OK\r\n"
+    only_ours = encode_command([OURS.encode()])
+    for script, expected in {
+        f"return redis.call('del', '{ALSO_OURS}')": NON_LOCAL,
+        f"return redis.call('get', '{OURS}')": encode_bulk(b"v"),
+        "return redis.call('KEYS', '*')": only_ours,
+        "return _G.redis.pcall('keys', '*')": only_ours,
+        "return redis.call('scan', 0, 'count', 5000)[2]": only_ours,
+        "return redis.pcall('scan', 'x')": b"-ERR invalid cursor",
+        "return {redis.call('randomkey')}": only_ours,
+        "return redis.call('dbsize')": b":1\r\n",
+    }.items():
+        server.load(script)
+        for command in (("EVAL", script), ("FCALL", "f")):
+            assert server(*command, "0", user=b"mover").startswith(expected), (command, script)
+    server("ACL", "SETUSER", "mover", *acl_rules_for(()))
+    assert server("FCALL", "f", "0", user=b"mover") == b":502\r\n"
+    server("FLUSHALL")
 
 
 PAGES = [
