@@ -20,7 +20,9 @@ from azimuth.cli.options import (
 )
 from azimuth.cli.output import make_console, print_json, progress
 from azimuth.cli.settings import warn_about_settings_without_effect
-from azimuth.cli.snapshot.archive import absolute_store, archive_completed
+from azimuth.cli.snapshot.archive import absolute_store
+from azimuth.cluster.control.archive.times import time_text
+from azimuth.cluster.control.local.ending import delete_cluster, stop_cluster
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
 from azimuth.cluster.control.local.status import collect, has_caught_up, shared_host_warnings
@@ -31,9 +33,6 @@ from azimuth.cluster.control.local.up import (
     DEFAULT_SHARDS,
     UpOptions,
     UpResult,
-)
-from azimuth.cluster.control.local.up import (
-    down as bring_down,
 )
 from azimuth.cluster.control.local.up import (
     up as bring_up,
@@ -168,8 +167,8 @@ def print_up_result(launcher: Launcher, result: UpResult) -> None:
 def down(wipe: bool, directory: Path, as_json: bool) -> None:
     """Stop every node and keep the data. (An asynchronous cluster has none on disk.)
 
-    A log archive is completed first. If that fails, the nodes stop anyway, nothing is deleted, and the exit
-    code is 1.
+    A log archive is completed first. If that fails, the nodes stop anyway, and the exit code is 1.
+    With --wipe it is also verified, and after a failure the cluster keeps its data and serves again.
 
     --wipe also deletes the certificates that were made for the cluster. It keeps backups, the master key
     and your own files, and names each of them.
@@ -185,11 +184,13 @@ def down(wipe: bool, directory: Path, as_json: bool) -> None:
         print_json(result) if as_json else click.echo(f"nothing in {directory}")
         return
     config = effective_config(launcher) if wipe else None  # only the nodes know the current store
-    with (
-        progress("stopping") as on_progress,
-        archive_completed(launcher, on_progress, wipe=wipe, as_json=as_json),
-    ):
-        ended = bring_down(launcher, wipe)
+    with progress("stopping") as on_progress:
+        done = (delete_cluster if wipe else stop_cluster)(launcher, on_progress)
+    ended = done.stopped
+    if done.archived_ms:
+        click.echo(f"the log archive is complete, up to {time_text(done.archived_ms)}", err=as_json)
+    elif done.warning:
+        click.echo(f"azimuth: {done.warning}", err=True)
     if ended and not as_json:
         click.echo(f"stopped {counted(len(ended), 'node')}")
     kept = []

@@ -1,9 +1,8 @@
-"""The log archive in the output and options of `azimuth up`, `down`, `snapshot list` and `snapshot
+"""The log archive in the output and options of `azimuth up`, `snapshot list` and `snapshot
 delete`."""
 
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,11 +11,8 @@ import click
 from azimuth.cli.output import print_json
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.stopped_settings import read_stored
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
-from azimuth.cluster.errors import AzimuthError, ConfigError, shown
-from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_archive
-from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.settings.schema import with_values
 from azimuth.cluster.runtime.system.directory import expanded
@@ -34,51 +30,6 @@ def absolute_store(context: click.Context, parameter: click.Parameter, store: st
         return None
     open_repository(store)
     return store if store.startswith(S3) else str(Path(expanded(store)).absolute())
-
-
-@contextmanager
-def archive_completed(
-    launcher: Launcher, on_progress: Progress, *, wipe: bool, as_json: bool = False
-) -> Iterator[None]:
-    """Complete the log archive of a cluster on this machine, for a block that stops the cluster.
-
-    If that fails, stops the nodes instead of running the block, and raises ClickException. `wipe` is whether
-    the block would have deleted the data. With `as_json`, nothing is printed on standard output.
-    """
-    if launcher.config.durability == "async" or launcher.supervised():
-        yield
-        return
-    complete_ms = None
-    if launcher.running():
-        try:
-            with launcher.admin(allow_expired_certificate=True) as admin:
-                complete_ms = complete_archive(admin, launcher.topology.shards, on_progress)
-        except ArchiveIncomplete as error:
-            launcher.stop(launcher.node_ids())
-            kept = " Nothing was deleted; a second `azimuth down --wipe` deletes the cluster." if wipe else ""
-            raise click.ClickException(
-                f"the nodes are stopped, but the log archive is incomplete ({error}). The missing writes are "
-                f"still in the nodes' logs, and are archived after `azimuth up`.{kept}"
-            ) from None
-        except ConfigError:  # the certificates are unusable, which must not keep the nodes running
-            pass
-    is_unverified = complete_ms is None and _archives(launcher)
-    yield
-    if complete_ms:
-        click.echo(f"the log archive is complete, up to {time_text(complete_ms)}", err=as_json)
-    elif is_unverified:
-        click.echo(
-            "azimuth: no node answered, so the log archive was not completed now. It may lack the last "
-            "writes, unless an earlier `azimuth down` has completed it",
-            err=True,
-        )
-
-
-def _archives(launcher: Launcher) -> bool:
-    """Return whether the settings in the files on this machine turn the log archive on."""
-    with suppress(AzimuthError, OSError):
-        return with_values(launcher.config, read_stored(launcher)).snapshots.archive_days > 0
-    return launcher.config.snapshots.archive_days > 0
 
 
 def archive_json(archive: "ArchiveSummary") -> dict[str, Any]:

@@ -291,6 +291,7 @@ def _counters(node: Node) -> dict[str, int]:
         "access_version": node.users.access.version,
         "users_in_engine": int(node.replica.engine is None or node.users.lanes_open),
         "awaits_router_leases": int(node.router_leases.is_waiting),
+        "writes_stopped": int(node.write_stop.is_confirmed),
         "has_settings": 1,
         "shards_known": len(node.topology.shards),
         "shards_numbers_used": max(node.roster.shard_numbers_used, node.moves.shard_numbers_named),

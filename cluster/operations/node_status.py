@@ -117,6 +117,7 @@ class NodeStatus:
     reserved_shard: ShardId | None  # the shard that is being added; only the first shard reports it
     closed_shards: tuple[ShardId, ...] | None  # those that are being removed, or were
     unfinished: Mapping[str, str]  # the settings of operations/unfinished.py
+    writes_stopped: bool | None  # it confirms the stop (node/write_stop.py); None if its release cannot
     shards_known: int
     shards_numbers_used: int  # the highest number that a shard has ever had
     members_numbers_used: int  # the highest number that a node of its shard has ever had
@@ -206,6 +207,7 @@ class NodeStatus:
             if reply.HasField("shard_changes")
             else None,
             unfinished=dict(reply.unfinished),
+            writes_stopped=bool(counters["writes_stopped"]) if "writes_stopped" in counters else None,
             shards_known=counters.get("shards_known", 0),
             shards_numbers_used=counters.get("shards_numbers_used", 0),
             members_numbers_used=counters.get("members_numbers_used", 0),

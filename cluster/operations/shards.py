@@ -556,6 +556,9 @@ def _close_and_archive(platform: Platform, admin: Admin, shard: ShardSpec, on_pr
     try:
         if archives and all(it.shard != shard.id for it in statuses):
             raise silent  # before the closing, which cannot be undone
+        if archives and not was_closed:  # a store that fails must be found before it too
+            _owners_without(platform, admin, shard.id)
+            complete_archive(admin, [shard], on_progress)
         _close(platform, admin, shard.id, on_progress)
         if archives and complete_archive(admin, [shard], on_progress) is None:
             raise silent

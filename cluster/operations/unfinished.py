@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from shlex import quote
 from typing import Final
 
-from azimuth.cluster.node.setting_names import UNFINISHED_PREFIX
+from azimuth.cluster.node.setting_names import UNFINISHED_PREFIX, WRITE_STOP
 from azimuth.cluster.types import ShardId
 
 UPGRADE: Final = "upgrade"  # in state.json, with the nodes that are to be restarted
@@ -37,8 +37,10 @@ def unfinished_cluster_changes(begun: Collection[str], versions: set[str], provi
 
 
 def unfinished_in_settings(values: Mapping[str, str], shards: Collection[str]) -> list[Unfinished]:
-    """Return the rebalance and the drains that the settings `values` name, in a cluster with `shards`."""
+    """Return the deletion, rebalance and drains in the settings `values` of a cluster with `shards`."""
     found = []
+    if WRITE_STOP in values:
+        found.append(Unfinished(None, "the cluster is being deleted", "azimuth down --wipe", "azimuth up"))
     emptied = values.get(REBALANCE, "").split()
     options = "".join(f" --without {shard}" for shard in emptied if shard in shards)
     if REBALANCE in values and (options or not emptied):

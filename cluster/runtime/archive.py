@@ -23,6 +23,7 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.archive.session import ArchiveSetup
 from azimuth.cluster.node.psync.replication_id import loss_setting
+from azimuth.cluster.node.setting_names import WRITE_STOP
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.security.node_keys import NodeKeys
 from azimuth.cluster.runtime.settings.live import LiveSettings
@@ -224,7 +225,7 @@ class ProcessArchive:
         """Make the archive catch up for the next seconds, and report how far it reaches."""
         node, archiver = self._node, self._node.archiver
         if archiver.is_enabled:
-            if request.pause_writes:
+            if request.pause_writes and WRITE_STOP not in node.cluster_settings.values:
                 node.clients.pause_clients(PAUSE_US, writes_only=True)
             archiver.hurry()
         # A migration's source cannot be held. Its writes that come later were not acknowledged here.

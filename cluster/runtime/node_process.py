@@ -707,6 +707,7 @@ class NodeProcess:
         """Describe what is broken on this node, one phrase for each cause."""
         found = [
             *self.node.disk_guard.problems(),
+            *self.node.write_stop.problems(),
             *snapshot_problems(self.node),
             *follower_problems(self.node),
             *self.node.first_slots.problems(),

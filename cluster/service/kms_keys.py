@@ -5,6 +5,7 @@ only the key provider, from which the id can be recovered. A key file outlives i
 snapshots need it.
 """
 
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote
@@ -17,14 +18,14 @@ FILE_NAME_CHARS_MAX: Final = 250
 _PREFIX: Final = "kms-"
 
 
-def provider_for_key(key_id: str) -> str:
+def provider_for_key(key_id: str, used: Collection[str] = ()) -> str:
     """Return the local master key file that stands in for an AWS KMS key id, as `file:PATH`. Creates the file
-    if needed. Raises ConfigError."""
+    unless it is among the providers that are `used`. Raises ConfigError."""
     path = default_path(_PREFIX + quote(key_id, safe=""))
     if len(path.name) > FILE_NAME_CHARS_MAX:
         raise ConfigError(f"KmsKeyId: {key_id[:80]!r}… is too long.")
     provider = f"file:{path}"
-    check_provider(provider)
+    check_provider(provider, used)
     return provider
 
 

@@ -9,18 +9,25 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.control import settings
+from azimuth.cluster.control.local.ending import delete_cluster, stop_cluster
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import using_real_cluster
-from azimuth.cluster.control.local.up import UpOptions, down, up
+from azimuth.cluster.control.local.new_cluster import remove_unless_written
+from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.control.operations.upgrade import upgrade
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
 from azimuth.cluster.control.snapshots.create import create_set
+from azimuth.cluster.control.snapshots.known_stores import open_for_writing
 from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.needed_modules import modules_in
 from azimuth.cluster.control.snapshots.restore.run import restore_set
+from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.control.snapshots.verify import verify_set
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.drain import drain, undrain
 from azimuth.cluster.operations.failover import fail_over
@@ -57,6 +64,11 @@ class Task:
 
     def report(self, what: str, done: int, total: int) -> None:
         self.on_progress(f"{what}: {done:,} of {total:,}" if total else what)
+
+    def warn(self, message: str) -> None:
+        """Add `message` to the cluster's events, unless it is empty."""
+        if message:
+            self.registry.records.add_event("cluster", self.target, message)
 
     def reporting_move(self, move: Planned, before: int, total: int) -> AbstractContextManager[Report]:
         """Report one move of a rebalance of `total` slots, of which `before` have moved earlier."""
@@ -108,8 +120,8 @@ def create(task: Task) -> None:
     """
     launcher, registry = task.launcher(), task.registry
     options = options_of(task.arguments["options"])
-    if launcher.exists() and launcher.half_restored:  # the service was killed during the restore
-        down(launcher, wipe=True)
+    if launcher.exists() and launcher.half_restored and (kept := remove_unless_written(launcher)):
+        raise ConfigError(f"the service ended during the restore. {kept}")
     if launcher.exists():
         up(launcher, options, task.on_progress)
     else:
@@ -150,7 +162,7 @@ def start(task: Task) -> None:
 
 
 def stop(task: Task) -> None:
-    down(task.launcher())
+    task.warn(stop_cluster(task.launcher(), task.on_progress).warning)
 
 
 def delete(task: Task) -> None:
@@ -159,14 +171,42 @@ def delete(task: Task) -> None:
     cluster = task.registry.cluster(task.target)
     launcher = cluster.launcher()
     if launcher.exists():
-        if task.arguments.get("snapshot"):
-            WORK["snapshot"].run(task)
         cluster_id = launcher.topology.cluster_id
-        down(launcher, wipe=True)
+        final = partial(make_final_snapshot, task) if task.arguments.get("snapshot") else None
+        task.warn(delete_cluster(launcher, task.on_progress, final).warning)
         delete_daily_snapshots(task.registry, cluster_id)
     if task.registry.is_ours(cluster.directory):
         shutil.rmtree(cluster.directory, ignore_errors=True)
     task.registry.forget(cluster)
+
+
+def make_final_snapshot(task: Task, stopped_ms: int) -> None:
+    """Take and verify the snapshot of a cluster whose writes have been stopped since `stopped_ms`.
+
+    The snapshot gets that time. So a resumed job can tell whether clients could write after an earlier
+    attempt.
+    """
+    name, directory = task.arguments["snapshot"], task.launcher().directory
+    with using_real_cluster(
+        "snapshot", directory, task.on_progress, is_read_only=False, uses_master_key=True
+    ):
+        launcher = task.launcher()
+        store, config = open_for_writing(launcher, str(task.registry.snapshots), task.warn), launcher.config
+        made = _own_snapshot(store, name, launcher)
+        if made is None or made.created_ms != stopped_ms:
+            if made is not None and made.created_ms >= task.begun_ms and launcher.running():
+                delete_set(store, name)
+            # Half a millisecond keeps the rounding of the float from changing the time.
+            stopped = datetime.fromtimestamp((stopped_ms + 0.5) / 1000, UTC)
+            with launcher.admin() as admin:
+                create_set(store, name, launcher, admin, task.report, stopped)
+        verify_set(store, name, config.engine_path, task.report, [config.encryption], modules_in(directory))
+
+
+def _own_snapshot(store: SnapshotRepository, name: str, launcher: Launcher) -> SnapshotSet | None:
+    """Return the snapshot `name`, or None if it does not exist or is not of the launcher's cluster."""
+    wanted = name, launcher.topology.cluster_id
+    return next((each for each in list_sets(store).sets if (each.name, each.cluster_id) == wanted), None)
 
 
 def delete_daily_snapshots(registry: Registry, cluster_id: str) -> None:
@@ -280,13 +320,15 @@ def set_retention(task: Task) -> None:
     """Configure the cluster's daily snapshots.
 
     The task argument `daily_at` is the earliest time of day for the snapshot, and `days` is the retention
-    period.
+    period. An adopted cluster keeps its store if it has named one or makes backups already.
     """
+    current = settings.effective_config(task.launcher()).snapshots
+    has_store = current.store or current.archive_days or current.retention_days
     changed = settings.set_schedule(
         task.launcher(),
         daily_at=task.arguments["daily_at"],
         retention_days=task.arguments["days"],
-        store=str(task.registry.snapshots),
+        store=None if has_store else str(task.registry.snapshots),
     )
     _report_pending(task, changed)
 
@@ -298,10 +340,9 @@ def make_snapshot(task: Task) -> None:
     """Take a snapshot of the cluster, named by the task argument `snapshot`. The optional argument
     `encryption` names a master key to use instead of the cluster's."""
     launcher, name = task.launcher(), task.arguments["snapshot"]
-    store = open_repository(str(task.registry.snapshots))
-    made = next((each for each in list_sets(store).sets if each.name == name), None)
-    ours = made is not None and made.cluster_id == launcher.topology.cluster_id
-    if made is not None and ours and made.created_ms >= task.begun_ms:
+    store = open_for_writing(launcher, str(task.registry.snapshots), task.warn)
+    made = _own_snapshot(store, name, launcher)
+    if made is not None and made.created_ms >= task.begun_ms:
         return  # the snapshot finished, but the service died before recording that
     with launcher.admin() as admin:
         encryption = task.arguments.get("encryption") or ""
@@ -314,6 +355,9 @@ def copy_snapshot(task: Task) -> None:
     store = open_repository(str(task.registry.snapshots))
     target = open_repository(task.arguments["to"]) if task.arguments.get("to") else store
     source = load_set(store, task.arguments["source"])
+    for launcher in task.registry.launchers():
+        if launcher.topology.cluster_id == source.cluster_id:
+            target = open_for_writing(launcher, target.location, task.on_progress)
     wanted = task.arguments["snapshot"], source.cluster_id, source.created_ms
     if any((each.name, each.cluster_id, each.created_ms) == wanted for each in list_sets(target).sets):
         return  # the copy finished, but the service died before recording that

@@ -146,6 +146,15 @@ class Registry:
                 self.forget(cluster)
         return [cluster for cluster in found if not _is_gone(cluster.record)]
 
+    def launchers(self) -> list[Launcher]:
+        """Return the launchers of the clusters whose cluster.toml can be read."""
+        found = []
+        for launcher in (cluster.launcher() for cluster in self.clusters()):
+            with suppress(AzimuthError):
+                launcher.config  # noqa: B018  # reads the file
+                found.append(launcher)
+        return found
+
     def cluster(self, name: str) -> Cluster:
         """Return the cluster called `name`. Raises NoSuchCluster."""
         record = self.records.cluster(name.lower())

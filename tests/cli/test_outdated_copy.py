@@ -191,6 +191,15 @@ def test_command_fails_if_the_master_key_changes_while_it_runs(nodes, tmp_path) 
         nodes.encrypt(f"file:{tmp_path}/new")
 
 
+def test_copy_of_the_key_file_from_before_a_rotation_is_refused(nodes, tmp_path) -> None:
+    provider_of(provider := f"file:{tmp_path}/master.keys").create()
+    nodes.write_copy(encryption=provider)
+    nodes.encrypt(provider)
+    nodes.master_key = "0123abcd"
+    with pytest.raises(ConfigError, match="on this machine lacks"):
+        nodes.run("keys", "rotate")
+
+
 def test_daily_snapshot_uses_the_master_key_of_the_nodes(nodes, tmp_path, monkeypatch) -> None:
     used = []
     nodes.write_copy()

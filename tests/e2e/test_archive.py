@@ -157,6 +157,10 @@ def test_a_broken_store_is_reported_blocks_no_write_and_is_caught_up_later(
     wait_until(lambda: "cannot archive the log" in json.dumps(cluster.overview()), "status shows the failure")
     assert "azimuth_archive_lag_seconds" in azimuth(directory, "metrics")
     failed = run_azimuth(directory, "down", "--wipe")
+    assert failed.returncode == 1 and "the log archive is incomplete" in failed.stderr
+    with cluster.client() as client:
+        assert client.incr("key") == 2
+    failed = run_azimuth(directory, "down")
     assert (failed.returncode, cluster.launcher.running(), cluster.launcher.exists()) == (1, {}, True)
     assert "the log archive is incomplete" in failed.stderr
 

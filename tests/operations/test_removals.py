@@ -216,7 +216,20 @@ def test_archive_is_completed_although_the_request_for_the_layout_times_out(monk
     admin.archives = True
     monkeypatch.setattr(shards, "complete_archive", complete := MagicMock())
     shards.remove_shard(launcher, SECOND_SHARD, print)
-    complete.assert_called_once()
+    assert complete.call_count == 2  # before and after the closing
+
+
+def test_shard_can_get_slots_again_if_its_archive_cannot_be_completed(monkeypatch):
+    world = with_shards()
+    launcher, admin = control(world, monkeypatch)
+    give_all(world, SECOND_SHARD, FIRST)
+    world.run(SECOND)
+    admin.archives = True
+    monkeypatch.setattr(shards, "complete_archive", MagicMock(side_effect=shards.ArchiveIncomplete("full")))
+    with pytest.raises(ConfigError, match="archive is incomplete"):
+        shards.remove_shard(launcher, SECOND_SHARD, print)
+    launcher.delete_node.assert_not_called()
+    move(world, key_of(world, FIRST), FIRST, SECOND_SHARD)
 
 
 def test_shard_is_removed_before_the_upgrade_only_if_no_node_knows_it(monkeypatch):

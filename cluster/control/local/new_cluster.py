@@ -32,23 +32,29 @@ def removed_on_error(
         yield
     except BaseException as error:
         with uninterrupted():
-            try:
-                keep = has_writes() if has_writes else freeze_and_find_writes(launcher)
-            finally:
-                launcher.kill(launcher.node_ids())
-            if keep:
-                restored = " Restored data may be incomplete." if launcher.half_restored else ""
-                (launcher.directory / RESTORING_NAME).unlink(missing_ok=True)
-                error.add_note(
-                    f"The new cluster in {launcher.directory} is stopped but not deleted, because a client "
-                    f"may have written to it.{restored} `azimuth up` starts it, and `azimuth down --wipe` "
-                    "deletes it."
-                )
-            else:
-                launcher.wipe()
-                if not made_directory:
-                    launcher.directory.mkdir(mode=0o700, exist_ok=True)
+            if kept := remove_unless_written(launcher, has_writes):
+                error.add_note(kept)
+            elif not made_directory:
+                launcher.directory.mkdir(mode=0o700, exist_ok=True)
         raise
+
+
+def remove_unless_written(launcher: Launcher, has_writes: Callable[[], bool] | None = None) -> str:
+    """Stop a new cluster, and delete it unless a client may have written to it. Returns a message if it is
+    kept, and otherwise "". `has_writes` is as for `removed_on_error`."""
+    try:
+        keep = has_writes() if has_writes else freeze_and_find_writes(launcher)
+    finally:
+        launcher.kill(launcher.node_ids())
+    if not keep:
+        launcher.wipe()
+        return ""
+    restored = " Restored data may be incomplete." if launcher.half_restored else ""
+    (launcher.directory / RESTORING_NAME).unlink(missing_ok=True)
+    return (
+        f"The new cluster in {launcher.directory} is stopped but not deleted, because a client may have "
+        f"written to it.{restored} `azimuth up` starts it, and `azimuth down --wipe` deletes it."
+    )
 
 
 def freeze_and_find_writes(launcher: Launcher) -> bool:

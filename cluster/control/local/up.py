@@ -23,9 +23,11 @@ from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.slowness import given, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError, EngineError, LaunchError, counted
+from azimuth.cluster.node.setting_names import WRITE_STOP
 from azimuth.cluster.operations.modules import await_modules, lacking_modules
 from azimuth.cluster.operations.platform import SERVE_S, ShardLost
 from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.stop_writes import resume_writes
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import (
     KEYS,
@@ -183,6 +185,7 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
         launcher.renew_certificates()
         if len(launcher.running()) == len(launcher.node_ids()):
             _wait_again(launcher, on_progress)
+            _cancel_deletion(launcher)
             return UpResult(False, [], time.monotonic() - begin, warnings, {})
         engine = find_engine(config.engine_path)
         check_engine(engine)
@@ -196,7 +199,16 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
             with uninterrupted():
                 launcher.stop([node for node in launcher.node_ids() if node not in before])
             raise
+        _cancel_deletion(launcher)
     return UpResult(False, started, time.monotonic() - begin, warnings, failed)
+
+
+def _cancel_deletion(launcher: Launcher) -> None:
+    """Resume the writes that a killed deletion has stopped (ending.py). The caller must hold the lock."""
+    with launcher.admin() as admin:
+        statuses = admin.statuses(sorted(launcher.running().keys() - launcher.paused()))
+        if any(WRITE_STOP in status.unfinished for status in statuses.values()):
+            resume_writes(launcher, admin)
 
 
 def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
@@ -454,7 +466,8 @@ def free_base_port(
 
 
 def down(launcher: Launcher, wipe: bool = False) -> list[NodeId]:
-    """Stop all nodes and return those that were running. With `wipe`, also delete the data."""
+    """Stop all nodes and return those that were running. With `wipe`, also delete the data. Commands use
+    ending.py, which completes the backups first."""
     launcher.config  # noqa: B018  # raises if there is no cluster, before a lock file is created
     with launcher.locked():
         # A node that another directory has removed may still run here.

@@ -152,7 +152,9 @@ def rotate(
             )
         provider = config.encryption if to is None else asked_provider(to, config)
         retired = [config.encryption, *launcher.state().begun.get(ROTATION, ())]
-        check_provider(provider, retired)
+        with launcher.admin() as admin:  # cluster.toml may be outdated
+            used = [reply.provider for reply in admin.keys(launcher.node_ids()).values()]
+        check_provider(provider, [*retired, *used])
         rotation = _Rotation(retired, _current_master_key(config.encryption), all_snapshots)
         # `--to` with the present provider completes a rotation, and must not begin the next one.
         if provider == config.encryption and to in (None, NEW_KEY_FILE):

@@ -74,6 +74,7 @@ class Migration(Part):
         self._is_starting = False
         self._is_changing = False  # a request has stopped the readers to change the record
         self._is_stopping = False
+        self._other_refusal = ""
         self._is_poll_scheduled = self._is_timer_set = False
 
     # -- the record ----------------------------------------------------------------------------------------
@@ -111,8 +112,13 @@ class Migration(Part):
             self._engine.set_import_mode(record.is_active)
         self._update_refusal()
 
+    def refuse_writes(self, reason: str) -> None:
+        """Refuse writes and slot moves for `reason` as a migration does, or with "" end that."""
+        self._other_refusal = reason
+        self._update_refusal()
+
     def _update_refusal(self) -> None:
-        refusal = ""
+        refusal = self._other_refusal
         if self.record.is_active or self._is_starting:
             refusal = "the cluster follows another server until `azimuth replication promote` or `cancel`"
         self._clients.write_refusal = self._context.moves.refusal = refusal
@@ -223,6 +229,8 @@ class Migration(Part):
 
     def _check_can_start(self) -> None:
         table = self._clients.table
+        if self._other_refusal:
+            raise self._refused(f"refuses writes: {self._other_refusal}")
         if self.record.is_active:
             raise self._refused(f"already follows {self.record.definition.url}")
         if self._context.moves.busy:

@@ -102,9 +102,12 @@ def check_free(call: Call, name: str, *, is_here: bool = True) -> None:
 def encryption_of(call: Call) -> str | None:
     """Return the local key file that emulates the request's `KmsKeyId`, as `file:PATH`. Returns None if the
     request has no `KmsKeyId`."""
-    key_id = call.get("KmsKeyId")
+    if not (key_id := call.get("KmsKeyId")):
+        return None
+    used = [launcher.config.encryption for launcher in call.service.launchers()]
+    used += [each.key.provider for each in _stored(call).values() if each.key]
     try:
-        return provider_for_key(key_id) if key_id else None
+        return provider_for_key(key_id, used)
     except ConfigError as error:
         raise bad_value(str(error)) from None
 

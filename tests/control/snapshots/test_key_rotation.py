@@ -11,10 +11,12 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.snapshots.catalog import export_set, load_set, no_report
+from azimuth.cluster.control.snapshots.catalog import copy_set, export_set, load_set, no_report
 from azimuth.cluster.control.snapshots.create import create_set
+from azimuth.cluster.control.snapshots.known_stores import open_for_writing
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
+from azimuth.cluster.runtime.security.master_keys import KeyServiceError, KeyUnavailable, provider_of
 from azimuth.cluster.runtime.security.node_keys import open_keys
 from tests.control.snapshots.fake_nodes import NOW, FakeNodes, keep_settings_in_memory, make_launcher
 from tests.support.key_commands import unauthenticated_command
@@ -272,3 +274,48 @@ def test_rotation_leaves_a_snapshot_unchanged_whose_key_the_command_no_longer_ha
     for command in ("rotate", "status"):
         assert "has returned another key" in cluster.keys(command)["it"]
     assert load_set(cluster.store(), "it") == before
+
+
+def test_rotation_covers_every_store_that_the_cluster_has_used(cluster_with_key_file, tmp_path):
+    cluster, path = cluster_with_key_file, tmp_path / "elsewhere"
+    cluster.snapshot("it", open_for_writing(cluster.launcher, str(path), pytest.fail).location)
+    path.rename(tmp_path / "volume")
+    (path / "unrelated").mkdir(parents=True)
+    new = f"file:{tmp_path}/new.keys"
+    assert "mount its volume" in cluster.keys("rotate", "--to", new)[""] and cluster.keys("status")
+    (path / "unrelated").rmdir()
+    (tmp_path / "volume").rename(path)
+    assert cluster.keys("rotate", "--to", new) == {}
+    (tmp_path / "master.keys").unlink()
+    assert cluster.read("it", str(path)) == b"data of shard 0001"
+
+
+def test_copy_that_is_made_during_a_rotation_gets_the_new_key(cluster_with_key_file, tmp_path):
+    cluster, place = cluster_with_key_file, str(tmp_path / "unknown")
+    cluster.snapshot("it")
+    words = "rotate", "--to", f"file:{tmp_path}/new.keys"
+    copy_set(cluster.store(), "it", cluster.store(place), "copy", lambda *_: cluster.keys(*words))
+    (tmp_path / "master.keys").unlink()
+    assert cluster.read("copy", place) == b"data of shard 0001"
+
+
+def test_rotation_follows_a_link_to_the_key_file(cluster_with_key_file, tmp_path):
+    link = tmp_path / "master.keys"
+    link.symlink_to(link.rename(tmp_path / "vault.keys"))
+    assert cluster_with_key_file.keys("rotate") == {} and link.is_symlink()
+
+
+@pytest.mark.parametrize("is_link", [True, False])
+def test_unmounted_key_file_is_not_made_again(cluster_with_key_file, tmp_path, is_link):
+    (path := tmp_path / "master.keys").unlink()
+    if is_link:
+        path.symlink_to(tmp_path / "volume" / "vault.keys")
+    for words in (["rotate"], ["rotate", "--to", f"file:{path}"]):
+        with pytest.raises(KeyUnavailable):
+            cluster_with_key_file.keys(*words)
+    assert not path.exists() and not (tmp_path / "volume").exists()
+
+
+def test_kms_key_that_is_not_visible_yet_is_no_final_error(kms):
+    with pytest.raises(KeyServiceError, match="NotFoundException"):
+        provider_of("kms:alias/just-made").wrap(bytes(32))

@@ -271,3 +271,31 @@ def test_broken_download_is_an_error_of_the_store() -> None:
     assert repository(b"complete").read("a/manifest.json") == b"complete"
     with pytest.raises(StoreError, match="total bytes expected is 8"):
         repository(b"comp").read("a/manifest.json")
+
+
+@pytest.mark.process
+def test_touch_does_not_undo_a_write_in_a_store_without_conditional_writes(bucket: str) -> None:
+    from botocore.exceptions import ClientError
+
+    repository, other = open_repository(f"s3://{bucket}"), open_repository(f"s3://{bucket}")
+    repository.write("key", b"old")
+
+    def refuse(params, **_):
+        if "IfMatch" in params:
+            other.write("key", b"new")
+            raise ClientError({"Error": {"Code": "NotImplemented"}}, "PutObject")
+
+    repository._client.meta.events.register("provide-client-params.s3.PutObject", refuse)
+    repository.touch("key")
+    assert other.read("key") == b"new"
+
+
+def test_directory_bucket_is_listed_by_whole_folders_and_sorted() -> None:
+    def pages(**request):
+        assert request == {"Bucket": "b--az1--x-s3", "Prefix": "top/log/"}
+        return [{"Contents": [{"Key": f"top/log/{name}", "Size": 1}]} for name in "dacb"]
+
+    client = SimpleNamespace(get_paginator=lambda name: SimpleNamespace(paginate=pages))
+    repository = S3Repository(client, "b--az1--x-s3", "top")
+    assert repository.keys_after("log/", "log/a", 2) == ["log/b", "log/c"]
+    assert repository.list("log/c") == [("log/c", 1)]

@@ -1,0 +1,48 @@
+"""The service's jobs keep a cluster's last copy and its store. The nodes are fakes."""
+
+from contextlib import nullcontext
+from unittest.mock import MagicMock
+
+import pytest
+
+from azimuth.cluster.control.local import new_cluster
+from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.service import operations
+from tests.control.snapshots.fake_nodes import FakeNodes, keep_settings_in_memory, make_launcher
+
+
+@pytest.fixture
+def task(tmp_path):
+    registry = MagicMock(snapshots=tmp_path / "store")
+    registry.cluster().launcher.return_value = make_launcher(tmp_path / "shop")
+    arguments = {"snapshot": "final", "options": {}, "days": 1, "daily_at": "01:00"}
+    return operations.Task(registry, "shop", arguments, lambda text: None)
+
+
+def test_resumed_deletion_takes_its_snapshot_again_only_if_clients_could_write_meanwhile(task, monkeypatch):
+    launcher, nodes = task.launcher(), FakeNodes(task.launcher())
+    launcher.admin, launcher.running = lambda: nullcontext(nodes), launcher.node_ids
+    keep_settings_in_memory(monkeypatch)
+    monkeypatch.setattr(operations, "using_real_cluster", lambda *_, **__: nullcontext())
+    monkeypatch.setattr(operations, "verify_set", verify := MagicMock())
+    for stopped_ms, downloads in ((1_800_000_000_001, 2), (1_800_000_000_001, 2), (1_800_000_000_002, 4)):
+        operations.make_final_snapshot(task, stopped_ms)
+        assert len(nodes.asked) == downloads
+    assert verify.call_count == 3
+
+
+def test_half_restored_cluster_is_kept_if_a_client_has_written(task, monkeypatch):
+    (task.launcher().directory / RESTORING_NAME).touch()
+    monkeypatch.setattr(new_cluster, "freeze_and_find_writes", lambda launcher: True)
+    with pytest.raises(ConfigError, match="stopped but not deleted"):
+        operations.create(task)
+    assert task.launcher().exists()
+
+
+@pytest.mark.parametrize("own", [{}, {"snapshots.store": "s3://own"}, {"snapshots.archive_days": "1"}])
+def test_change_of_retention_keeps_the_store_of_an_adopted_cluster(task, monkeypatch, own):
+    keep_settings_in_memory(monkeypatch).update(own)
+    monkeypatch.setattr(operations.settings, "set_schedule", change := MagicMock())
+    operations.set_retention(task)
+    assert change.call_args.kwargs["store"] == (None if own else str(task.registry.snapshots))
