@@ -1,7 +1,7 @@
 """Keeps a shard's history record (shard/history.py) in its log.
 
 1. The first leader that may write the record commits its own random incarnation as the history
-   id. That happens when the shard forms, or at the end of its upgrade.
+   id. That happens before the first write of a new shard, or at the end of its upgrade.
 2. A sequencer's version is committed here before it is used (shard/sequencer.py).
 3. After the loss of all disks, other shards may hold a member list whose version is an index of the lost log.
    The leader then commits a higher epoch, and its members again, so that its own lists supersede that one.
@@ -18,6 +18,7 @@ from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.history import TAG, HistoryRecord, Version, decode
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.member_directory import INDEX_BITS
 from azimuth.cluster.types import NodeId, Term
 
@@ -47,6 +48,11 @@ class HistoryLog(Part):
             bool(context.settings.incarnation) and context.may_write_new_format()
         )
 
+    def origin_id(self) -> int | None:
+        """Return the record's `origin_id`, or None while a new log is still waiting for its id."""
+        is_known = self.record.history_id or self._context.replica.stream.offset or not self.is_enabled
+        return self.record.origin_id if is_known else None
+
     def learn(self, data: bytes) -> None:
         """Apply a record from a committed entry or a snapshot."""
         self.record = self.record.merged(decode(data))
@@ -61,6 +67,10 @@ class HistoryLog(Part):
 
     def on_start(self) -> None:
         self._paused_until_us = 0
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        if self._context.served_term() and self.origin_id() is None:
+            self._propose(HistoryRecord())  # before the new primary runs a command
 
     def on_tick(self, now_us: int) -> None:
         if not self._may_propose():
@@ -105,7 +115,10 @@ class HistoryLog(Part):
         """Append the record with `change` to the log, unless this leader has done so already."""
         context, (term, proposed) = self._context, self._proposed
         before = proposed if term == context.raft.term else self.record
-        wanted = before.merged(replace(change, history_id=context.settings.incarnation))
+        is_empty = not context.replica.stream.offset
+        wanted = before.merged(
+            replace(change, history_id=context.settings.incarnation, precedes_data=is_empty)
+        )
         if wanted != before:
             self._proposed = context.raft.term, wanted
             context.raft.propose(EntryKind.RECORD, Envelope(TAG, wanted.encode()).encode())

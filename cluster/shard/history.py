@@ -23,6 +23,13 @@ class HistoryRecord:
     history_id: int = 0  # 0 until one is committed
     members_epoch: int = 0  # see routing/member_directory.py
     versions: Mapping[str, Version] = field(default_factory=dict)  # of each sequencer, and its bases
+    precedes_data: bool = False  # the id was logged before the first write, and not by an upgrade
+
+    @property
+    def origin_id(self) -> int:
+        """The history id if the log has had it from its start, and otherwise 0. An upgrade does not change
+        this value, so replication ids and backups use it to tell histories apart."""
+        return self.history_id if self.precedes_data else 0
 
     def version(self, subject: str) -> Version:
         return self.versions.get(subject, NO_VERSION)
@@ -31,17 +38,19 @@ class HistoryRecord:
         """Return this record with the changes of a `later` one."""
         raised = {name: max(version, self.version(name)) for name, version in later.versions.items()}
         epoch = max(self.members_epoch, later.members_epoch)
-        return HistoryRecord(self.history_id or later.history_id, epoch, {**self.versions, **raised})
+        first = self if self.history_id else later
+        return HistoryRecord(first.history_id, epoch, {**self.versions, **raised}, first.precedes_data)
 
     def encode(self) -> bytes:
-        return bytes(msgpack.packb([self.history_id, self.members_epoch, sorted(self.versions.items())]))
+        versions = sorted(self.versions.items())
+        return bytes(msgpack.packb([self.history_id, self.members_epoch, versions, self.precedes_data]))
 
 
 def decode(data: bytes) -> HistoryRecord:
     """Decode a history record. Raises ValueError if it is malformed."""
     try:
-        history_id, epoch, rows = msgpack.unpackb(data)
+        history_id, epoch, rows, precedes_data = msgpack.unpackb(data)
         versions = {str(name): (int(term), int(number)) for name, (term, number) in rows}
-        return HistoryRecord(int(history_id), int(epoch), versions)
+        return HistoryRecord(int(history_id), int(epoch), versions, bool(precedes_data))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"not a history record: {error}") from None

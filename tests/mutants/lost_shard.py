@@ -56,7 +56,7 @@ MUTANTS = (
     Mutant(
         why="a later leader replaces the history id",
         file="cluster/shard/history.py",
-        old="self.history_id or later.history_id",
+        old="self if self.history_id else later",
         new="later.history_id",
         test=NODE_TESTS + "test_history_id_changes_only_with_the_loss_of_all_disks",
     ),

@@ -1,21 +1,37 @@
 """Takes the daily snapshot, and deletes the expired ones.
 
-Automatic snapshots are taken once a day from `daily_at` (UTC) on, and are named `automatic.CLUSTER-DATE`.
-Once today's exists, this cluster's automatic snapshots older than `retention_days` are deleted. A running
-cluster does this by itself (cluster/runtime/daily_snapshot.py).
+Automatic snapshots are taken once a day from `daily_at` (UTC) on, and are named `automatic.CLUSTER-DATE`. A
+running cluster does this by itself (cluster/runtime/daily_snapshot.py). Once today's exists and is complete,
+one of the cluster's automatic snapshots expires if all of this holds:
+
+1. It is older than `retention_days`.
+2. There are that many newer ones, so that a wrong clock cannot expire them all at once.
+3. Each of its shards is *superseded*: a complete and undamaged automatic snapshot has the same history of
+   that shard at a later position. So the last snapshot of a shard that was lost or removed stays.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from typing import Final
 
-from azimuth.cluster.control.snapshots.catalog import Listing, Report, SnapshotSet, delete_set, list_sets
+from azimuth.cluster.control.snapshots.catalog import (
+    Report,
+    SnapshotSet,
+    delete_set,
+    fetched,
+    list_sets,
+    load_set,
+)
 from azimuth.cluster.control.snapshots.create import AsksNodes, Source, create_set
+from azimuth.cluster.control.snapshots.data_files import open_key
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.shard.history import HistoryRecord, decode
+from azimuth.cluster.shard.snapshot.manifest import Snapshot
 
 DAY_CHARS: Final = len("2026-12-31")
 
@@ -31,8 +47,12 @@ class Automatic:
     deleted: list[str]
 
 
-def automatic_name(config: ClusterConfig, now: datetime) -> str:
-    return f"automatic.{config.topology.name}-{now.astimezone(UTC):%Y-%m-%d}"
+def automatic_name(config: ClusterConfig, now: datetime, *, with_id: bool = False) -> str:
+    """Return the name of the day's snapshot. `with_id` is for a store in which another cluster has the same
+    name, as a restored one does."""
+    topology = config.topology
+    cluster = f"{topology.name[:40]}.{topology.cluster_id[:16]}" if with_id else topology.name
+    return f"automatic.{cluster}-{now.astimezone(UTC):%Y-%m-%d}"
 
 
 def create_automatic(
@@ -56,33 +76,42 @@ def create_automatic(
         return Automatic(name, None, f"not due before {settings.daily_at} UTC", [])
     listing = list_sets(store)
     there = {each.name: each for each in listing.sets}
-    made, why = None, ""
+    if name in there and there[name].cluster_id != config.topology.cluster_id:
+        name = automatic_name(config, now, with_id=True)
+    made, why = None, "there already"
     if name not in there:
-        made = create_set(store, name, source, admin, report, now, encryption)
-    elif there[name].cluster_id == config.topology.cluster_id:
-        why = "there already"
-    else:
-        raise ConfigError(
-            f"{store.location}: {name} is of another cluster of that name, {there[name].cluster_id}: "
-            "give each cluster a store of its own"
-        )
+        made, why = create_set(store, name, source, admin, report, now, encryption), ""
     if incomplete := (made or there[name]).incomplete:
         return Automatic(name, made, why or f"incomplete, so no older one is deleted ({incomplete})", [])
-    return Automatic(name, made, why, _retain(store, config, listing, now))
+
+    @cache
+    def is_undamaged(found: SnapshotSet) -> bool:
+        return found == made or _has_its_checksums(store, found, encryption or config.encryption, report)
+
+    return Automatic(name, made, why, _delete_expired(store, config, now, is_undamaged))
 
 
-def _retain(store: SnapshotRepository, config: ClusterConfig, there: Listing, now: datetime) -> list[str]:
+def _delete_expired(
+    store: SnapshotRepository,
+    config: ClusterConfig,
+    now: datetime,
+    is_undamaged: Callable[[SnapshotSet], bool],
+) -> list[str]:
     """Delete this cluster's expired automatic snapshots, and return the deleted names. Also deletes automatic
     snapshots that were left unfinished before today."""
-    oldest = now - timedelta(days=config.snapshots.retention_days)
+    there, days = list_sets(store), config.snapshots.retention_days
+    oldest, cluster_id = now - timedelta(days=days), config.topology.cluster_id
+    candidates, good = list(there.sets), _complete_automatic(there.sets, cluster_id)
+    for name in _named_before(there.damaged, config, oldest):
+        with suppress(SnapshotInvalid, ConfigError):  # without its manifest, its history is unknown
+            candidates.append(load_set(store, name))
     old = [
         each.name
-        for each in there.sets
-        if each.automatic
-        and each.cluster_id == config.topology.cluster_id
-        and each.created_ms < oldest.timestamp() * 1000
+        for each in candidates
+        if each.automatic and each.cluster_id == cluster_id
+        if each.created_ms < oldest.timestamp() * 1000 and each not in good[:days]
+        if not _shards_not_superseded(each, good, is_undamaged)
     ]
-    old += _named_before(there.damaged, config, oldest)
     # A snapshot of today, or one started just before midnight, may still be running.
     old += _named_before(there.unfinished, config, now - timedelta(days=1))
     deleted = []
@@ -93,8 +122,67 @@ def _retain(store: SnapshotRepository, config: ClusterConfig, there: Listing, no
     return deleted
 
 
+def why_kept(found: SnapshotSet, sets: Sequence[SnapshotSet]) -> str:
+    """Return why the automatic snapshot `found` does not expire at any age, or "" if it does. `sets` are all
+    snapshots of its store, oldest first."""
+    good = _complete_automatic(sets, found.cluster_id)
+    if not (found.automatic and (shards := _shards_not_superseded(found, good))):
+        return ""
+    if not good or found.created_ms >= good[0].created_ms:
+        return "it is the newest daily snapshot of its history"
+    return (
+        f"it is the last one of a history of shard {', '.join(shards)} that later snapshots do not continue"
+    )
+
+
+def _complete_automatic(sets: Sequence[SnapshotSet], cluster_id: str) -> list[SnapshotSet]:
+    """Return a cluster's complete automatic snapshots among `sets`, in reverse order."""
+    return [it for it in reversed(sets) if it.automatic and it.cluster_id == cluster_id and not it.incomplete]
+
+
+def _shards_not_superseded(
+    found: SnapshotSet,
+    others: Sequence[SnapshotSet],
+    is_undamaged: Callable[[SnapshotSet], bool] = lambda other: True,
+) -> list[str]:
+    """Return the shards with data in `found` that none of `others` has at a later position of the same
+    history. The clock orders only snapshots of the same position."""
+    return [
+        own.shard
+        for own in (piece.snapshot for piece in found.pieces)
+        if own.slots and own.offset
+        if not any(
+            _is_same_history(own, piece.snapshot)
+            and (own.offset, found.created_ms) < (piece.snapshot.offset, other.created_ms)
+            and is_undamaged(other)
+            for other in others
+            for piece in other.pieces
+        )
+    ]
+
+
+def _is_same_history(one: Snapshot, other: Snapshot) -> bool:
+    """Return whether two manifests are of the same log. One from before an upgrade has no history id."""
+    if one.shard != other.shard:
+        return False
+    a, b = (decode(bytes.fromhex(it.history)) if it.history else HistoryRecord() for it in (one, other))
+    return a.history_id == b.history_id if a.history_id and b.history_id else a.origin_id == b.origin_id
+
+
+def _has_its_checksums(store: SnapshotRepository, found: SnapshotSet, provider: str, report: Report) -> bool:
+    """Read all files of a snapshot, and return whether they can be decrypted and match the manifest."""
+    try:
+        keys = open_key(found.name, found.key, provider)
+        for piece in found.pieces:
+            with fetched(store, found.name, piece, report, keys):
+                pass
+    except SnapshotInvalid:
+        return False
+    return True
+
+
 def _named_before(names: Iterable[str], config: ClusterConfig, day: datetime) -> list[str]:
     """Filter `names` to this cluster's automatic snapshots that are dated before `day`. The cluster and the
     date are read from the name."""
-    limit = automatic_name(config, day)
-    return [name for name in names if name[:-DAY_CHARS] == limit[:-DAY_CHARS] and name < limit]
+    limits = automatic_name(config, day), automatic_name(config, day, with_id=True)
+    return [name for name in names for it in limits if name[:-DAY_CHARS] == it[:-DAY_CHARS] and name < it]

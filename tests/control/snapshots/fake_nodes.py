@@ -65,6 +65,7 @@ class FakeNodes:
         self.lagging: set[NodeId] = set()
         self.with_mismatches: set[NodeId] = set()  # primaries whose consistency check has found any
         self.offsets: dict[NodeId, int] = {}  # offset that each node's snapshot covers; 100 by default
+        self.histories: dict[str, bytes] = {}  # the encoded history record of each shard that has one
         self.change: ReplyHook = lambda node, replies: replies
 
     def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]:
@@ -97,7 +98,9 @@ class FakeNodes:
     def manifest(self, node: NodeId, data: bytes) -> Snapshot:
         shard = next(each for each in self.topology.shards if any(n.id == node for n in each.nodes))
         return Snapshot(
-            cluster_id=CLUSTER_ID, shard=shard.id, slots=tuple(map(str, shard.slots)), index=7, term=1,
+            cluster_id=self.topology.cluster_id, shard=shard.id,
+            history=self.histories.get(shard.id, b"").hex(),
+            slots=tuple(map(str, shard.slots)), index=7, term=1,
             offset=self.offsets.get(node, 100), stream_crc32c=5, digest="0" * 40,
             engine_version="Valkey 9.1.2", size=len(data),
             sha256=hashlib.sha256(data).hexdigest(),

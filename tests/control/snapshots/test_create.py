@@ -402,9 +402,9 @@ def test_automatic_snapshots_of_another_cluster_with_the_same_name_are_kept(
     topology = replace(other.topology, cluster_id="f" * 16)
     save(replace(other.config, topology=topology), other.config_path)
     other = Launcher(other.directory)
-    with pytest.raises(ConfigError, match="of another cluster of that name"):
-        create_automatic(store, other, FakeNodes(other), no_report, NOW)
-    assert len(list_sets(store).sets) == 1
+    first, again = (create_automatic(store, other, FakeNodes(other), no_report, NOW) for _ in range(2))
+    assert (first.made.name, again.why) == (f"automatic.demo.{'f' * 16}-2026-11-29", "there already")
+    assert len(list_sets(store).sets) == 2
 
 
 def test_automatic_snapshots_are_off_by_default(tmp_path: Path, store: DirectoryRepository) -> None:
