@@ -73,7 +73,7 @@ def print_archives(archives: Sequence["ArchiveSummary"]) -> None:
         for loss in archive.losses:
             click.echo(
                 f"  shard {', '.join(loss.shards)} lost all disks after {time_text(loss.restorable_ms)}: "
-                "later times lack the data from before"
+                "later times lack the data from before, so that time is kept at any age"
             )
         for after_ms, until_ms, reason in archive.incomplete:
             until = "" if until_ms is None else f" until {time_text(until_ms)}"

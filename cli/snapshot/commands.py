@@ -146,6 +146,7 @@ def list_command(directory: Path, store: str | None, as_json: bool) -> None:
     """
     from azimuth.cluster.control.archive.listing import list_archives
     from azimuth.cluster.control.archive.store import RepositoryStore
+    from azimuth.cluster.control.snapshots.automatic import why_kept
     from azimuth.cluster.control.snapshots.catalog import list_sets
 
     repository = open_store(store, directory)
@@ -154,7 +155,10 @@ def list_command(directory: Path, store: str | None, as_json: bool) -> None:
         print_json(
             {
                 "store": repository.location,
-                "snapshots": [summary_json(each) for each in found.sets],
+                "snapshots": [
+                    {**summary_json(each), "kept_because": why_kept(each, found.sets) or None}
+                    for each in found.sets
+                ],
                 "damaged": found.damaged,
                 "unfinished": found.unfinished,
                 "archives": [archive_json(each) for each in archives],
@@ -168,6 +172,8 @@ def list_command(directory: Path, store: str | None, as_json: bool) -> None:
     for each in found.sets:
         if each.incomplete:
             click.echo(f"snapshot {each.name} has incomplete data: {each.incomplete}")
+        if reason := why_kept(each, found.sets):
+            click.echo(f"snapshot {each.name} is kept at any age: {reason}")
     print_archives(archives)
     for text in found.damaged.values():
         click.echo(f"azimuth: {text}", err=True)
@@ -278,14 +284,15 @@ def export(name: str, target: Path, directory: Path, store: str | None, as_json:
     from azimuth.cluster.control.snapshots.functions import make_portable
 
     libraries: dict[str, bool] = {}
+    written: list[Path] = []
+
+    def finish(path: Path) -> None:
+        written.append(path)
+        libraries.update(make_portable(path, written[0]))
+
     with bar() as report:
         paths = export_set(
-            open_store(store, directory),
-            name,
-            target,
-            report,
-            key_provider(directory),
-            lambda path: libraries.update(make_portable(path)),
+            open_store(store, directory), name, target, report, key_provider(directory), finish
         )
     found = load_set(open_store(store, directory), name)
     warn_if_incomplete(f"snapshot {name}", found.incomplete)

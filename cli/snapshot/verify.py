@@ -55,9 +55,9 @@ def verify(
 ) -> None:
     """Prove that a snapshot, or a time of the log archive, can be restored.
 
-    It compares sizes and checksums, replays the log, loads every file into an engine, and compares the data.
-    No cluster is made. Without --module, the modules are taken from the cluster in --dir. Data that are
-    marked as incomplete fail.
+    It runs the restore up to the start of the nodes: it compares checksums, replays the log, loads every file
+    into an engine, and compares the data. Without --module, the modules are taken from the cluster in --dir.
+    Data that are marked as incomplete fail. So does `latest` if that cluster runs and has stopped archiving.
 
     \b
     Examples:
@@ -65,6 +65,7 @@ def verify(
         azimuth snapshot verify --to-time latest --store s3://bucket/azimuth
     """
     from azimuth.cluster.control.archive.replayer import Replayer
+    from azimuth.cluster.control.archive.staleness import why_stale
     from azimuth.cluster.control.snapshots.verify import verify_set
     from azimuth.cluster.runtime.valkey.binary import find_engine
     from azimuth.cluster.runtime.valkey.modules import find_modules
@@ -79,6 +80,7 @@ def verify(
 
     fields: dict[str, object]
     age_s: int | None = None  # of the newest restorable time
+    stale = ""
     if name is not None:
         with suggesting_key_option("--key"), bar() as report:
             checked = verify_set(source, name, engine, report, providers, modules)
@@ -89,13 +91,19 @@ def verify(
         )
         if parse_time(str(to_time)) is None:  # before the rehearsal, which may take long
             age_s = max(0, int(time.time() - choice.plan.time_ms / 1000))
+            stale = why_stale(Launcher(directory), choice.cluster.cluster_id, age_s)
         with suggesting_key_option("--key"), bar() as report:
             checked = open_replayer(choice).rehearse(report)
         (what, fields), incomplete = describe_choice(choice), choice.plan.incomplete
-        fields["latest_age_s"] = age_s
-    _print_shards(checked, fields, incomplete, as_json=as_json)
+        fields |= {"latest_age_s": age_s, "stale": stale or None}
+    _print_shards(checked, {**fields, "ok": not (incomplete or stale)}, incomplete, as_json=as_json)
     if incomplete:
         raise SnapshotInvalid(f"{what} can be read, but has incomplete data: {incomplete}")
+    if stale:
+        raise SnapshotInvalid(
+            f"{what} can be restored, but no later write: the cluster is running, and {stale}. See `azimuth "
+            "status` and `azimuth snapshot schedule`, or give that time instead of `latest`"
+        )
     if not as_json:
         click.echo(f"{what} can be restored" if name is None else f"{what} is whole")
         if age_s is not None:
@@ -107,7 +115,7 @@ def _print_shards(
 ) -> None:
     if as_json:
         shards = [vars_of(each) for each in checked]
-        print_json({**fields, "ok": not incomplete, "incomplete_data": incomplete or None, "shards": shards})
+        print_json({**fields, "incomplete_data": incomplete or None, "shards": shards})
         return
     for each in checked:
         digest = each.digest if each.digest_compared else f"{each.digest} (not compared: none was recorded)"

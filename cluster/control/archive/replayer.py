@@ -16,11 +16,11 @@ from azimuth.cluster.control.archive.feed import replay_into
 from azimuth.cluster.control.archive.keys import open_keys
 from azimuth.cluster.control.archive.scratch_data import ScratchData
 from azimuth.cluster.control.archive.times import time_text
-from azimuth.cluster.control.snapshots.catalog import Report, check_digest
+from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.restore.new_cluster import Source
+from azimuth.cluster.control.snapshots.restore.new_cluster import Source, backup_sources
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
-from azimuth.cluster.control.snapshots.verify import Verified
+from azimuth.cluster.control.snapshots.verify import Verified, rehearse
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations.modules import check_has_modules
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_engine
@@ -29,7 +29,7 @@ from azimuth.cluster.runtime.valkey.trial import identify_modules
 from azimuth.cluster.shard.archive.objects import ArchiveDamaged
 from azimuth.cluster.shard.archive.plan import Replay
 from azimuth.cluster.shard.archive.replay import ReplayReader, SegmentDamaged
-from azimuth.cluster.shard.snapshot.manifest import Snapshot
+from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 
@@ -57,8 +57,9 @@ class Replayer:
         self._binary = binary
         self._modules = modules
         self._engine_version = check_engine(binary)
+        self._installed = identify_modules(binary, modules) if choice.plan.modules else ()
         if choice.plan.modules:  # a module's arguments can change what a logged command does
-            installed = versions_of(identify_modules(binary, modules))
+            installed = versions_of(self._installed)
             check_has_modules(
                 choice.label, choice.plan.modules, installed, "give it with --module and the same arguments"
             )
@@ -91,28 +92,19 @@ class Replayer:
 
     def rehearse(self, report: Report) -> list[Verified]:
         """Build the data files of a restore, and check that an engine loads each with the replayed data."""
-        done = []
         with self.sources(0, report) as sources:
-            for replay, source in zip(self._readers, sources, strict=True):
-                with (
-                    source.open(report) as file,
-                    loaded(self._binary, file, source.label, report, modules=self._modules) as scratch,
-                ):
-                    digest, keys = scratch.digest(), sum(scratch.keys_of_databases().values())
-                if source.manifest is not None:
-                    check_digest(source.label, source.manifest, digest)
-                done.append(Verified(replay.shard, source.size, keys, digest, source.manifest is not None))
-        return done
+            return rehearse(sources, self._binary, self._installed, report)
 
     @contextmanager
     def sources(self, shift_ms: int, report: Report) -> Iterator[Sequence[Source]]:
         """Yield a temporary data file for each replay, with `shift_ms` added to all expiry times."""
         keys = FileKeys(os.urandom(KEY_BYTES), os.urandom)
         with _temporary_directory() as directory:
-            yield [
+            files = [
                 self._save(replay, DataFile(directory / f"{number}.rdb", keys), shift_ms, report)
                 for number, replay in enumerate(self._readers)
             ]
+            yield backup_sources(self._choice.label, files)
 
     @contextmanager
     def _replayed(
@@ -150,7 +142,8 @@ class Replayer:
                 self._functions = data.dump_functions()
             data.replace_functions(self._functions)
             report(f"shard {replay.shard}: saving", 0, 0)
-            digest = data.digest()
+            # Without import mode keys expire meanwhile, so the digest may not be that of the file.
+            digest = data.digest() if data.keeps_expired else NO_DIGEST
             size, sha256, crc32c = data.dump(file, self._engine_version)
         manifest = Snapshot(
             cluster_id=self._choice.cluster.cluster_id, shard=replay.shard, index=0, term=0,
@@ -158,10 +151,8 @@ class Replayer:
             engine_version=self._engine_version, size=size, sha256=sha256, crc32c=crc32c,
             modules=tuple(sorted(self._choice.plan.modules.items())),
         )  # fmt: skip
-        # Without import mode keys have expired meanwhile, so the digest may not be that of the file.
-        verified = manifest if data.keeps_expired else None
         label = f"{self._choice.label}: shard {replay.shard}"
-        return Source(label, size, lambda report: nullcontext(file), verified, self._choice.plan.incomplete)
+        return Source(label, size, lambda report: nullcontext(file), manifest, self._choice.plan.incomplete)
 
 
 @contextmanager

@@ -4,6 +4,8 @@ Valkey 8 and later expose their Lua API as `server` as well as `redis`. A librar
 through `server.…` makes Redis, and Valkey before 8, refuse the whole file. So an export uses `redis.…`
 instead, and drops the edits that a node made to the library (front/protocol/lua.py).
 
+All files of an export get the libraries of the first, as in a restore.
+
 Functions are at the start of an RDB file. Only that part is parsed, and the rest is copied only if a library
 changes.
 """
@@ -24,33 +26,41 @@ from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HE
 _NAME: Final = re.compile(rb"\bname=[\"']?(\w+)", re.IGNORECASE)
 
 
-def make_portable(rdb: Path) -> dict[str, bool]:
-    """Rewrite the function libraries in the file `rdb` so that Redis can load them.
+def make_portable(rdb: Path, first: Path | None = None) -> dict[str, bool]:
+    """Rewrite the function libraries in the file `rdb` so that Redis can load them. If `first` is given, the
+    libraries are taken from that file.
 
     Returns `{library name: whether it was converted}` for the libraries that used Valkey-only Lua API. Raises
     OSError if the file cannot be rewritten.
     """
-    found = {}
-    with open(rdb, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        at, content = len(COMMON_HEAD), cast(bytes, data)  # a mapping is indexed and sliced like bytes
-        head = data[:at]
-        while data[at] in (AUX, FUNCTION, MODULE_AUX):
-            if data[at] == FUNCTION:
-                stored, end = read_string(content, at + 1)
-                written = lua.as_written(stored)
-                portable = lua.for_redis(written)
-                if portable != written:
-                    found[_NAME.findall(written)[0].decode()] = portable is not None
-                code = portable or written
-                head += data[at:end] if code == stored else bytes([FUNCTION]) + encode_string(code)
-            else:  # a name and a value, or data of a module, such as search indexes
-                skip = skip_all(skip_string, skip_string) if data[at] == AUX else skip_module_data
-                end = skip(content, at + 1)
-                head += data[at:end]
-            at = end
-        if head != data[:at]:
-            _replace_head(rdb, data, at, head)
+    found, libraries = {}, []
+    for record in _leading_records(first or rdb):
+        if record[0] == FUNCTION:
+            stored, _ = read_string(record, 1)
+            written = lua.as_written(stored)
+            portable = lua.for_redis(written)
+            if portable != written:
+                found[_NAME.findall(written)[0].decode()] = portable is not None
+            code = portable or written
+            libraries.append(record if code == stored else bytes([FUNCTION]) + encode_string(code))
+    old = _leading_records(rdb)
+    if libraries != [record for record in old if record[0] == FUNCTION]:
+        with open(rdb, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+            new = [data[: len(COMMON_HEAD)], *(record for record in old if record[0] != FUNCTION), *libraries]
+            _replace_head(rdb, data, len(COMMON_HEAD) + sum(map(len, old)), b"".join(new))
     return found
+
+
+def _leading_records(rdb: Path) -> list[bytes]:
+    """Return the records before the first key: fields, function libraries, and the data of modules."""
+    skips = {AUX: skip_all(skip_string, skip_string), FUNCTION: skip_string, MODULE_AUX: skip_module_data}
+    records, at = [], len(COMMON_HEAD)
+    with open(rdb, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        while data[at] in skips:
+            end = skips[data[at]](cast(bytes, data), at + 1)  # a mapping is indexed and sliced like bytes
+            records.append(data[at:end])
+            at = end
+    return records
 
 
 def _replace_head(rdb: Path, data: mmap.mmap, head_bytes: int, head: bytes) -> None:

@@ -1,15 +1,24 @@
-"""Verifies that a snapshot can be loaded, without a cluster."""
+"""Verifies a backup by running its restore up to the last step, which would start the nodes."""
 
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from azimuth.cluster.control.modules import files_of
-from azimuth.cluster.control.snapshots.catalog import Report, check_digest, check_present, fetched, load_set
-from azimuth.cluster.control.snapshots.data_files import open_key
+from azimuth.cluster.control.snapshots.catalog import Report
+from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.needed_modules import find_needed, needed_by
-from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.control.snapshots.restore.indexes import SourceIndexes
+from azimuth.cluster.control.snapshots.restore.new_cluster import Destination, Seeding, Source
+from azimuth.cluster.control.snapshots.restore.run import inspect_file, snapshot_sources
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.runtime.valkey.modules import InstalledModule
+from azimuth.cluster.types import ShardId
+from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,31 +40,36 @@ def verify_set(
     key_providers: Sequence[str] = (),
     modules: Sequence[str] = (),
 ) -> list[Verified]:
-    """Verify every data file of snapshot `name` against the manifest. Raises SnapshotInvalid at the first
-    mismatch.
+    """Rehearse the restore of snapshot `name`. Raises AzimuthError if that fails.
 
-    The check compares the size, the SHA-256, and the DEBUG DIGEST of the loaded data if the manifest has one.
     `engine` is the engine binary that loads the data, or None for the bundled one. It loads `modules`, the
     values of `--module`, if the snapshot needs any.
 
     `key_providers` are tried for the key of an encrypted snapshot.
     """
-    found = load_set(store, name)
-    keys = open_key(name, found.key, *key_providers)
-    check_present(store, found)
-    binary = find_engine(engine)
+    sources, binary = snapshot_sources(store, name, key_providers, report), find_engine(engine)
     check_engine(binary)
-    needed = needed_by(piece.snapshot for piece in found.pieces)
-    files = files_of(find_needed(f"snapshot {name}", needed, binary, modules)) if needed else ()
-    done = []
-    for piece in found.pieces:
-        snapshot = piece.snapshot
-        label = f"snapshot {name}: shard {snapshot.shard}"
-        with (
-            fetched(store, name, piece, report, keys) as file,
-            loaded(binary, file, label, report, modules=files) as scratch,
-        ):
-            digest, count = scratch.digest(), sum(scratch.keys_of_databases().values())
-            check_digest(label, snapshot, digest)
-            done.append(Verified(snapshot.shard, snapshot.size, count, digest, snapshot.has_digest))
-    return done
+    needed = needed_by(source.manifest for source in sources)
+    installed = find_needed(f"snapshot {name}", needed, binary, modules) if needed else ()
+    return rehearse(sources, binary, installed, report)
+
+
+def rehearse(
+    sources: Sequence[Source], binary: Path, modules: Sequence[InstalledModule], report: Report
+) -> list[Verified]:
+    """Build and check the data files of a new cluster that has one shard for each of a backup's `sources`,
+    and discard them. Raises AzimuthError if that fails."""
+    manifests = {ShardId(f"{number:04}"): it.manifest for number, it in enumerate(sources, 1) if it.manifest}
+    slots = {shard: manifest.slots for shard, manifest in manifests.items()}
+    keys = FileKeys(os.urandom(KEY_BYTES), os.urandom)
+    with TemporaryDirectory(prefix="azimuth-restore-") as name:
+        destination = Destination(binary, modules, slots, Path(name), is_rehearsal=True)
+        places = {shard: [DataFile(Path(name) / shard, keys)] for shard in slots}
+        files = Seeding(destination, places, partial(inspect_file, plain=True)).run(sources, report, "")
+    if modules:
+        SourceIndexes(binary, files_of(modules)).add_sources(sources, report)
+    counts = {shard: sum(count for count, _ in file.counts.values()) for shard, file in files.items()}
+    return [
+        Verified(it.shard, it.size, counts[shard], files[shard].manifest.digest, it.has_digest)
+        for shard, it in manifests.items()
+    ]

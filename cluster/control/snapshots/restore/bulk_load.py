@@ -40,6 +40,7 @@ from azimuth.cluster.control.snapshots.restore.new_cluster import (
     Source,
     can_seed,
     checked_pieces,
+    destination_of,
 )
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.cluster_status import extend_while_loading, primaries_by_shard, primary_of
@@ -128,7 +129,7 @@ class Loading:
         AzimuthError on failure."""
         keys = FileKeys(os.urandom(KEY_BYTES), os.urandom) if self._launcher.config.encryption else None
         places = {shard: [DataFile(self._directory / shard, keys)] for shard in self._primaries}
-        seeding = Seeding(self._launcher, known_owners(self._launcher), places, inspect)
+        seeding = Seeding(destination_of(self._launcher, known_owners(self._launcher)), places, inspect)
         self._files = seeding.run(sources, report, self._mark.encoded)
         functions |= seeding.functions
         self._target.check_libraries(functions)

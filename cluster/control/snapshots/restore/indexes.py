@@ -57,6 +57,17 @@ class SourceIndexes:
         self._binary = binary
         self._modules = modules
 
+    def add_sources(self, sources: Sequence[Source], report: Report) -> None:
+        """Add the definitions in `sources`. Raises AzimuthError if they cannot be read."""
+        # The first shard of a snapshot has the cluster's definitions. Other files may be of any server.
+        for source in sources[:1] if sources and sources[0].manifest else sources:
+            try:
+                with source.open(report) as file:
+                    module_data = read_module_data(file.pieces())
+            except RdbError as error:
+                raise SnapshotInvalid(f"{source.label}: {error}") from None
+            self.add(source.label, module_data)
+
     def add(self, label: str, module_data: Sequence[ModuleData]) -> None:
         """Add the definitions in the `module_data` of the file `label`. Raises SnapshotInvalid if they cannot
         be read, or if an index is refused or differs from an earlier file's."""
@@ -103,16 +114,8 @@ def read_indexes(target: Target, sources: Sequence[Source], report: Report) -> S
     """Return the definitions in `sources`, or none if `target` has no search module. Raises AzimuthError if
     they cannot be read."""
     found = SourceIndexes(find_engine(target.config.engine_path), target.module_files)
-    if list_indexes(target) is None:
-        return found
-    # The first shard of a snapshot has the cluster's definitions. Other files may be of different servers.
-    for source in sources[:1] if sources and sources[0].manifest else sources:
-        try:
-            with source.open(report) as file:
-                module_data = read_module_data(file.pieces())
-        except RdbError as error:
-            raise SnapshotInvalid(f"{source.label}: {error}") from None
-        found.add(source.label, module_data)
+    if list_indexes(target) is not None:
+        found.add_sources(sources, report)
     return found
 
 

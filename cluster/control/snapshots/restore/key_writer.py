@@ -28,6 +28,11 @@ from azimuth.cluster.control.snapshots.restore.large_values import (
     read_windows,
     write_commands,
 )
+from azimuth.cluster.control.snapshots.restore.lost_replies import (
+    StreamPosition,
+    keys_written_since,
+    read_position,
+)
 from azimuth.cluster.control.snapshots.restore.shard_link import (
     IN_DOUBT,
     PAUSE_S,
@@ -53,6 +58,7 @@ UNDOING: Final = "removing the restored keys"
 MORE_MEMORY: Final = "raise it with `azimuth parameters`, or add shards"  # the remedy for `maxmemory`
 TAKEN: Final = frozenset({b"OK", 1})  # the replies to a successful write
 ATTEMPTS_MAX: Final = 10  # attempts for a batch whose replies are lost
+STREAM_ATTEMPTS_MAX: Final = 3
 LIBRARIES_SPREAD_S: Final = 15.0  # for the first shard to send its libraries to the others
 _PUBLISH: Final = load_lua(__file__, "publish_key.lua").decode()
 
@@ -239,12 +245,12 @@ class Target:
         pending.append(self._threads[batch.shard].submit(self._write, batch))
 
     def _write(self, batch: Batch) -> None:
-        writes = batch.writes()
+        writes, start = batch.writes(), read_position(self._links[batch.shard])
         replies = self._links[batch.shard].run([*writes, *batch.reads()], raw=True, resend=False)
         outcomes, values = replies[: len(writes)], replies[len(writes) :]
         self._count(batch.shard, sum(outcome in TAKEN for outcome in outcomes))
         if not TAKEN.issuperset(outcomes):
-            self._resolve(batch, outcomes)
+            self._resolve(batch, outcomes, start)
         # If a write had to be resent, its read may have come too early.
         suspect = batch if IN_DOUBT in values else batch.only(self._differing(batch, values))
         if wrong := self._lacking(suspect):
@@ -252,11 +258,11 @@ class Target:
                 f"key {printable(wrong[0])} was written, and is not there or has another value"
             )
 
-    def _resolve(self, batch: Batch, outcomes: Sequence[Any]) -> None:
+    def _resolve(self, batch: Batch, outcomes: Sequence[Any], start: StreamPosition | None) -> None:
         """Retry the writes of a restore batch that timed out or lost their connection.
 
-        `outcomes` holds the result of each write. Writes that turn out to have been executed are not
-        repeated, because that could recreate a key that a client has since deleted.
+        `outcomes` holds the result of each write, and `start` precedes them all. Writes that turn out to have
+        been executed are not repeated, because that could recreate a key that a client has since deleted.
 
         Raises RestoreFailed if a write was refused or its key already existed.
         """
@@ -270,12 +276,28 @@ class Target:
             found = batch.found(self._read(batch)) if lost else []
             exist = [write for write in lost if any(found[at] is not None for at in batch.places_of(write))]
             lost = [write for write in lost if not exist or write > exist[-1]]
-            if not lost:
+            if not (lost := self._not_executed(batch, lost, start)):
                 return
             outcomes = link.run([writes[write] for write in lost], raw=True, resend=False)
             self._count(batch.shard, sum(outcome in TAKEN for outcome in outcomes))
             replies = dict(zip(lost, outcomes, strict=True))
         raise ShardSilent(f"shard {batch.shard} does not take writes: their replies keep getting lost")
+
+    def _not_executed(self, batch: Batch, lost: Sequence[int], start: StreamPosition | None) -> list[int]:
+        """Return those of the `lost` writes that are not in the shard's stream after `start`, and whose keys
+        have not expired. Raises RestoreFailed if the stream cannot be read."""
+        firsts, now_ms = {write: batch.places_of(write)[0] for write in lost}, time.time() * 1000
+        keys = {write: batch.keys[at] for write, at in firsts.items() if not batch.has_expired(at, now_ms)}
+        if not keys:
+            return []
+        for _ in range(STREAM_ATTEMPTS_MAX):
+            if (written := keys_written_since(self._links[batch.shard], start)) is not None:
+                return [write for write, key in keys.items() if key not in written]
+            self._read(batch)  # waits for the next primary
+        raise RestoreFailed(
+            f"shard {batch.shard} lost replies, and its log cannot be read with INFO and PSYNC. Repeating "
+            "the writes could bring back a key that a client has deleted: start again"
+        )
 
     def _refusal(self, batch: Batch, reply: object) -> RestoreFailed:
         """Build the exception for a failed write of a restore. The message names the key that was refused or

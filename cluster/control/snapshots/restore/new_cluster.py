@@ -15,6 +15,10 @@ its log (bulk_load.py).
    verified these records when the snapshot was taken (shard/snapshot/replay_job.py). Checksums then prove
    that the records are unchanged, and the engines must find as many keys as the sources declare.
 5. Expired keys are included, because the digests would differ otherwise. The primaries delete them.
+6. The shards of a backup were saved one after another, so their function libraries may differ. All shards get
+   those of the first file, and a file with other libraries is assembled anew.
+
+`azimuth snapshot verify` runs the same code as a rehearsal (verify.py).
 """
 
 import hashlib
@@ -27,6 +31,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, CancelledError, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, closing
 from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -37,9 +42,10 @@ from azimuth.cluster.control.snapshots.catalog import Report, check_digest
 from azimuth.cluster.control.snapshots.data_files import PIECE_BYTES, DataFile, writer
 from azimuth.cluster.control.snapshots.rdb_records import Reader, RecordPart, Records, Unknown
 from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
-from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, shards_of_slots
+from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.control.snapshots.store import open_new
+from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.node.migration.completeness import restored_record
 from azimuth.cluster.rdb.encoding import RdbError
@@ -48,11 +54,11 @@ from azimuth.cluster.runtime.security.node_keys import open_keys
 from azimuth.cluster.runtime.system.directory import RealDirectory, make_directories
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.runtime.valkey.modules import versions_of
+from azimuth.cluster.runtime.valkey.modules import InstalledModule, versions_of
 from azimuth.cluster.runtime.valkey.rdb_transfer import RDB_END
 from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HEAD, NEW_HEADS
 from azimuth.cluster.shard.routing.shard_map import ShardMap
-from azimuth.cluster.shard.routing.slots import key_slots
+from azimuth.cluster.shard.routing.slots import check_coverage, key_slots, parse_slot_range
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
 from azimuth.cluster.shard.snapshot.store import TEMPORARY_SUFFIX, publish, temporary_name
 from azimuth.cluster.types import NodeId, ShardId
@@ -84,6 +90,19 @@ class Source(NamedTuple):
     open: Callable[[Report], AbstractContextManager[DataFile]]
     manifest: Snapshot | None = None
     incomplete: str = ""  # why the backup's data are incomplete
+    supplies_functions: bool = True
+
+
+def backup_sources(label: str, sources: Sequence[Source]) -> list[Source]:
+    """Return the files of the backup `label`, of which only the first supplies function libraries. Raises
+    SnapshotInvalid unless their manifests cover every slot exactly once."""
+    try:
+        check_coverage(
+            [parse_slot_range(text) for it in sources if it.manifest for text in it.manifest.slots]
+        )
+    except ConfigError as error:
+        raise SnapshotInvalid(f"{label}: {error}") from None
+    return [source._replace(supplies_functions=not number) for number, source in enumerate(sources)]
 
 
 def mark_of(sources: Sequence[Source]) -> str:
@@ -120,14 +139,38 @@ def can_seed(launcher: Launcher) -> bool:
     return config.durability != "async" and check_engine(find_engine(config.engine_path)).startswith(ENGINES)
 
 
+class Destination(NamedTuple):
+    """The cluster for which data files are built."""
+
+    binary: Path
+    modules: Sequence[InstalledModule]
+    slots: Mapping[ShardId, tuple[str, ...]]
+    directory: Path
+    cluster_id: str = ""
+    check_space: Callable[[int], None] = lambda size: None  # raises ConfigError if the bytes do not fit
+    # A rehearsal loads one file at a time, copies no file that it can use directly, and trusts no digest.
+    is_rehearsal: bool = False
+
+
+def destination_of(launcher: Launcher, owners: ShardMap) -> Destination:
+    """Describe the launcher's cluster, whose slots have `owners`."""
+    return Destination(
+        find_engine(launcher.config.engine_path),
+        configured_modules(launcher),
+        {shard.id: tuple(map(str, owners.slots_of(shard.id))) for shard in launcher.topology.shards},
+        launcher.directory,
+        launcher.topology.cluster_id,
+        DiskSpace(launcher).check,
+    )
+
+
 class Seeding:
     """A builder that converts the source files of a restore into one RDB file per shard. It cannot be reused
     after an error."""
 
     def __init__(
         self,
-        launcher: Launcher,
-        owners: ShardMap,
+        destination: Destination,
         places: Mapping[ShardId, Sequence[DataFile]],
         inspect: Inspect,
     ) -> None:
@@ -139,22 +182,27 @@ class Seeding:
         The callback must validate the data, and add the file's function libraries to `functions`.
         """
         self.functions: dict[str, bytes] = {}
-        self._launcher = launcher
+        self._destination = destination
         self._inspect = inspect
-        self._binary = find_engine(launcher.config.engine_path)
-        self._engine_version = check_engine(self._binary)
-        self._modules = configured_modules(launcher)
-        self._loaded = partial(loaded, self._binary, modules=files_of(self._modules))
-        self._shard_of = shards_of_slots(owners)
-        self._slots = {shard: tuple(map(str, owners.slots_of(shard))) for shard in places}
+        self._engine_version = check_engine(destination.binary)
+        self._modules = destination.modules
+        self._loaded = partial(loaded, destination.binary, modules=files_of(self._modules))
+        self._slots = destination.slots
+        self._shard_of = {
+            slot: shard
+            for shard, texts in self._slots.items()
+            for first, last in map(parse_slot_range, texts)
+            for slot in range(first, last + 1)
+        }
         self._places = places
         self._stopped = threading.Event()
         self._lock = threading.Lock()  # guards all state that the threads change
         self._made: dict[ShardId, ShardFile] = {}
+        self._functions_of: dict[ShardId, dict[str, bytes]] = {}  # the libraries in each of those files
         self._shares: dict[ShardId, dict[int, _Share]] = {shard: {} for shard in places}  # by source number
         self._head = COMMON_HEAD
         self._following = ""  # the mark of incomplete data, as in a manifest
-        self._module_data: dict[int, list[bytes]] = {}  # records such as index definitions, by source number
+        self._module_data: list[bytes] | None = None  # the first source's records, such as index definitions
         self._source_keys: Counter[int] = Counter()  # by database, of the sources that an engine has loaded
         # The split sources minus the assembled files, which must come out as zero:
         self._difference = 0  # XOR of their digests
@@ -167,21 +215,33 @@ class Seeding:
         try:
             self._make(sources, report)
         except OSError as error:
-            raise RestoreFailed(f"{error.filename or self._launcher.directory}: {error.strerror}") from None
+            raise RestoreFailed(
+                f"{error.filename or self._destination.directory}: {error.strerror}"
+            ) from None
         return dict(sorted(self._made.items()))
 
     def _make(self, sources: Sequence[Source], report: Report) -> None:
-        DiskSpace(self._launcher).check(sum(source.size for source in sources))
-        left = list(self._places)
+        self._destination.check_space(sum(source.size for source in sources))
+        left, taken = list(self._places), dict[ShardId, int]()
         jobs: list[Callable[[Report], None]] = []
         for number, source in enumerate(sources):
             slots = source.manifest.slots if source.manifest else None
             if same := next((shard for shard in left if self._slots[shard] == slots), None):
                 jobs.append(partial(self._take, source, same))
                 left.remove(same)
+                taken[same] = number
             else:
                 jobs.append(partial(self._split, source, number))
         self._run_parallel("reading the data", jobs, report)
+        differing = [shard for shard in taken if self._functions_of[shard] != self.functions]
+        for file in (file for shard in differing for file in self._places[shard]):
+            file.path.unlink(missing_ok=True)
+        jobs = [partial(self._split, sources[taken[shard]], taken[shard]) for shard in differing]
+        self._run_parallel("replacing function libraries", jobs, report)
+        left += differing
+        if left and self._modules and self._module_data is None:
+            with sources[0].open(report) as file:
+                self._keep_module_data(sources[0], file)
         self._run_parallel("verifying", [partial(self._join, shard) for shard in left], report)
         made = [self._made[shard].counts for shard in left]
         if len(sources) > 1 and any(counts.keys() - {0} for counts in made):
@@ -207,7 +267,7 @@ class Seeding:
                 raise CancelledError
             percent[number] = max(percent[number], 100 * done // (total or 1))
 
-        threads = ThreadPoolExecutor(AT_ONCE)
+        threads = ThreadPoolExecutor(1 if self._destination.is_rehearsal else AT_ONCE)
         try:
             running = {threads.submit(job, partial(note, number)) for number, job in enumerate(jobs)}
             while running:
@@ -226,18 +286,22 @@ class Seeding:
         caller must ensure that the source covers exactly the shard's slots."""
         manifest = source.manifest
         assert manifest is not None
-        known = manifest.digest if self._has_rehearsed(source) else ""
+        known = manifest.digest if self._trusts_digest(source) else ""
         with source.open(_part(report, 0, 10)) as file:
-            made = self._seed(shard, file.pieces(), source.label, report, known).manifest
+            original = file if self._destination.is_rehearsal else None
+            made = self._seed(shard, file.pieces(), source.label, report, known, original).manifest
+        if source.supplies_functions:
+            with self._lock:
+                self.functions |= self._functions_of[shard]
         if made.sha256 != manifest.sha256:
             raise RestoreFailed(f"{source.label}: it changed while it was read")
         check_digest(source.label, manifest, made.digest)
 
-    def _has_rehearsed(self, source: Source) -> bool:
+    def _trusts_digest(self, source: Source) -> bool:
         manifest = source.manifest
-        return (
-            manifest is not None and manifest.has_digest and manifest.engine_version == self._engine_version
-        )
+        if manifest is None or self._destination.is_rehearsal:
+            return False
+        return manifest.has_digest and manifest.engine_version == self._engine_version
 
     def _split(self, source: Source, number: int, report: Report) -> None:
         """Split a source file by slot into one temporary file per shard. The RDB parser is used if possible;
@@ -251,11 +315,11 @@ class Seeding:
                 with self._loaded(file, source.label, _part(report, 30, 70)) as scratch:
                     digest = scratch.digest()
                     self._inspect_source(scratch, source)
-            if self._modules and number <= min(self._module_data, default=number):
-                self._keep_module_data(source, file, number)
+            if self._modules and number == 0:
+                self._keep_module_data(source, file)
         with self._lock:
             self._difference ^= _of_keys(digest)
-            if self._counts is not None and counts is not None and self._has_rehearsed(source):
+            if self._counts is not None and counts is not None and self._trusts_digest(source):
                 self._counts += counts
             else:
                 self._counts = None
@@ -263,18 +327,15 @@ class Seeding:
     def _inspect_source(self, scratch: Scratch, source: Source) -> None:
         """Validate a source file that `scratch` has loaded, and record its libraries and key counts."""
         with self._lock:
-            self._inspect(scratch, source.label, self.functions)
+            self._inspect(scratch, source.label, self.functions if source.supplies_functions else {})
             self._source_keys.update(scratch.keys_of_databases())
 
-    def _keep_module_data(self, source: Source, file: DataFile, number: int) -> None:
-        """Read a source's records that belong to no key. Every assembled file gets those of the first
-        source."""
+    def _keep_module_data(self, source: Source, file: DataFile) -> None:
+        """Read the first source's records that belong to no key, which every assembled file gets."""
         try:
-            records = [found.record for found in read_module_data(file.pieces())]
+            self._module_data = [found.record for found in read_module_data(file.pieces())]
         except RdbError as error:
             raise RestoreFailed(f"{source.label}: {error}") from None
-        with self._lock:
-            self._module_data = self._module_data | {number: records}
 
     def _cut(self, source: Source, file: DataFile, number: int, report: Report) -> Counter[int] | None:
         """Split a source file into one temporary file per shard with the RDB parser, and return its key count
@@ -292,9 +353,9 @@ class Seeding:
             return None
         if reader.head != COMMON_HEAD:
             self._head = reader.head
-        if reader.functions:
+        if reader.functions and source.supplies_functions:
             libraries = self._temporary_file(next(iter(self._places)), f"functions-{number}")
-            _write([reader.head, *reader.functions, _END], [libraries], DiskSpace(self._launcher))
+            _write([reader.head, *reader.functions, _END], [libraries], self._destination.check_space)
             with self._loaded(libraries, source.label) as scratch, self._lock:
                 self._inspect(scratch, source.label, self.functions)
             libraries.path.unlink()
@@ -323,7 +384,7 @@ class Seeding:
     def _distribute(self, batches: Iterable[Records | RecordPart], number: int) -> None:
         """Split the RDB records of a restore's source file into one temporary file per shard. `number` is the
         index of the source file. Existing temporary files for that source are overwritten."""
-        disk_space, shard_of = DiskSpace(self._launcher), self._shard_of
+        shard_of = self._shard_of
         writers, shares = dict[ShardId, Callable[[bytes], None]](), defaultdict[ShardId, _Share](_Share)
         for shard in self._places:
             self._temporary_file(shard, number).path.unlink(missing_ok=True)
@@ -334,7 +395,7 @@ class Seeding:
                 by_shard: defaultdict[ShardId, list[bytes]] = defaultdict(list)
                 for slot, record in zip(key_slots(keys), records, strict=True):
                     by_shard[shard_of[slot]].append(record)
-                disk_space.check(0)
+                self._destination.check_space(0)
                 for shard, some in by_shard.items():
                     if shard not in writers:
                         file = self._temporary_file(shard, number)
@@ -355,7 +416,7 @@ class Seeding:
     def _join(self, shard: ShardId, report: Report) -> None:
         def pieces() -> Iterator[bytes]:
             yield self._head
-            yield from self._module_data[min(self._module_data)] if self._module_data else ()
+            yield from self._module_data or ()
             yield from (_FUNCTION(len(code)) + code for code in self.functions.values())
             yield _SELECT(0) + _RESIZE(0xFB, 0x80, sum(one.keys for one in self._shares[shard].values()), 0)
             for number, share in sorted(self._shares[shard].items()):
@@ -372,29 +433,35 @@ class Seeding:
                 self._counts.subtract({database: keys for database, (keys, _) in made.counts.items()})
 
     def _seed(
-        self, shard: ShardId, pieces: Iterable[bytes], label: str, report: Report, digest: str
+        self,
+        shard: ShardId,
+        pieces: Iterable[bytes],
+        label: str,
+        report: Report,
+        digest: str,
+        original: DataFile | None = None,
     ) -> ShardFile:
         """Write a shard's data file from the byte chunks `pieces`, and verify that an engine can load it.
 
         Returns the file with a new manifest. Pass the data's DEBUG DIGEST as `digest` if it is known, or ""
-        to have it computed.
+        to have it computed. If `original` is given, that file has the same bytes and is not copied.
         """
-        files = self._places[shard]
-        size, sha256, crc = _write(pieces, files, DiskSpace(self._launcher))
-        with self._loaded(files[0], label, _part(report, 10, 50)) as scratch:
+        copies, file = (self._places[shard], self._places[shard][0]) if original is None else ((), original)
+        size, sha256, crc = _write(pieces, copies, self._destination.check_space)
+        with self._loaded(file, label, _part(report, 10, 50)) as scratch:
             counts, expired, memory = scratch.key_counts(), scratch.expired_count(), scratch.memory_bytes()
-            with self._lock:
-                self._inspect(scratch, label, self.functions)
+            self._functions_of[shard] = {}
+            self._inspect(scratch, label, self._functions_of[shard])
             digest = digest or scratch.digest()
         # The manifest treats the file as the beginning of the shard's effect stream.
         manifest = Snapshot(
-            cluster_id=self._launcher.topology.cluster_id, shard=shard, slots=self._slots[shard],
+            cluster_id=self._destination.cluster_id, shard=shard, slots=self._slots[shard],
             index=1, term=1, offset=size, stream_crc32c=crc, digest=digest,
             engine_version=self._engine_version, size=size, sha256=sha256, crc32c=crc,
             created_ms=int(time.time() * 1000), modules=tuple(sorted(versions_of(self._modules).items())),
             following=self._following,
         )  # fmt: skip
-        self._made[shard] = ShardFile(label, files[0], manifest, counts, expired, memory)
+        self._made[shard] = ShardFile(label, file, manifest, counts, expired, memory)
         report(label, 1, 1)
         return self._made[shard]
 
@@ -413,7 +480,7 @@ def seed(
     """
     topology = launcher.topology
     places = {shard.id: [_place_of(launcher, node.id) for node in shard.nodes] for shard in topology.shards}
-    seeding = Seeding(launcher, ShardMap(topology), places, inspect)
+    seeding = Seeding(destination_of(launcher, ShardMap(topology)), places, inspect)
     reason = mark_of(sources)
     made = seeding.run(sources, report, reason and restored_record(RESTORE_ID, reason).encode().hex())
     for shard, files in places.items():
@@ -433,14 +500,16 @@ def _place_of(launcher: Launcher, node: NodeId) -> DataFile:
     return DataFile(data / SNAPSHOTS_NAME / temporary_name(1), None if keys is None else keys.files)
 
 
-def _write(pieces: Iterable[bytes], files: Sequence[DataFile], disk_space: DiskSpace) -> tuple[int, str, int]:
+def _write(
+    pieces: Iterable[bytes], files: Sequence[DataFile], check_space: Callable[[int], None]
+) -> tuple[int, str, int]:
     """Write `pieces` to every file and sync it. Return the size, SHA-256 and CRC-32C of the data."""
     size, sha256, crc = 0, hashlib.sha256(), 0
     with ExitStack() as opened:
         descriptors = {opened.enter_context(open_new(file.path)): file.keys for file in files}
         writers = [writer(descriptor, keys) for descriptor, keys in descriptors.items()]
         for piece in pieces:
-            disk_space.check(len(piece))
+            check_space(len(piece))
             size, crc = size + len(piece), google_crc32c.extend(crc, piece)
             sha256.update(piece)
             for write in writers:

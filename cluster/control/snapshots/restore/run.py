@@ -60,6 +60,7 @@ from azimuth.cluster.control.snapshots.restore.new_cluster import (
     AT_ONCE,
     ShardFile,
     Source,
+    backup_sources,
     can_seed,
     mark_of,
     seed,
@@ -122,7 +123,8 @@ def copy_files(
             report(f"checking {label}", len(readings), len(sources))
             if source.manifest is not None and scratch in digests:
                 check_digest(source.label, source.manifest, digests[scratch].result())
-            _inspect(scratch, source.label, functions, plain=target.config.plain)
+            supplied = functions if source.supplies_functions else {}
+            inspect_file(scratch, source.label, supplied, plain=target.config.plain)
             readings.append(read(scratch))
         target.check_libraries(functions)
         target.scratch = scratches[0]
@@ -276,7 +278,7 @@ def restore_set(
     if not allow_incomplete:
         check_complete(load_set(store, name))
     own = launcher.config.encryption if options is None else options.encrypt
-    sources = _sources_of(store, name, [own or "", *key_providers], report)
+    sources = snapshot_sources(store, name, [own or "", *key_providers], report)
     return restore_sources(sources, launcher, options, report, login, begin, may_pause=may_pause)
 
 
@@ -287,18 +289,22 @@ def seed_set(store: SnapshotRepository, name: str, launcher: Launcher, report: R
         raise ConfigError("--restore needs Valkey 9: start an empty cluster, and restore into that")
     check_complete(load_set(store, name))
     done = Restored()
-    sources = _sources_of(store, name, [launcher.config.encryption], report)
+    sources = snapshot_sources(store, name, [launcher.config.encryption], report)
     check_planned_has(f"snapshot {name}", needed_by(source.manifest for source in sources), launcher)
     _seed(sources, launcher, done, report)
     return done
 
 
-def _sources_of(store: SnapshotRepository, name: str, trusted: Sequence[str], report: Report) -> list[Source]:
+def snapshot_sources(
+    store: SnapshotRepository, name: str, trusted: Sequence[str], report: Report
+) -> list[Source]:
+    """Return the data files of snapshot `name`. `trusted` are the key providers to try. Raises
+    SnapshotInvalid if the snapshot is damaged or its master key is not available."""
     found = load_set(store, name)
     keys = open_key(name, found.key, *trusted)
     check_present(store, found)
     check_here(store, found, report, keys)
-    return [
+    sources = [
         Source(
             f"snapshot {name}: shard {piece.snapshot.shard}",
             piece.snapshot.size,
@@ -308,6 +314,7 @@ def _sources_of(store: SnapshotRepository, name: str, trusted: Sequence[str], re
         )
         for piece in found.pieces
     ]
+    return backup_sources(f"snapshot {name}", sources)
 
 
 def restore_sources(
@@ -355,6 +362,7 @@ def _restore_to_running_cluster(
         with mark.while_restoring(
             lambda: target.may_hold_restored_keys or bool(loading and loading.in_doubt)
         ):
+            target.learn_owners(launcher)  # no slot moves while the shards have the mark
             fill(target, sources, done, report, loading)
             try:
                 indexes.finish()
@@ -421,7 +429,7 @@ def _seed(
 ) -> tuple[dict[ShardId, ShardFile], dict[str, bytes]]:
     begin = time.monotonic()
     try:
-        files, functions = seed(launcher, sources, partial(_inspect, plain=launcher.config.plain), report)
+        files, functions = seed(launcher, sources, partial(inspect_file, plain=launcher.config.plain), report)
     except OSError as error:
         raise RestoreFailed(f"{error.filename or launcher.directory}: {error.strerror}") from None
     _count(files, done, begin)
@@ -447,7 +455,7 @@ def fill(
     functions: dict[str, bytes] = {}
     with _undone_on_error(target, report):
         if loading is not None:
-            loading.run(sources, partial(_inspect, plain=target.config.plain), functions, report)
+            loading.run(sources, partial(inspect_file, plain=target.config.plain), functions, report)
             _count(loading.taken, done, begin)
             sources = loading.left
         for some in side_by_side(sources, memory_bytes()):
@@ -472,13 +480,13 @@ def _finish(
     done.verify_s += time.monotonic() - begin
 
 
-def _inspect(scratch: Scratch, label: str, functions: dict[str, bytes], *, plain: bool) -> None:
+def inspect_file(scratch: Scratch, label: str, functions: dict[str, bytes], *, plain: bool) -> None:
     """Check that a restore's source file is compatible with the target cluster. `scratch` is a temporary
     engine that has loaded the file. Also adds the file's function libraries to `functions`."""
     check_databases(scratch, label, plain=plain)
     for library, code in sorted(scratch.functions().items()):
         if functions.setdefault(library, code) != code:
-            raise SnapshotInvalid(f"{label}: the function library {library!r} differs from another shard's")
+            raise SnapshotInvalid(f"{label}: the function library {library!r} differs from another file's")
 
 
 def file_source(rdb: Path, keys: FileKeys | None = None, label: str = "") -> Source:

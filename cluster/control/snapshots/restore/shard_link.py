@@ -8,6 +8,7 @@ import re
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -159,6 +160,19 @@ class ShardLink:
                 continue
             still.append(index)
         return last_error, still
+
+    def read_stream(self, replication_id: bytes, start: int, end: int) -> bytes | None:
+        """Return the shard's replication stream between two offsets, or None if the node does not send it."""
+        with (
+            suppress(redis.exceptions.RedisError, OSError),
+            _connect(self._address, self._login, self._authority, 0) as client,
+            client.connection._sock.makefile("rb") as received,
+        ):
+            client.connection.send_command("PSYNC", replication_id, start + 1)
+            if start <= end and received.readline().startswith(b"+CONTINUE"):
+                stream: bytes = received.read(end - start)
+                return stream if len(stream) == end - start else None
+        return None
 
     def _switch_node(self, address: tuple[str, int] | None = None) -> None:
         """Close the connection, so that the next attempt connects to `address`, or to the shard's next node

@@ -60,8 +60,8 @@ class _Source:
 
 
 class Replayer:
-    """A builder of the data files of one snapshot. All get the function libraries of the first, because a
-    restore requires equal ones. Its methods raise AzimuthError or OSError."""
+    """A builder of the data files of one snapshot. All get the function libraries of the first, because
+    that copy has the newest. Its methods raise AzimuthError or OSError."""
 
     def __init__(self, binary: Path, modules: Sequence[InstalledModule], directory: Path) -> None:
         """`directory` is for temporary files, which are encrypted with a key that is never stored."""

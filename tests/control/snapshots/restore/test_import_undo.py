@@ -2,6 +2,7 @@
 
 import os
 import signal
+import socket
 from types import SimpleNamespace
 
 import hiredis
@@ -14,6 +15,7 @@ from azimuth.cluster.control.snapshots.restore import run as restore
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
 from tests.control.snapshots.stock_server import LIBRARY
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process
 
@@ -27,6 +29,10 @@ def client(valkey, monkeypatch):
     """A client of the server that is imported into."""
     server = valkey("target")
     use_as_cluster(server, monkeypatch)
+    with socket.socket(socket.AF_UNIX) as replica:  # a stock server keeps its stream only after a first SYNC
+        replica.connect(str(server.door))
+        replica.sendall(b"SYNC\r\n")
+        wait_until(lambda: server.client.info()["repl_backlog_active"], "the server has a backlog")
     return server.client
 
 
@@ -194,12 +200,15 @@ def test_deadline_of_a_large_value_is_not_set_on_a_clients_value(client, run_imp
 
 
 @pytest.mark.parametrize("write", [b"MSETNX", b"SET", b"RESTORE"])
-def test_retry_after_a_lost_reply_does_not_bring_back_a_deleted_key(write, client, run_import, monkeypatch):
+@pytest.mark.parametrize("deletes_all", [False, True])
+def test_retry_after_a_lost_reply_does_not_bring_back_a_deleted_key(
+    write, deletes_all, client, run_import, monkeypatch
+):
     deleted = []
 
     def delete_and_disconnect(commands):
-        deleted.append(commands[0][1])
-        assert client.delete(*deleted) == 1
+        deleted.extend(client.keys() if deletes_all else [commands[0][1]])
+        assert client.delete(*deleted)
         raise redis.exceptions.ConnectionError("lost")
 
     monkeypatch.setattr("azimuth.cluster.control.snapshots.scratch_engine.BATCH_KEYS", 4096)
@@ -223,6 +232,17 @@ def test_writes_that_were_lost_with_the_connection_are_sent_again(client, run_im
     monkeypatch.setattr(shard_link, "ask_raw", execute_one_and_disconnect)
     run_import()
     assert (len(cut), client.dbsize()) == (3, KEYS)
+
+
+def test_lost_write_is_not_repeated_if_the_stream_cannot_be_read(client, run_import, monkeypatch):
+    def flush_and_disconnect(commands):
+        client.flushall()
+        client.execute_command("ACL", "SETUSER", "default", "-psync")
+        raise redis.exceptions.ConnectionError("lost")
+
+    after_pipeline(monkeypatch, lambda words: words[0] == b"MSETNX", flush_and_disconnect)
+    with pytest.raises(restore.RestoreFailed, match="could bring back a key"):
+        run_import()
 
 
 def test_library_of_a_client_is_neither_replaced_nor_removed(client, run_import):

@@ -46,6 +46,7 @@ def test_load_is_recognized_after_time_marks_have_advanced_the_offset(mark_bytes
     )
     seeding = SimpleNamespace(functions={}, run=lambda sources, report, mark: {"0001": file})
     monkeypatch.setattr(bulk_load, "Seeding", lambda *arguments: seeding)
+    monkeypatch.setattr(bulk_load, "destination_of", lambda launcher, owners: None)
     monkeypatch.setattr(bulk_load, "known_owners", lambda launcher: None)
     monkeypatch.setattr(bulk_load, "memory_limits", lambda launcher: {"0001": 2 * FILE_BYTES})
     launcher = SimpleNamespace(

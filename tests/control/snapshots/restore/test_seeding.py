@@ -27,7 +27,7 @@ def seed_two_files(tmp_path, monkeypatch):
         key = record(0, name.encode(), strings(b"v"))
         (tmp_path / name).write_bytes(rdb_file(11, key, b"\xfe\2", key))
         sources.append(run.file_source(tmp_path / name))
-    return partial(new_cluster.seed, launcher, sources, partial(run._inspect, plain=True), no_report)
+    return partial(new_cluster.seed, launcher, sources, partial(run.inspect_file, plain=True), no_report)
 
 
 def test_several_files_with_several_databases_are_merged(seed_two_files):
