@@ -57,7 +57,7 @@ MUTANTS = (
         why="a later leader replaces the history id",
         file="cluster/shard/history.py",
         old="self if self.history_id else later",
-        new="later.history_id",
+        new="later",
         test=NODE_TESTS + "test_history_id_changes_only_with_the_loss_of_all_disks",
     ),
     Mutant(

@@ -11,6 +11,7 @@ from typing import Final
 
 from azimuth.cluster.node.archive.completeness import CompletenessLog
 from azimuth.cluster.node.archive.session import ArchiveSetup, ArchiveWorker, NodeParts, Session
+from azimuth.cluster.node.archive.takeover import OTHER_COPY, WAITING
 from azimuth.cluster.node.archive.time_marker import Execute, TimeMarker
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry
@@ -187,8 +188,9 @@ class Archiver(Part):
 
     @property
     def backlog_done(self) -> int:
-        """A number that changes while this node stores a base snapshot or catches up with its log."""
-        return 0 if self._session is None else self._session.backlog_done
+        """A number that changes while this node stores a base snapshot, catches up with its log, or waits for
+        the last writer."""
+        return 0 if self._session is None or self.failure == OTHER_COPY else self._session.backlog_done
 
     def _progress(self) -> Progress | None:
         return None if self._session is None else self._session.progress
@@ -209,6 +211,8 @@ class Archiver(Part):
             return ""
         if self.failure:
             return f"it cannot archive the log ({self.failure})"
+        if self._session is not None and self._session.waiting_since_us is not None:
+            return WAITING
         if min(self.lag_ms(), self._active_ms()) > LAG_MS_MAX:
             cause = self.marker.failure or "the store is slow, or a base snapshot is being uploaded"
             return f"the log archive is {self.lag_ms() // 1000} s behind ({cause})"

@@ -6,6 +6,8 @@ the worker is outstanding at a time, so a slow store holds back only the session
 
 If the log has another history than the archive, the shard has lost all its disks and has started again. The
 new generation is then marked as a new history (shard/archive/histories.py).
+
+A session changes nothing while another copy of the cluster may be writing the archive (takeover.py).
 """
 
 import hashlib
@@ -16,12 +18,13 @@ from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from azimuth.cluster.node.archive.completeness import CompletenessLog
+from azimuth.cluster.node.archive.takeover import FLUSHES_OVERDUE, OTHER_COPY, is_successor, own_record
 from azimuth.cluster.node.archive.time_marker import TimeMarker
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.migration.completeness import incomplete_reason_of
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.archive.layout import BaseHeader
-from azimuth.cluster.shard.archive.writer import ArchiveEnd, ArchivePolicy, Progress, ShardWriter
+from azimuth.cluster.shard.archive.writer import ArchiveEnd, ArchivePolicy, LastWriter, Progress, ShardWriter
 from azimuth.cluster.shard.log_reader import LOG_START, DataReplaced, LogPositionGone, LogReader, OtherLog
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
@@ -68,6 +71,9 @@ class NodeParts:
     wall_ms: Callable[[], int]
     modules: Callable[[], Mapping[str, int]]  # returns those that the shard's data need
     incomplete_reason: Callable[[], str]  # returns why the committed data are incomplete, or ""
+    origin_id: Callable[[], int]  # returns that of the history record
+    loss_accepted_ms: Callable[[], int]  # returns when an operator last gave up the shard's data, or 0
+    clock_skew_ms: Callable[[], int]  # returns how far this node's clock is ahead of most other members
 
 
 @dataclass(slots=True)
@@ -92,6 +98,8 @@ class Session:
         on_failed: Callable[[str], None],
     ) -> None:
         self.backlog_done = 0  # requests after which more work was already waiting
+        self.waiting_since_us: int | None = None  # set while the last writer may be another running copy
+        self._last_writer: LastWriter | None = None  # set until this session takes over
         self._node = node
         self._context = node.context
         self._snapshots = node.context.snapshots
@@ -132,6 +140,9 @@ class Session:
         """Send the worker its next request, if it is idle and there is work. Log entries take turns with
         base snapshots and pruning."""
         if self._is_busy or self._is_closed:
+            return
+        if self._last_writer is not None:
+            self._take_over_or_wait(self._last_writer)
             return
         if self._defective_end is not None:
             self._compare_with_log(self._defective_end)
@@ -182,9 +193,49 @@ class Session:
     # -- where to start --
 
     def _on_resumed(self, end: ArchiveEnd | None) -> None:
-        self._resumed_us, self._newest_end = self._now_us(), end
-        if end is None:
+        self._newest_end = end
+        self._run(ShardWriter.last_writer, self._on_last_writer)
+
+    def _on_last_writer(self, last: LastWriter) -> None:
+        if self._last_writer not in (None, last):
+            self._on_failed(OTHER_COPY)
+            return
+        self._resumed_us, self._last_writer = self._now_us(), last
+        self._marker.write_unless_paused()
+
+    def _take_over_or_wait(self, last: LastWriter) -> None:
+        """Become the archive's writer if `last` cannot be another running copy of the cluster. Otherwise read
+        the archive again from time to time."""
+        node, now_us, flush_us = self._node, self._now_us(), self._policy.flush_us
+        if self._marker.confirmed_us < self._resumed_us:  # a later mark proves that this log is the newest
+            return
+        read_ms = self._agreed_ms() - (now_us - self._resumed_us) // 1000
+        waited_ms = (self._resumed_us - (self.waiting_since_us or now_us)) // 1000
+        has_stopped = (
+            max(read_ms - last.time_ms, waited_ms) > last.idle_ms + FLUSHES_OVERDUE * flush_us // 1000
+        )
+        if has_stopped or node.loss_accepted_ms() >= last.time_ms or is_successor(self._context, last):
+            self._last_writer = self.waiting_since_us = None
+            record = own_record(self._context, node.wall_ms())
+            self._run(
+                partial(ShardWriter.take_over, record=record, origin_id=node.origin_id()), self._on_taken_over
+            )
+            return
+        self.waiting_since_us = self.waiting_since_us or self._resumed_us
+        if now_us - self._resumed_us >= flush_us // FLUSHES_OVERDUE:
+            self.backlog_done += 1
+            self._run(ShardWriter.resume, self._on_resumed)
+
+    def _agreed_ms(self) -> int:
+        """Return the Unix time by this node's clock, or by those of most members if that is earlier."""
+        return self._node.wall_ms() - max(0, self._node.clock_skew_ms())
+
+    def _on_taken_over(self, _: None) -> None:
+        if (end := self._newest_end) is None:
             self._begin_generation(Index(0))
+            return
+        if end.origin_id != self._node.origin_id():
+            self._find_earlier_history()
             return
         self._reader = self._context.committed_log.read_after(end.position)
         if end.defect:
@@ -207,6 +258,9 @@ class Session:
         self._run(ShardWriter.find_earlier_history, self._on_earlier_history)
 
     def _on_earlier_history(self, end: ArchiveEnd | None) -> None:
+        if end is not None and end.origin_id != self._node.origin_id():
+            self._find_earlier_history()
+            return
         if end is not None:
             self._reader, self._defective_end = self._context.committed_log.read_after(end.position), end
             return
@@ -288,9 +342,7 @@ class Session:
         """Read a batch of entries. Also returns the reason if the log does not continue after them."""
         entries: list[Entry] = []
         if reader.position.index > self._context.replica.stream.index:
-            # Either a newer primary has written the archive, or it holds another history.
-            is_newest = self._marker.confirmed_us > self._resumed_us
-            return entries, OtherLog("the archive is ahead of the log") if is_newest else None
+            return entries, OtherLog("the archive is ahead of the log")
         end = reader.offset + self._policy.batch_bytes
         try:
             for _ in range(READS_MAX):
@@ -342,7 +394,7 @@ class Session:
         shards = [shard.id for shard in self._context.topology.shards]
         prune = partial(
             ShardWriter.prune,
-            cutoff_ms=self._node.wall_ms() - self._setup.retention_ms,
+            cutoff_ms=self._agreed_ms() - self._setup.retention_ms,
             shards=shards if self._context.shard.id == shards[0] else None,
         )
         self._run(prune, self._on_progress)

@@ -61,7 +61,12 @@ class TimeMarker:
         """Write a mark if one is due."""
         is_new_second = next_second_mark_ms(self._wall_ms()) != next_second_mark_ms(self._sent_ms)
         follows_writes = not self.settled_ms and not self._unanswered
-        if (is_new_second or follows_writes) and self._context.host.now_us() >= self._paused_until_us:
+        if is_new_second or follows_writes:
+            self.write_unless_paused()
+
+    def write_unless_paused(self) -> None:
+        """Write a regular mark, except during a bulk load."""
+        if self._context.host.now_us() >= self._paused_until_us:
             self.write(MarkKind.REGULAR)
 
     def write(self, kind: MarkKind) -> None:

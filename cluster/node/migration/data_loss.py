@@ -10,9 +10,13 @@ The rules use the key count of the whole source shard, which is committed with t
 therefore compare about the same numbers, however few of the keys each of them holds.
 """
 
+from typing import Final
+
 from azimuth.cluster.node.migration.errors import CannotFollow
 from azimuth.cluster.node.migration.link import ServerState
 from azimuth.cluster.node.migration.record import Position
+
+DATA_KEPT: Final = "The data copied so far were kept, and may be the only copy"
 
 
 def check_source_kept_data(
@@ -26,7 +30,7 @@ def check_source_kept_data(
     """
     if not (old.replication_id and old.has_keys):
         return
-    if replication_id == old.replication_id and offset >= old.offset:  # a recreated Azimuth may keep its id
+    if replication_id == old.replication_id and offset >= old.offset:  # an old disk keeps the id
         return
     if is_empty:
         raise _data_loss("it has restarted without data")
@@ -79,4 +83,4 @@ def check_source_kept_writes(
 
 
 def _data_loss(cause: str) -> CannotFollow:
-    return CannotFollow(f"{cause}. The data copied so far were kept, and may be the only copy")
+    return CannotFollow(f"{cause}. {DATA_KEPT}")

@@ -121,7 +121,14 @@ class Migration(Part):
         refusal = self._other_refusal
         if self.record.is_active or self._is_starting:
             refusal = "the cluster follows another server until `azimuth replication promote` or `cancel`"
-        self._clients.write_refusal = self._context.moves.refusal = refusal
+        self._clients.write_refusal = refusal
+        # The mark belongs to the shard, so a slot that moved would lose it.
+        if not refusal and (reason := self.incomplete_reason):
+            refusal = (
+                f"shard {self._context.shard.id} has incomplete data ({reason}): finish the restore, or "
+                "keep them with `azimuth replication cancel --accept-incomplete`"
+            )
+        self._context.moves.refusal = refusal
 
     def status(self) -> MigrationStatus:
         record, definition = self.record, self.record.definition
@@ -376,6 +383,8 @@ class Migration(Part):
     def _mark_incomplete(self, marked: Record) -> Request:
         if (yield from self._inactive()) != marked:
             yield from self._commit(marked)
+        if self._context.moves.export or self._context.moves.record.incoming:  # none starts after the commit
+            raise self._refused("is moving slots: wait until that has finished")
 
     def _accept_incomplete(self, migration_id: str) -> Request:
         record = yield from self._inactive()

@@ -10,6 +10,7 @@
 3. Whatever cannot continue ends the connection. The follower then reconnects, and resumes or copies again.
 4. No data is read for a follower while its socket is full.
 5. A follower never gets past a write that its server may be unable to apply (unsupported.py).
+6. A follower with data of another history of this shard is refused, because a full sync would erase them.
 """
 
 from collections.abc import Callable
@@ -34,6 +35,7 @@ from azimuth.cluster.node.psync.full_sync import SnapshotDownload
 from azimuth.cluster.node.psync.options import Options
 from azimuth.cluster.node.psync.permissions import Visibility, visibility_of
 from azimuth.cluster.node.psync.probes import Probes
+from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY, is_same_shard
 from azimuth.cluster.node.psync.stream_edits import edit_effects
 from azimuth.cluster.node.psync.unsupported import Server, UnsupportedWrite
 from azimuth.cluster.shard.log_reader import LogPositionGone, LogReader
@@ -134,7 +136,7 @@ class PsyncClient:
         self._session = session
         self._options = options
         self._request = request
-        self._replication_id = services.replication_id()
+        self._replication_id = b""  # set when this node has caught up
         self._needed_index: Index | None = None  # the primary's commit index after the request
         self._functions_offset: Offset | None = None  # the engine must reach it before FUNCTION DUMP
         self._download: SnapshotDownload | None = None
@@ -201,7 +203,7 @@ class PsyncClient:
         is_allowed = self._context.users.may(user, spec)
         if is_allowed is False:
             raise NoPermission(f"User {user} has no permissions to run the '{spec.name}' command")
-        if self._services.replication_id() != self._replication_id:
+        if self._replication_id not in (b"", self._services.replication_id()):
             raise NoMasterLink("the shard's replication id has changed")
         self._check_slots()
         if self._reader is not None:
@@ -260,9 +262,11 @@ class PsyncClient:
             )
             self._check_progress(PRIMARY_TIMEOUT_US, reason)
             return
-        if context.installing:
+        if context.installing or not self._services.replication_id():
             return
+        self._replication_id = self._services.replication_id()
         self._enter(State.WAITING)
+        self._check_history()
         self._check_slots()
         if self._options.is_functions_only:
             self._functions_offset = context.replica.stream.offset
@@ -272,6 +276,16 @@ class PsyncClient:
             log = None if self._options.is_rdb_only else context.committed_log
             self._download = SnapshotDownload(
                 context.snapshots, log, for_redis_7_0=self._options.may_be_redis_7_0
+            )
+
+    def _check_history(self) -> None:
+        """Raise NoMasterLink if the follower has data of another history of this shard. After most other
+        errors, a stock server would fall back to SYNC."""
+        own, requested = self._replication_id.decode(), self._request.replication_id.decode(errors="replace")
+        if self._request.offset > 0 and requested != own and is_same_shard(requested, own):
+            raise NoMasterLink(
+                f"{OTHER_HISTORY}, so this replica may have the only copy. To replace its data, run "
+                "REPLICAOF NO ONE on it and attach it again"
             )
 
     def _maybe_continue(self) -> bool:

@@ -16,6 +16,7 @@ from azimuth.cluster.front.protocol.resp import OK, strict_integer
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.history import HistoryLog
 from azimuth.cluster.node.psync.client import (
     PsyncClient,
     Request,
@@ -48,11 +49,13 @@ class PsyncServer:
         context: NodeContext,
         lanes: Lanes,
         settings: ClusterSettings,
+        history: HistoryLog,
         send_probe: Callable[[NodeId, bytes], None],
     ) -> None:
         """Create the server. `send_probe(peer, message)` sends gossip that carries a probe or its answer."""
         self.probes = Probes(context, lanes, send_probe)
         self._settings = settings
+        self._history = history
         self._context = context
         self._statistics = Statistics()
         self._services = Services(
@@ -71,8 +74,11 @@ class PsyncServer:
         self._offset_us = 0
 
     def _replication_id(self) -> bytes:
-        context = self._context
-        return replication_id(context.topology.cluster_id, context.spec.shard, self._settings.values).encode()
+        """Return the shard's replication id, or b"" while a new log is still waiting for its history id."""
+        context, origin_id, values = self._context, self._history.origin_id(), self._settings.values
+        if origin_id is None:
+            return b""
+        return replication_id(context.topology.cluster_id, context.spec.shard, values, origin_id).encode()
 
     # -- commands --------------------------------------------------------------------------------------------
 
@@ -169,10 +175,8 @@ class PsyncServer:
         first_index, end = context.raft.first_index, context.replica.stream.offset
         offsets = (snapshot.offset for snapshot in kept if snapshot.index >= first_index - 1)
         start = 0 if first_index == 1 else min(offsets, default=end)
-        first_id, own_id = (
-            redis_shard_id(context.topology.cluster_id, context.spec.shard),
-            self._replication_id().decode(),
-        )
+        first_id = redis_shard_id(context.topology.cluster_id, context.spec.shard)
+        own_id = self._replication_id().decode() or first_id
         return {
             "master_replid": own_id,
             "master_replid2": "0" * 40 if own_id == first_id else first_id,

@@ -16,6 +16,8 @@ import hiredis
 from azimuth.cluster.errors import AzimuthError, ConfigError, clipped, one_line
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.node.migration.completeness import AFTER_RESHARDING
+from azimuth.cluster.node.migration.data_loss import DATA_KEPT
+from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY
 from azimuth.cluster.runtime.migration.config import Address, SourceConfig
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -128,6 +130,8 @@ class SourceConnection:
             )
         if code == "SLOTSMOVED":  # from an Azimuth cluster
             return CannotFollow(f"{self.address} is being resharded ({text}): {AFTER_RESHARDING}")
+        if OTHER_HISTORY in reply:
+            return CannotFollow(f"{self.address}: {OTHER_HISTORY}. {DATA_KEPT}")
         if code == "DENIED":
             return SourceRefused(
                 f"{self.address} is in protected mode and accepts only local clients: give it a password"

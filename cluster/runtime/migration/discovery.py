@@ -13,6 +13,7 @@ from typing import Final
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import ConfigError, clipped
 from azimuth.cluster.node.migration.completeness import AFTER_RESHARDING
+from azimuth.cluster.node.psync.replication_id import is_same_shard
 from azimuth.cluster.runtime.migration.config import Address, SourceConfig
 from azimuth.cluster.runtime.migration.connection import (
     CannotFollow,
@@ -195,7 +196,7 @@ class Discovery:
         ids = {node.id for node in server.nodes} or info.history
         if address != self.config.address and not ids & self.known_ids:
             raise SourceError(f"{address} is not a server of the source")
-        if info.history.intersection(self._own_ids):
+        if any(is_same_shard(theirs, own) for theirs in info.history for own in self._own_ids):
             raise CannotFollow(
                 f"{address} belongs to this cluster or replicates from it, and a cluster cannot follow "
                 "itself: give the address of the server that has the data"

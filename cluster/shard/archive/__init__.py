@@ -7,9 +7,11 @@
     catalog.py    a listing of the archive: which segments connect to which base snapshot
     histories.py  tells apart the data from before and after a shard lost all its disks
     writer.py     appends to one shard's archive; pruning.py deletes what has expired
-    pages.py      lists parts of an archive, for these two
+    writer_records.py  allows one writer at a time
+    pages.py      lists parts of an archive, for the writer
     metadata.py   keeps the archive's identity and key in the store
     plan.py       chooses the log position and the slots of each shard for a time
+    arrivals.py   corrects the initial slots for that choice
     replay.py     reads and verifies the data of a plan
 
 node/archive/ drives the writer, and control/archive/ restores with a real engine.

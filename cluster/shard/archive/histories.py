@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from azimuth.cluster.shard.archive.catalog import Catalog, Generation
+from azimuth.cluster.shard.archive.layout import SegmentHeader
 from azimuth.cluster.types import ShardId
 
 
@@ -23,12 +24,19 @@ class HistoryChange(NamedTuple):
 def history_changes(catalog: Catalog, shard: ShardId) -> Iterator[HistoryChange]:
     """Yield the changes of history in a shard's archive, oldest first."""
     for earlier, later in pairwise(each for each in catalog.shards[shard] if each.max_ms):
-        if _is_other_history(catalog, shard, earlier, later):
+        if is_other_history(shard, earlier, later, catalog.tail_header(earlier), catalog.tail_header(later)):
             yield HistoryChange(max(later.min_ms, earlier.max_ms + 1), shard, earlier)
 
 
-def _is_other_history(catalog: Catalog, shard: ShardId, earlier: Generation, later: Generation) -> bool:
-    before, after = catalog.tail_header(earlier), catalog.tail_header(later)
+def is_other_history(
+    shard: ShardId,
+    earlier: Generation,
+    later: Generation,
+    before: SegmentHeader | None,
+    after: SegmentHeader | None,
+) -> bool:
+    """Return whether two consecutive generations, whose last segments have the headers `before` and `after`,
+    belong to different histories."""
     if before is not None and after is not None and before.history != after.history:
         return True
     # Headers may have no history. A log that is archived from its start again must repeat the earlier times.

@@ -2,6 +2,7 @@
 
     archive.CLUSTER_ID/cluster                                    `ClusterInfo`
     archive.CLUSTER_ID/key                                        the wrapped key, if the archive is encrypted
+    archive.CLUSTER_ID/writers/SHARD/NUMBER                       a writer record (writer_records.py)
     archive.CLUSTER_ID/SHARD/GENERATION/START-END-MIN-MAX-N.log   a segment: the effects `[START, END)`
     archive.CLUSTER_ID/SHARD/GENERATION/OFFSET-HASH-I.part        part I of a base snapshot's RDB file
     archive.CLUSTER_ID/SHARD/GENERATION/OFFSET-HASH-N.base        the header of a base snapshot of N parts
@@ -47,6 +48,10 @@ def cluster_object(cluster_id: str) -> str:
 
 def key_object(cluster_id: str) -> str:
     return f"{archive_folder(cluster_id)}key"
+
+
+def writers_folder(cluster_id: str, shard: str) -> str:
+    return f"{archive_folder(cluster_id)}writers/{shard}/"
 
 
 def shard_folder(cluster_id: str, shard: str) -> str:
@@ -157,6 +162,7 @@ class SegmentHeader:
     incomplete: list[CompletenessChange] = field(default_factory=list)  # ascending; includes earlier ones
     # Set by an idle shard: until this time, the next segment is stored only after a write, and then at once.
     idle_until_ms: int = 0
+    origin_id: int = 0  # of the log's history record (shard/history.py)
 
     def incomplete_at(self, offset: int) -> str:
         """Return why the data at `offset` are incomplete, or "" if they are complete."""
@@ -188,6 +194,7 @@ class SegmentHeader:
             "key_id": self.key_id,
             "incomplete": self.incomplete,
             "idle_until_ms": self.idle_until_ms,
+            "origin_id": self.origin_id,
         }
 
     def begin_next(self) -> None:
@@ -215,4 +222,5 @@ def decode_segment_header(fields: Fields) -> SegmentHeader:
         key_id=fields.get("key_id", ""),
         incomplete=[CompletenessChange(*each) for each in fields.get("incomplete", ())],
         idle_until_ms=fields.get("idle_until_ms", 0),
+        origin_id=fields.get("origin_id", 0),
     )

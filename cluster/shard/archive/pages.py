@@ -5,11 +5,20 @@ a listing can begin at any offset, and a binary search finds the end.
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from azimuth.cluster.shard.archive.catalog import Generation
-from azimuth.cluster.shard.archive.layout import Base, Part, Segment, parse_name, shard_folder
-from azimuth.cluster.shard.archive.objects import ArchiveStore
+from azimuth.cluster.shard.archive.layout import (
+    Base,
+    Part,
+    Segment,
+    SegmentHeader,
+    decode_segment_header,
+    parse_name,
+    shard_folder,
+)
+from azimuth.cluster.shard.archive.objects import ArchiveDamaged, ArchiveStore, read_fields
 
 PAGE_NAMES: Final = 1000  # the most that S3 returns for one request
 
@@ -48,6 +57,14 @@ def list_end(store: ArchiveStore, folder: str) -> Generation:
         if offset == 0 or (bases and segments and segments[0].start <= bases[-1].offset):
             return generation
         offset, step = max(0, offset - step), 2 * step
+
+
+def read_tail(store: ArchiveStore, generation: Generation) -> SegmentHeader | None:
+    """Return the header of a generation's last segment, or None if there is none or it is unreadable."""
+    if generation.tail is not None:
+        with suppress(ArchiveDamaged):
+            return decode_segment_header(read_fields(store, generation.tail.name))
+    return None
 
 
 def _near_end(store: ArchiveStore, folder: str, offset: int, precision: int) -> int:

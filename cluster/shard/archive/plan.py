@@ -19,13 +19,14 @@ from typing import NamedTuple
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.shard.archive.arrivals import foreign_slots
 from azimuth.cluster.shard.archive.catalog import Catalog, Generation
 from azimuth.cluster.shard.archive.histories import history_changes
 from azimuth.cluster.shard.archive.layout import Base, SegmentHeader, SlotChange
 from azimuth.cluster.shard.archive.timeline import DISTANCE_MS_MAX, Point
 from azimuth.cluster.shard.modules import highest
 from azimuth.cluster.shard.routing.slot_ownership import Ownership, SlotRecord
-from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
 from azimuth.cluster.types import SLOT_COUNT, Offset, ShardId, Slot
 
 
@@ -117,7 +118,7 @@ def _find_cut(catalog: Catalog, shard: ShardId, time_ms: int) -> _Cut | None:
     the time is preferred to one that only precedes an outage.
     """
     cuts = [
-        _cut_at(shard, generation, catalog.header(segment), point)
+        _cut_at(catalog, shard, generation, catalog.header(segment), point)
         for generation in catalog.shards[shard]
         for segment in generation.segments
         if segment.spans and segment.min_ms <= time_ms <= segment.max_ms
@@ -140,7 +141,7 @@ def _find_idle_cut(catalog: Catalog, shard: ShardId, time_ms: int) -> _Cut | Non
     point = header.timeline.last
     if point is None or time_ms > header.idle_until_ms or generation.base_for(point.offset) is None:
         return None
-    return _cut_at(shard, generation, header, point)._replace(idle_until_ms=header.idle_until_ms)
+    return _cut_at(catalog, shard, generation, header, point)._replace(idle_until_ms=header.idle_until_ms)
 
 
 def _points_at(header: SegmentHeader, time_ms: int) -> Iterator[Point]:
@@ -150,9 +151,15 @@ def _points_at(header: SegmentHeader, time_ms: int) -> Iterator[Point]:
             yield next(point for point in reversed(span) if point.time_ms <= time_ms)
 
 
-def _cut_at(shard: ShardId, generation: Generation, header: SegmentHeader, point: Point) -> _Cut:
+def _cut_at(
+    catalog: Catalog, shard: ShardId, generation: Generation, header: SegmentHeader, point: Point
+) -> _Cut:
     change = next(change for change in header.changes if change.record.version == point.slots_version)
     initial_slots = list(map(parse_slot_range, header.initial_slots))
+    if foreign := foreign_slots(catalog, shard, generation):
+        initial_slots = list(
+            ranges_of({at for low, high in initial_slots for at in range(low, high + 1)} - foreign)
+        )
     return _Cut(
         shard, generation, point, change, initial_slots, header.modules, header.incomplete_at(point.offset)
     )

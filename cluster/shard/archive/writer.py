@@ -12,7 +12,6 @@ the next one may be deferred. The first write after it is stored at once.
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -28,7 +27,6 @@ from azimuth.cluster.shard.archive.layout import (
     Segment,
     SegmentHeader,
     SlotChange,
-    decode_segment_header,
     generation_folder,
 )
 from azimuth.cluster.shard.archive.marks import SELECT_0, Archived, MarkFormat
@@ -40,9 +38,10 @@ from azimuth.cluster.shard.archive.objects import (
     encode_object,
     read_fields,
 )
-from azimuth.cluster.shard.archive.pages import generation_folders, list_end
-from azimuth.cluster.shard.archive.pruning import prune_generation
+from azimuth.cluster.shard.archive.pages import generation_folders, list_end, read_tail
+from azimuth.cluster.shard.archive.pruning import KeptTimes, prune_generation
 from azimuth.cluster.shard.archive.timeline import Timeline
+from azimuth.cluster.shard.archive.writer_records import WriterRecord, WriterRecords
 from azimuth.cluster.shard.log_reader import LOG_START
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
@@ -95,6 +94,17 @@ class ArchiveEnd(NamedTuple):
     time_ms: int
     owns_slots: bool
     defect: str  # why `append` cannot continue here, so that a new generation is needed; "" if it can
+    origin_id: int
+
+
+class LastWriter(NamedTuple):
+    """The traces of the primary that has last written a shard's archive."""
+
+    record: WriterRecord | None = None
+    is_own: bool = False  # the record is that of the writer that has read it
+    position: StreamPoint | None = None  # the end of the newest segment
+    time_ms: int = 0  # of that segment or of the record, whichever is later
+    idle_ms: int = 0  # how long after that time the writer may defer its next segment
 
 
 class ShardWriter:
@@ -112,6 +122,9 @@ class ShardWriter:
         self._cluster = cluster
         self._shard = shard
         self._metadata = Metadata(store, cluster, key)
+        self._records = WriterRecords(store, cluster.cluster_id, shard)
+        self._last_writer = LastWriter()
+        self._origin_id = 0
         self._policy = policy
         self._marks = MarkFormat(cluster.cluster_id)
         self._keys: FileKeys | None = None
@@ -140,7 +153,7 @@ class ShardWriter:
     def has_data(self) -> bool:
         """Return whether the shard owned slots at the end of its archive. Writes nothing."""
         for folder in reversed(generation_folders(self._store, self._cluster.cluster_id, self._shard)):
-            if (header := self._read_tail(list_end(self._store, folder))) is not None:
+            if (header := read_tail(self._store, list_end(self._store, folder))) is not None:
                 return header.owns_slots(self._shard)
         return False
 
@@ -150,15 +163,22 @@ class ShardWriter:
         Returns None if the archive is empty. In that case, and after a defect, the caller must call `begin`.
         """
         self._keys, self._key_id = self._metadata.open()
+        record = self._records.read_newest()
+        last = self._last_writer = (
+            LastWriter(record, record == self._records.own, None, record.time_ms) if record else LastWriter()
+        )
         folders = generation_folders(self._store, self._cluster.cluster_id, self._shard)
         self._next_generation = Generation(folders[-1], ()).number + 1 if folders else 1
         self._history, self._unvisited, self._visited = History(), [], set()
         newest = None
         while folders and (newest is None or newest.defect):
             generation = list_end(self._store, folders.pop())
-            if (header := self._read_tail(generation)) is None:
+            if (header := read_tail(self._store, generation)) is None:
                 continue
             if newest is None:
+                time_ms = max(last.time_ms, header.timeline.last.time_ms if header.timeline.last else 0)
+                idle_ms = max(0, header.idle_until_ms - time_ms)
+                self._last_writer = last._replace(position=header.end, time_ms=time_ms, idle_ms=idle_ms)
                 self._history, self._unvisited, self._visited = (
                     header.history,
                     [*folders],
@@ -170,26 +190,31 @@ class ShardWriter:
             newest = newest if newest is not None and end.defect else end
         return newest
 
+    def last_writer(self) -> LastWriter:
+        """Return what `resume` has found about the previous writer."""
+        return self._last_writer
+
+    def take_over(self, record: WriterRecord, origin_id: int) -> None:
+        """Make the next write store `record` first, and fail if another writer has followed `last_writer`.
+        `origin_id` identifies the log that is to be archived."""
+        self._records.wanted, self._origin_id = record, origin_id
+
     def find_earlier_history(self) -> ArchiveEnd | None:
         """Return the end of the next older history, for a log that does not continue the last one that was
         returned. `begin` then continues that history. Returns None if there is none."""
         while self._unvisited:
             generation = list_end(self._store, self._unvisited.pop())
-            header = self._read_tail(generation)
+            header = read_tail(self._store, generation)
             if header is not None and header.history.number not in self._visited:
                 self._history = header.history
                 self._visited.add(header.history.number)
                 return self._end_of(generation, header, "the shard has returned to its earlier disks")
         return None
 
-    def _read_tail(self, generation: Generation) -> SegmentHeader | None:
-        if generation.tail is not None:
-            with suppress(ArchiveDamaged):
-                return decode_segment_header(read_fields(self._store, generation.tail.name))
-        return None
-
     def _end_of(self, generation: Generation, header: SegmentHeader, defect: str) -> ArchiveEnd:
-        return ArchiveEnd(header.end, generation.max_ms, header.owns_slots(self._shard), defect)
+        return ArchiveEnd(
+            header.end, generation.max_ms, header.owns_slots(self._shard), defect, header.origin_id
+        )
 
     def _continue(self, generation: Generation, header: SegmentHeader) -> str:
         """Prepare to append after the generation's last segment, which has `header`. Returns the reason if
@@ -232,6 +257,7 @@ class ShardWriter:
         self._next_generation += 1
         changes = [SlotChange(start.offset, record)]
         self._start(folder, SegmentHeader(start, start, list(initial_slots), changes, Timeline(), []))
+        self._header.origin_id = self._origin_id
         self._header.incomplete = [CompletenessChange(start.offset, incomplete, 0)] if incomplete else []
         return self.progress()
 
@@ -354,6 +380,7 @@ class ShardWriter:
             self._folder, header.start.offset, header.end.offset, min(times), max(times), len(spans)
         )
         body = b"".join(self._effects)
+        self._records.check()
         self._store.write(segment.name, encode_object(segment.name, header.encode(), body, self._keys))
         self._stored, self._has_changes = segment, False
         self._note_stored()
@@ -370,6 +397,7 @@ class ShardWriter:
         name = self._name_of(header).part_name(number)
         self._sha256 = self._sha256 if number else hashlib.sha256()
         self._sha256.update(data)
+        self._records.check()
         self._store.write(name, encode_object(name, {}, data, self._keys))
         return self.progress()
 
@@ -379,6 +407,7 @@ class ShardWriter:
         if header.size and self._sha256.hexdigest() != header.sha256:
             return None
         base = self._name_of(header)
+        self._records.check()
         self._store.write(base.name, encode_object(base.name, header._asdict()))
         self._base, self._base_size, self._base_ms = base, header.size, self._archived.time_ms
         return self.progress()
@@ -412,9 +441,10 @@ class ShardWriter:
     def _prune(self, cutoff_ms: int, shards: Sequence[ShardId] | None) -> Iterator[None]:
         store, cluster_id, deletes_max = self._store, self._cluster.cluster_id, self._policy.deletes_max
         removed = [] if shards is None else sorted({*list_shards(store, cluster_id)} - {*shards})
+        kept = KeptTimes(store, cluster_id, self._policy.margin_ms)
         for shard in (self._shard, *removed):
             for folder in generation_folders(store, cluster_id, shard):
                 current = self._folder if shard == self._shard else ""
-                yield from prune_generation(store, folder, cutoff_ms, current, deletes_max)
+                yield from prune_generation(store, folder, cutoff_ms, current, deletes_max, kept)
         if self._base is not None and not list_end(store, self._folder).base_for(self._archived.offset):
             raise ArchiveDamaged(f"objects in {self._folder} were deleted")

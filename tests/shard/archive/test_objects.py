@@ -146,3 +146,42 @@ def test_the_archive_of_a_removed_shard_is_deleted_when_it_has_expired() -> None
     assert first.store.names("archive.c1/0002/")
     first.prune(4_000, ["0001"])
     assert not first.store.names("archive.c1/0002/")
+
+
+@pytest.mark.parametrize("starts_again", [False, True])
+@pytest.mark.parametrize("page_names", [3, 1000])
+def test_all_shards_keep_the_last_time_of_a_lost_shard(starts_again, page_names, monkeypatch) -> None:
+    monkeypatch.setattr("azimuth.cluster.shard.archive.pages.PAGE_NAMES", page_names)
+    healthy = archived(30, bases=range(4, 30, 4), slots=["0-99"])
+    other = {"store": healthy.store, "shard": "0002", "slots": ["100-16383"]}
+    archived(10, bases=(6,), **other)
+    if starts_again:
+        again = ShardLog(lost_ms=10_000, **other)
+        for second in range(20, 31):
+            again.second(second)
+        again.prune(1 << 40)
+    for _ in range(2):
+        healthy.prune(1 << 40, ["0001", "0002"])
+    assert [len(keys) for _, _, keys in restored(healthy.store, 10_000)] == [10, 10]
+    assert ranges(healthy.store) == [(8, 10), (28, 30)][: 1 + starts_again]
+
+
+def test_generation_expires_only_when_a_later_one_can_be_restored() -> None:
+    log = archived(5)
+    log.writer.begin(log.position, ["0-16383"], log.record)
+    log.second(20)
+    log.prune(10_000)
+    assert ranges(log.store) == [(1, 5)]
+    log.add_base()
+    log.prune(10_000)
+    assert ranges(log.store) == [(20, 20)]
+
+
+def test_last_time_with_complete_data_does_not_expire() -> None:
+    log = archived(3)
+    log.incomplete = [(log.position.index + 1, "the copy is incomplete")]
+    for second in range(4, 10):
+        log.second(second)
+        log.add_base()
+    log.prune(9_000)
+    assert len(keys_at(log, 3_000)) == 3

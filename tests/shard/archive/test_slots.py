@@ -101,3 +101,14 @@ def test_segment_header_has_slot_records_that_earlier_releases_can_read():
     change = SlotChange(0, SlotRecord(1, GIVEN, closed=frozenset({"0003"})))
     header = SegmentHeader(LOG_START, LOG_START, [], [change], Timeline(), [])
     assert header.encode()["changes"] == [[0, SlotRecord(1, GIVEN).encode().hex()]]
+
+
+def test_slots_that_a_rewritten_configuration_lists_as_initial_are_not_restored_before_they_arrive() -> None:
+    log = ShardLog(slots=["0-16383"])
+    for second in range(1, 10):
+        log.second(second)
+        if second == 6:
+            log.set_ownership(Ownership().given(range(8192, 16384), "0001"))
+    assert ranges(log.store) == [(7, 9)]
+    with pytest.raises(NotRestorable, match="the shard that owned slot 8192"):
+        restored(log.store, 3_000)

@@ -1,0 +1,65 @@
+"""Decides whether a primary may begin to write its shard's archive.
+
+It may at once if it is the last writer's successor: its log contains what that writer has recorded and
+archived, and the members have their addresses. Otherwise the last writer may be another running copy of the
+cluster. The primary then waits until that writer's next segment is overdue, unless an operator has accepted
+the loss of the shard's data since its last one.
+"""
+
+from contextlib import closing
+from typing import Final
+
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.shard.archive.writer import LastWriter
+from azimuth.cluster.shard.archive.writer_records import WriterRecord
+from azimuth.cluster.shard.log_reader import DataReplaced, LogPositionGone, OtherLog
+from azimuth.cluster.shard.snapshot.manifest import StreamPoint
+
+FLUSHES_OVERDUE: Final = 3  # a writer that has missed this many flushes has stopped
+READS_MAX: Final = 8
+WAITING: Final = (
+    "its log may not continue the log archive, so it waits to see whether another copy of the cluster still "
+    "writes there"
+)
+OTHER_COPY: Final = (
+    "another running copy of this cluster writes the archive: stop one of them, or give it another store "
+    "with `azimuth snapshot schedule --store`"
+)
+
+
+def own_record(context: NodeContext, time_ms: int) -> WriterRecord:
+    """Return the writer record of this primary at its committed position."""
+    stream = context.replica.stream
+    position = StreamPoint(stream.index, context.raft.term_at(stream.index), stream.offset, stream.crc)
+    return WriterRecord(position, time_ms, _addresses(context))
+
+
+def is_successor(context: NodeContext, last: LastWriter) -> bool:
+    """Return whether this primary's log is known to continue that of the `last` writer. The primary must
+    have committed a time mark since `last` was read."""
+    own, theirs = _addresses(context), last.record.addresses if last.record else {}
+    if own.keys() & theirs.keys() and not own.items() & theirs.items():
+        return False
+    positions = filter(None, [last.position, last.record and last.record.position])
+    found = [_log_contains(context, position) for position in positions]
+    return last.is_own or (True in found and False not in found)
+
+
+def _addresses(context: NodeContext) -> dict[str, str]:
+    return {node.id: f"{node.host}:{node.port}" for node in context.shard.nodes}
+
+
+def _log_contains(context: NodeContext, position: StreamPoint) -> bool | None:
+    """Return whether the committed log passes through `position`, or None if that part was compacted."""
+    if position.index > context.replica.stream.index:
+        return False
+    with closing(context.committed_log.read_after(position)) as reader:
+        try:
+            for _ in range(READS_MAX):  # the next entry with effects has the checksum to compare
+                if reader.offset == position.offset:
+                    reader.read()
+        except OtherLog:
+            return False
+        except LogPositionGone as gone:
+            return isinstance(gone, DataReplaced) or None
+    return True
