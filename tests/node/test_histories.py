@@ -74,6 +74,7 @@ def has(store, value):
     return any(value.encode() in data for data in store.objects.values())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("copied", ["while stopped", "while running", "without disks"])
 def test_second_copy_of_a_cluster_archives_only_after_the_first_has_stopped(copied):
     store, worlds = MemoryStore(), {"first": FormingWorld(), "second": FormingWorld(seed=1)}

@@ -116,8 +116,8 @@ def _delete_expired(
     old += _named_before(there.unfinished, config, now - timedelta(days=1))
     deleted = []
     for name in sorted(old):
-        with suppress(ConfigError):  # deleted meanwhile, or a user has put other files there
-            delete_set(store, name)
+        with suppress(ConfigError):  # deleted or written meanwhile, or a user has put other files there
+            delete_set(store, name, only_unfinished=name in there.unfinished)
             deleted.append(name)
     return deleted
 
