@@ -8,21 +8,35 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import pairwise
 
+from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.shard.archive.catalog import Catalog, Generation
-from azimuth.cluster.shard.archive.layout import Segment
+from azimuth.cluster.shard.archive.layout import Segment, SegmentHeader
 from azimuth.cluster.shard.archive.objects import ArchiveDamaged
+from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
 from azimuth.cluster.types import ShardId, Slot
 
 
-def foreign_slots(catalog: Catalog, shard: ShardId, generation: Generation) -> frozenset[Slot]:
-    """Return the slots whose first move in the log of `shard` proves that it was not their first owner."""
-    if generation.foreign_slots is None:
-        generation.foreign_slots = frozenset(_search(catalog, shard, generation.segments))
-    return generation.foreign_slots
+def true_initial_slots(
+    catalog: Catalog, shard: ShardId, generation: Generation, header: SegmentHeader
+) -> list[SlotRange]:
+    """Return the initial slots in a `header` of `generation`, except for those whose first move proves that
+    `shard` was not their first owner."""
+    if generation.initial_slots is None:
+        ranges = list(map(parse_slot_range, header.initial_slots))
+        foreign = {
+            it
+            for it in _search(catalog, shard, generation.segments)
+            if any(low <= it <= high for low, high in ranges)
+        }
+        if foreign:
+            ranges = list(ranges_of({it for low, high in ranges for it in range(low, high + 1)} - foreign))
+        generation.initial_slots = ranges
+    return generation.initial_slots
 
 
 def _search(catalog: Catalog, shard: ShardId, segments: Sequence[Segment]) -> Iterator[Slot]:
-    """Yield the foreign slots of `segments`. A binary search skips those in which no slot has moved."""
+    """Yield the slots that `segments` show to have had another first owner. A binary search skips segments in
+    which no slot has moved."""
     with suppress(ArchiveDamaged):  # a damaged segment must not prevent the restore of an earlier time
         first, last = catalog.header(segments[0]).changes, catalog.header(segments[-1]).changes
         if all(move.before for move in last[-1].record.ownership.news(first[0].record.ownership)):

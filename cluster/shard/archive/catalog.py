@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
+from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.shard.archive.layout import (
     ARCHIVE_PREFIX,
     Base,
@@ -19,7 +20,7 @@ from azimuth.cluster.shard.archive.layout import (
     shard_folder,
 )
 from azimuth.cluster.shard.archive.objects import ArchiveDamaged, ArchiveStore, read_fields
-from azimuth.cluster.types import Offset, ShardId, Slot
+from azimuth.cluster.types import Offset, ShardId
 
 
 class Generation:
@@ -32,7 +33,7 @@ class Generation:
         self.segments = sorted(each for each in objects if isinstance(each, Segment))
         self.parts = sorted(each for each in objects if isinstance(each, Part))
         self.all_bases = sorted(each for each in objects if isinstance(each, Base))
-        self.foreign_slots: frozenset[Slot] | None = None  # cached by arrivals.py
+        self.initial_slots: list[SlotRange] | None = None  # cached by arrivals.py
         present = {part.name for part in self.parts}
         self.bases = [  # the complete ones
             base for base in self.all_bases if present.issuperset(map(base.part_name, range(base.parts)))

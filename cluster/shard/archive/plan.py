@@ -19,14 +19,14 @@ from typing import NamedTuple
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.shard.archive.arrivals import foreign_slots
+from azimuth.cluster.shard.archive.arrivals import true_initial_slots
 from azimuth.cluster.shard.archive.catalog import Catalog, Generation
 from azimuth.cluster.shard.archive.histories import history_changes
 from azimuth.cluster.shard.archive.layout import Base, SegmentHeader, SlotChange
 from azimuth.cluster.shard.archive.timeline import DISTANCE_MS_MAX, Point
 from azimuth.cluster.shard.modules import highest
 from azimuth.cluster.shard.routing.slot_ownership import Ownership, SlotRecord
-from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
+from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.types import SLOT_COUNT, Offset, ShardId, Slot
 
 
@@ -155,11 +155,7 @@ def _cut_at(
     catalog: Catalog, shard: ShardId, generation: Generation, header: SegmentHeader, point: Point
 ) -> _Cut:
     change = next(change for change in header.changes if change.record.version == point.slots_version)
-    initial_slots = list(map(parse_slot_range, header.initial_slots))
-    if foreign := foreign_slots(catalog, shard, generation):
-        initial_slots = list(
-            ranges_of({at for low, high in initial_slots for at in range(low, high + 1)} - foreign)
-        )
+    initial_slots = true_initial_slots(catalog, shard, generation, header)
     return _Cut(
         shard, generation, point, change, initial_slots, header.modules, header.incomplete_at(point.offset)
     )
