@@ -1,0 +1,68 @@
+"""Mutants of the rules for backups. The random sequences of backup commands must find all but the last."""
+
+from tests.mutants import Mutant
+
+SNAPSHOTS = "cluster/control/snapshots/"
+SEQUENCES = (
+    "tests/control/snapshots/test_backup_sequences.py::"
+    "test_whatever_was_reported_as_saved_restores_with_the_newest_key"
+)
+
+MUTANTS = (
+    Mutant(
+        why="a snapshot cannot be restored if a function changed while it was taken",
+        file=SNAPSHOTS + "restore/new_cluster.py",
+        old="supplies_functions=not number",
+        new="supplies_functions=True",
+        test=SEQUENCES,
+    ),
+    Mutant(
+        why="a shard that has started again empty replaces the data of its earlier history",
+        file="cluster/shard/history.py",
+        old="self.history_id if self.precedes_data else 0",
+        new="0",
+        test=SEQUENCES,
+    ),
+    Mutant(
+        why="an unmounted store counts as empty",
+        file=SNAPSHOTS + "store.py",
+        old="if self._identity and not has_identity(",
+        new="if False and not has_identity(",
+        test=SEQUENCES,
+    ),
+    Mutant(
+        why="a snapshot is reported as saved although a deletion has revoked its claim",
+        file=SNAPSHOTS + "catalog.py",
+        old="            yield attempt\n",
+        new="            yield attempt\n            return\n",
+        test=SEQUENCES,
+    ),
+    Mutant(
+        why="a key rotation succeeds although a snapshot in another store needs the old key",
+        file="cluster/control/operations/keys.py",
+        old="in remembered_stores(values).items():",
+        new="in ():",
+        test=SEQUENCES,
+    ),
+    Mutant(
+        why="the last daily snapshot of a lost history expires",
+        file=SNAPSHOTS + "automatic.py",
+        old="        if not _shards_not_superseded(each, good, is_undamaged)\n",
+        new="",
+        test=SEQUENCES,
+    ),
+    Mutant(
+        why="the last archived time of a lost history expires",
+        file="cluster/shard/archive/pruning.py",
+        old="if name not in needed]",
+        new="]",
+        test=SEQUENCES,
+    ),
+    Mutant(
+        why="a primary goes on archiving after a copy of its cluster has taken over",
+        file="cluster/shard/archive/writer_records.py",
+        old="        if not is_newest:",
+        new="        if False:",
+        test="tests/node/test_histories.py",
+    ),
+)
