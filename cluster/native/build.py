@@ -15,7 +15,7 @@ from cffi import FFI
 HEADERS = ("bytes", "order", "multiplex", "commands", "scripts", "uncommitted", "openssl", "tls", "encrypt",
            "ledger", "messages", "sharding", "zone_reads", "client_record", "client", "lane", "upstream",
            "reply_cache", "admission", "opening", "front", "forward", "proxy", "log", "disk", "faults",
-           "system", "thread", "memory_system", "buffer_limits")  # fmt: skip
+           "system", "thread", "memory_system", "buffer_limits", "lzf")  # fmt: skip
 # Each of these is used if the compiler and its linker support it.
 OPTIMIZATIONS = (
     "-flto=auto",  # each command passes through small functions in a dozen files
@@ -25,6 +25,7 @@ OPTIMIZATIONS = (
 CALLBACKS = 'extern "Python" int64_t call_inline_core(void *, OwnerCall, const char *, size_t, uint64_t);'
 PREAMBLE = """
 #include "faults.h"
+#include "lzf.h"
 #include "memory_system.h"
 #include "openssl.h"
 #include "system.h"

@@ -165,8 +165,15 @@ def decompress(lzf: bytes, size: int) -> bytes:
 
 
 def _decompress_into(plain: bytearray, size: int, lzf: bytes, end: int) -> int:
+    """Call `lzf_decoder`, and raise RdbError if it fails."""
+    if (at := lzf_decoder(plain, min(size, len(plain) + len(lzf) * _LZF_RATIO_MAX), lzf, end)) < 0:
+        raise RdbError(_NOT_LZF)
+    return at
+
+
+def decode_lzf(plain: bytearray, size: int, lzf: bytes, end: int) -> int:
     """Append the LZF items that begin before `end` to `plain`, and return the position of the next item. An
-    item is a literal run, or a back reference that may overlap its own output. Raises RdbError if one is
+    item is a literal run, or a back reference that may overlap its own output. Returns -1 if one is
     damaged, or if `plain` exceeds `size` bytes."""
     at = 0
     try:
@@ -182,17 +189,18 @@ def _decompress_into(plain: bytearray, size: int, lzf: bytes, end: int) -> int:
                 count += lzf[at]
             back = ((control & 31) << 8 | lzf[at + 1]) + 1
             if back > len(plain):
-                raise RdbError(_NOT_LZF)
+                return -1
             if back > count:
                 plain += plain[-back : count - back]
             else:
                 plain += (plain[-back:] * (count // back + 1))[:count]
             at += 2
     except IndexError:
-        raise RdbError(_NOT_LZF) from None
-    if not end <= at <= len(lzf) or len(plain) > size:
-        raise RdbError(_NOT_LZF)
-    return at
+        return -1
+    return at if end <= at <= len(lzf) and len(plain) <= size else -1
+
+
+lzf_decoder = decode_lzf  # a node's process replaces it with the same function in C
 
 
 class StringDecoder:

@@ -15,8 +15,10 @@ from typing import Any, Final
 import grpc
 import uvloop
 
+from azimuth.cluster import native
 from azimuth.cluster.az.topology import ADDRESS_KEYS
 from azimuth.cluster.errors import AzimuthError, ServiceError, WalCorrupt
+from azimuth.cluster.rdb import encoding
 from azimuth.cluster.runtime.admin import AdminService, register_admin
 from azimuth.cluster.runtime.config import ClusterConfig, check_runnable, load
 from azimuth.cluster.runtime.logs.background_writer import flush_writers
@@ -92,6 +94,10 @@ def run(
     config = with_addresses(load(config_path), node_id, addresses or {})
     check_runnable(config, config_path, node_id)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    if native.core is not None:
+        from azimuth.cluster.native.lzf_binding import decode_lzf  # it needs the extension
+
+        encoding.lzf_decoder = decode_lzf
     directory = data or config_path.parent / "nodes" / node_id
     try:
         # Libraries print warnings to sys.stderr, which must not block the node either.
