@@ -98,6 +98,11 @@ class ClusterView(Protocol):
         """Return whether a former primary has shown that it is alive since it was replaced at `since_us`."""
         ...
 
+    def may_have_restarted(self, node: NodeId, since_us: int) -> bool:
+        """Return whether a new process may have replaced that of `node` after `since_us`, although the node
+        has not counted as failed."""
+        ...
+
     def connect(self, node: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
         """Open a connection to the client port of `node`."""
         ...
@@ -139,6 +144,7 @@ class Link:
     shard: ShardId
     primary: Primary
     lane: ForwardingLane
+    opened_us: int
     unconfirmed_since_us: int | None = None  # since when its node is not known to be the primary
 
 
@@ -322,7 +328,7 @@ class Forwarder:
         )
         if self._view.own_node is None:
             self._shards_used.setdefault(session, set()).add(shard)
-        link = Link(session, shard, primary, lane)
+        link = Link(session, shard, primary, lane, self._host.now_us())
         self._links[session] = [*self.open_links(session), link]
         return link
 
@@ -562,7 +568,10 @@ class Forwarder:
         if view.has_failed(node):
             return True
         # A node that runs has answered the blocked commands of its earlier term, unless it has lost power.
-        if successor is not None and successor.node == node and successor.term > link.primary.term:
+        is_reelected = successor is not None and successor.node == node and successor.term > link.primary.term
+        # A new process cannot answer on this link. An earlier restart would have caused an earlier election.
+        restart_us_min = max(link.opened_us, since_us - view.settlement_wait_us)
+        if is_reelected or view.may_have_restarted(node, restart_us_min):
             return waited_us >= SILENT_PRIMARY_US
         if view.is_alive(node, since_us):
             return waited_us >= LIVE_PRIMARY_US

@@ -65,6 +65,7 @@ class NodeContext(ABC):
         self.roster = Roster(topology, node_id, log)
         self.features = PeerFeatures(node_id, settings.features)
         self.gossip_received_us: dict[NodeId, int] = {}  # when each peer last sent gossip
+        self.handshake_received_us: dict[NodeId, int] = {}  # when each peer last connected
         self.script_budget_bytes = settings.client_budget_bytes  # the client manager updates it
         self.script_cache = ScriptCache(lambda: self.wall_ms() * 1000, lambda: self.script_budget_bytes)
         self.committed_log = CommittedLog(self)

@@ -54,6 +54,9 @@ class FollowerView:
     def is_alive(self, node: NodeId, since_us: int) -> bool:
         return self._context.gossip_received_us.get(node, 0) > since_us
 
+    def may_have_restarted(self, node: NodeId, since_us: int) -> bool:
+        return self._context.handshake_received_us.get(node, 0) > since_us
+
     def token_for(self, node: NodeId | None) -> bytes:
         return self._tokens.own if node is None else self._tokens.to_present(node)
 
