@@ -46,7 +46,7 @@ class Excuse(Enum):
         "That also holds for a command in the data thread's send buffer.",
     )
     LIMIT_FULL_NODE = _REFUSED, "The commands for a primary that has too many clients get an error."
-    LIMIT_COMPACTED = _CLOSED, "A compacted log cannot prove the outcome of a command."
+    LIMIT_COMPACTED = _CLOSED, "The primary's log no longer has an entry that shows a command's outcome."
     LIMIT_BROKEN_LINK = (
         _CLOSED,
         "A blocked pop, or a command after WATCH, is not settled if only the link to the primary breaks.",

@@ -10,9 +10,11 @@ from azimuth.cluster.forwarder import forwarder, handshake
 from azimuth.cluster.forwarder.resumption import Resumption
 from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.settlement.protocol import NoReply
+from azimuth.cluster.node.settlement import recorder, retention
 from azimuth.cluster.node.settlement.record_search import RecordSearch
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.timeouts import scaled_timing
 from azimuth.cluster.sim.invariants.settlement import UNSETTLED
@@ -22,7 +24,7 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.forwarding_stage import connect_through_follower, plain_stage
-from tests.sim.regressions.stage import MS, SECOND, SHARD
+from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 
 pytestmark = pytest.mark.nightly
 
@@ -145,8 +147,9 @@ def test_write_does_not_wait_unbound_at_a_primary_that_has_restarted(is_native) 
     assert stage.play(script) == []
 
 
-def test_unbound_write_may_wait_for_a_former_primary_that_has_restarted() -> None:
-    stage = plain_stage(old_release_percent=100.0)
+@pytest.mark.parametrize("has_router", [False, True])
+def test_unbound_write_does_not_wait_for_a_former_primary_that_has_restarted(has_router) -> None:
+    stage = plain_stage(old_release_percent=100.0, router=has_router, primaries_return_after_us=60 * SECOND)
 
     def script() -> None:
         client, follower, primary, _ = connect_through_follower(stage)
@@ -156,8 +159,7 @@ def test_unbound_write_may_wait_for_a_former_primary_that_has_restarted() -> Non
         stage.kill(primary, power=True)
         stage.go(100 * MS)
         stage.start(primary)
-        stage.go(9 * SECOND)
-        assert write.result is Result.DOUBT
+        assert stage.done(write, within_us=forwarder.LIVE_PRIMARY_US // 2).result is Result.DOUBT
 
     assert stage.play(script) == []
     assert stage.sim.trace.marks["limit_unbound"] == 1
@@ -181,6 +183,45 @@ def test_record_whose_effects_were_lost_does_not_count() -> None:
     assert stage.play(script) == []
 
 
+def take_two_snapshots(stage: Stage, member: Machine) -> None:
+    """Write and take a snapshot twice, after which `member` may compact its log."""
+    snapshots, direct, taken = stage.node(member).inner.snapshots, stage.client(), []
+    for count in (1, 2):
+        stage.go(20 * MS)
+        stage.acked(stage.incr(stage.primary(), direct))
+        stage.go(200 * MS)
+        member.process.guarded(stage.node(member).inner.refresh)
+        member.process.guarded(lambda: snapshots.take(lambda *_: taken.append(1), needs_digest=False))
+        assert stage.until(lambda count=count: len(taken) == count, "the snapshot")
+    stage.go(200 * MS)
+    assert len(snapshots.kept) == 2
+
+
+def lose_pop_after_compaction(stage: Stage) -> None:
+    """Block a client of the router, compact the logs of both followers, and kill the primary."""
+    _, follower, primary, other = connect_through_follower(stage)
+    wire = stage.wire(stage.sim.router)
+    wire.send("BLPOP", "empty", "0")
+    stage.go(100 * MS)
+    stage.acked(stage.incr(primary))
+    blocked_at = stage.raft(primary).last_index
+    stage.go(4 * SECOND)
+    for member in follower, other:
+        take_two_snapshots(stage, member)
+        assert stage.raft(member).first_index > blocked_at
+    stage.kill(primary)
+    stage.go(2 * SECOND)
+
+
+@paths
+def test_pop_that_has_blocked_since_before_a_compaction_is_sent_again(is_native, monkeypatch) -> None:
+    monkeypatch.setattr(retention, "RETENTION_US", 2 * SECOND)
+    monkeypatch.setattr(recorder, "WAITING_US", SECOND)
+    stage = plain_stage(snapshot_bytes=1 << 20, native=is_native, router=True)
+    assert stage.play(partial(lose_pop_after_compaction, stage)) == []
+    assert stage.sim.trace.marks["settlement_absent"] == 1
+
+
 @paths
 def test_recent_record_outlasts_two_snapshots(is_native) -> None:
     stage = plain_stage(snapshot_bytes=1 << 20, native=is_native)
@@ -188,16 +229,8 @@ def test_recent_record_outlasts_two_snapshots(is_native) -> None:
     def script() -> None:
         client, follower, primary, _ = connect_through_follower(stage)
         drop_replies(primary)
-        write, direct, taken = stage.incr(follower, client), stage.client(), []
-        snapshots = stage.node(primary).inner.snapshots
-        for count in (1, 2):
-            stage.go(20 * MS)
-            stage.acked(stage.incr(primary, direct))
-            primary.process.guarded(stage.node(primary).inner.refresh)
-            primary.process.guarded(lambda: snapshots.take(lambda *_: taken.append(1), needs_digest=False))
-            assert stage.until(lambda count=count: len(taken) == count, "the snapshot")
-        stage.go(200 * MS)
-        assert len(snapshots.kept) == 2
+        write = stage.incr(follower, client)
+        take_two_snapshots(stage, primary)
         links_to(primary.process)[0].reset(0)
         assert stage.done(write).result is Result.OK
 
@@ -305,6 +338,18 @@ def test_write_that_is_not_settled_without_a_limit_is_reported(
     monkeypatch.setattr(Resumption, "_must_keep_client", False)  # so that the client is disconnected
     (violation,), _ = lose_a_write()
     assert violation.startswith(UNSETTLED) and symptom in violation
+
+
+@pytest.mark.parametrize("has_evidence", [False, True])
+def test_compaction_excuses_doubt_only_if_the_remaining_log_lacks_the_outcome(has_evidence, monkeypatch):
+    monkeypatch.setattr(retention, "RETENTION_US", 2 * SECOND)
+    monkeypatch.setattr(recorder, "WAITING_US", SECOND if has_evidence else 60 * SECOND)
+    monkeypatch.setattr(RecordSearch, "outcomes", [NoReply.IN_DOUBT])
+    stage = plain_stage(snapshot_bytes=1 << 20, router=True)
+    assert stage.play(partial(lose_pop_after_compaction, stage)) == []
+    assert stage.sim.trace.marks["settlement_in_doubt"] == 1
+    limits = {limit for _, _, limit in stage.sim.settlement._applied_us}
+    assert (Excuse.LIMIT_COMPACTED in limits) != has_evidence
 
 
 def test_node_without_a_leader_may_disconnect_after_loading_during_a_migration() -> None:

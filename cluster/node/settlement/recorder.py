@@ -8,13 +8,15 @@ from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.front.engine.lane_completions import NumberedCommands
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.node.settlement.retention import RETENTION_US
 from azimuth.cluster.shard.replica_host import Serving
 
 IDLE_RECORDS_BYTES_MAX: Final = 64 << 10  # of commands without effects; then they get an entry of their own
-# After this many entries or bytes of effects, blocked commands are recorded as waiting. That bounds the
-# search for their records, and keeps it within the retained log.
+# After this many entries or bytes of effects, or this much time with any effects, blocked commands are
+# recorded as waiting. That bounds the search for their records, and keeps it within the retained log.
 WAITING_ENTRIES: Final = 5_000
 WAITING_BYTES: Final = 16 << 20
+WAITING_US: Final = RETENTION_US // 2
 _PING: Final = b"*1\r\n$4\r\nPING\r\n"
 
 
@@ -29,6 +31,7 @@ class Recorder(Part):
         self._lane: Lane | None = None  # for the probes
         self._probe: object = None  # identifies the probe in flight
         self._marked_index = self._marked_offset = 0
+        self._marked_us = context.host.now_us()
 
     def advance_soon(self) -> None:
         """Schedule `advance` for the end of this iteration of the event loop."""
@@ -83,8 +86,9 @@ class Recorder(Part):
         if (
             not 0 <= stream.index - self._marked_index < WAITING_ENTRIES
             or stream.offset - self._marked_offset >= WAITING_BYTES
+            or (stream.offset != self._marked_offset and now_us - self._marked_us >= WAITING_US)
         ):
-            self._marked_index, self._marked_offset = stream.index, stream.offset
+            self._marked_index, self._marked_offset, self._marked_us = stream.index, stream.offset, now_us
             self.commands.record_waiting()
         if context.ledger.unlogged_bytes > IDLE_RECORDS_BYTES_MAX and context.ledger.cut == stream.offset:
             context.replica.propose_idle_records()

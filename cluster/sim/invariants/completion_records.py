@@ -12,12 +12,14 @@ import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import hiredis
 
+from azimuth.cluster.front.settlement.protocol import Query
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import decode_envelope
-from azimuth.cluster.shard.ledger import REPLY_LOST, TAG, CommandId, decode_records
+from azimuth.cluster.shard.ledger import REPLY_LOST, TAG, CommandId, Marker, decode_records
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.model.parser import cut_whole
@@ -27,12 +29,21 @@ Effect = tuple[str, bytes]  # "push" or "pop", and the value's token
 _TOKEN = re.compile(rb"v[0-9]+(?=:|\Z)")
 
 
+class _Record(NamedTuple):
+    """A committed completion record of one connection."""
+
+    log_index: int
+    number: int
+    marker: Marker | None  # None for a reply
+
+
 @dataclass(slots=True)
 class _Term:
     """The records that one shard has committed in its latest term."""
 
     number: int
     recorded: set[CommandId] = field(default_factory=set)
+    unconfirmed: list[tuple[bytes, _Record]] = field(default_factory=list)  # by key; in the term's last entry
     expected: list[Effect] = field(default_factory=list)  # in the term's next entry with effects
 
 
@@ -46,6 +57,8 @@ class CompletionRecords:
         self._commands: dict[CommandId, Sequence[Sequence[bytes]]] = {}
         self._lists: defaultdict[bytes, deque[bytes]] = defaultdict(deque)  # as committed; by key
         self._terms: dict[ShardId, _Term] = {}
+        # By connection key. A record counts only once another entry of its term follows it.
+        self._records: defaultdict[bytes, list[_Record]] = defaultdict(list)
         # The numbered commands that were sent with a value, by its token, until the value is committed
         self._senders: dict[bytes, set[CommandId]] = {}
 
@@ -67,12 +80,17 @@ class CompletionRecords:
         term = self._terms.get(shard)
         if term is None or term.number != entry.term:
             term = self._terms[shard] = _Term(entry.term)
+        for key, record in term.unconfirmed:
+            self._records[key].append(record)
+        term.unconfirmed.clear()
         if entry.kind is EntryKind.RECORD:
             envelope = decode_envelope(entry.payload)
             for command, outcome in decode_records(
                 envelope.body if envelope and envelope.tag == TAG else b""
             ):
                 term.recorded.add(command)
+                marker = outcome if isinstance(outcome, Marker) else None
+                term.unconfirmed.append((command.key, _Record(entry.index, command.number, marker)))
                 if isinstance(outcome, bytes):
                     term.expected += _effects_shown(self._commands.get(command, ()), outcome)
         elif entry.kind is EntryKind.EFFECTS:
@@ -90,6 +108,15 @@ class CompletionRecords:
                 )
             self._marks["settlement_effects_checked"] += len(term.expected)
             term.expected = []
+
+    def prove_outcome(self, query: Query, number: int, first_index: int) -> bool:
+        """Return whether the log from `first_index` on has the record of the command `number` of `query`, or
+        shows that no earlier entry can have it: by a record of a blocked or an already answered command."""
+        return any(
+            record.number == number or record.number not in query.numbers or record.marker is Marker.WAITING
+            for record in self._records[query.key]
+            if record.log_index >= first_index
+        )
 
     def _apply(self, commands: Sequence[Sequence[bytes]]) -> list[Effect]:
         """Apply replicated commands to the lists, and return their pushes and pops."""

@@ -679,7 +679,9 @@ class _ObservedLink(LinkObserver):
         """Return why this connection's leader cannot know the outcome of a lost command, or None."""
         lost, node = self._check.links.get(query.key), self._leader.node
         assert isinstance(node, AzimuthNode)
-        is_compacted = node.raft.first_index > query.since + 1
+        is_compacted = node.raft.first_index > query.since + 1 and not self._check.records.prove_outcome(
+            query, number, node.raft.first_index
+        )
         if lost is None:  # C has lost the connection before it was sent
             return Excuse.LIMIT_COMPACTED if is_compacted else None
         has_own_lane = number in lost._on_own_lane
