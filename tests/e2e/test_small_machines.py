@@ -43,6 +43,7 @@ class Client:
 
     def __init__(self, address: tuple[str, int], context: ssl.SSLContext | None) -> None:
         self._socket, self._reader = socket.create_connection(address, DEADLINE_S), hiredis.Reader()
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # as client libraries do
         if context is not None:
             self._socket = context.wrap_socket(self._socket, server_hostname=address[0])
 
