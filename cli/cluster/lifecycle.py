@@ -25,7 +25,12 @@ from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.local.ending import delete_cluster, stop_cluster
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
-from azimuth.cluster.control.local.status import collect, has_caught_up, shared_host_warnings
+from azimuth.cluster.control.local.status import (
+    collect,
+    has_caught_up,
+    mixed_platform_warnings,
+    shared_host_warnings,
+)
 from azimuth.cluster.control.local.up import (
     DEFAULT_AZS,
     DEFAULT_PORT,
@@ -275,8 +280,10 @@ def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) ->
                 console.print(status_view(poll(), console))
                 time.sleep(WATCH_INTERVAL_S)
         else:
-            console.print(status_view(collect(launcher, admin), console))
-            for problem in filter(None, (launcher.half_restored, launcher.ended_certificates())):
+            found = collect(launcher, admin)
+            console.print(status_view(found, console))
+            warnings = mixed_platform_warnings(found["shards"])
+            for problem in filter(None, (launcher.half_restored, launcher.ended_certificates(), *warnings)):
                 click.echo(f"azimuth: {problem}", err=True)
 
 

@@ -89,6 +89,7 @@ class NodeStatus:
     # Engine
     applied_offset: int
     engine_version: str
+    engine_platform: str  # such as "Linux x86_64"; empty without an engine, and from releases up to 0.6.0
     engine_pid: int  # 0 if none runs
     engine_trouble: str  # why the engine last died; empty while it runs
     engine_deaths: int  # since the engine last ran
@@ -181,6 +182,7 @@ class NodeStatus:
             has_set_aside_log=None if (has_log := counters.get("has_set_aside_log")) is None else has_log > 0,
             applied_offset=reply.applied_offset,
             engine_version=reply.engine_version,
+            engine_platform=reply.engine_platform,
             engine_pid=reply.engine_pid,
             engine_trouble=reply.engine_trouble,
             engine_deaths=reply.engine_deaths,

@@ -8,6 +8,7 @@ the cluster's certificates.
 from __future__ import annotations
 
 import asyncio
+import platform
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, closing
@@ -80,6 +81,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         process, reply = self._process, await self._node_admin.Status(admin_pb2.StatusRequest())
         of_process = admin_pb2.StatusReply(
             engine_pid=process.engine_pid,
+            engine_platform="" if process.engine is None else f"{platform.system()} {platform.machine()}",
             isolated_from=process.isolated_from,
             uptime_ms=(process.now_us() - process.started_us) // 1000,
             counters=process.counters(),

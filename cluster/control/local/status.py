@@ -10,7 +10,7 @@ The result has the form of `azimuth status --json`:
             "applied_offset",
              "lag", "version", "engine", "pid", "engine_pid", "engine_trouble", "uptime_ms", "isolated_from",
             "serving_after_ms", "recovering", "snapshot_index", "snapshot_offset", "log_bytes",
-            "installing", "path", "problems", "blocked", "modules", "modules_not_loaded"}]}]}
+            "installing", "path", "problems", "blocked", "platform", "modules", "modules_not_loaded"}]}]}
 
 * `stopped`: whether `azimuth down` has stopped the cluster. The verdict is then `down`, and nodes are `dead`.
 * `unfinished`: the operations that are running or were interrupted. They do not change the verdict.
@@ -28,6 +28,7 @@ The result has the form of `azimuth status --json`:
 * `path`: how simple commands are executed, "native" (in C) or "python". The replies are the same.
 * `problems`: faults that an answering node reports, such as failing snapshots.
 * `blocked`: whether a script keeps the engine from serving.
+* `platform`: the operating system and processor architecture of the engine, or null if they are unknown.
 * `modules`: the version of each module in the engine. `modules_not_loaded` names those that the node has,
   but that wait for other nodes.
 * `verdict`: `down` if some shard serves no writes, `degraded` if all serve but a member is missing or has a
@@ -227,6 +228,17 @@ def shared_host_warnings(topology: Topology) -> list[str]:
     ]
 
 
+def mixed_platform_warnings(shards: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return a warning for each shard whose engines run on different platforms. Each shard is as in
+    `azimuth status --json`."""
+    return [
+        f"shard {shard['id']} runs on {' and '.join(platforms)}, so a failover can change computed floats: "
+        "move its nodes to one platform with `azimuth node replace NODE --host HOST`"
+        for shard in shards
+        if len(platforms := sorted({node.get("platform") for node in shard["nodes"]} - {None})) > 1
+    ]
+
+
 def shard_problem(launcher: Launcher, shard: ShardSpec, answers: Mapping[NodeId, NodeStatus]) -> str | None:
     """Return a message if `shard` has not bootstrapped or has lost too many of its disks, otherwise None.
     `answers` holds the nodes' status replies."""
@@ -356,6 +368,7 @@ def describe_node(
         "lag": None,
         "version": None,
         "engine": None,
+        "platform": None,
         "engine_pid": None,
         "engine_trouble": None,
         "uptime_ms": None,
@@ -382,6 +395,7 @@ def describe_node(
             "lag": None if committed is None else max(0, committed - answer.applied_offset),
             "version": answer.version or None,
             "engine": answer.engine_version or None,
+            "platform": answer.engine_platform or None,
             "engine_pid": answer.engine_pid or None,
             "engine_trouble": answer.engine_trouble or None,
             "uptime_ms": answer.uptime_ms,
