@@ -475,9 +475,10 @@ class Forwarder:
                     self._to_review[session] = None
 
     def _read_stalled_input(self) -> None:
-        """Resume reading from clients with much unparsed input, because their disconnect may be behind it."""
+        """Resume reading from clients with much unparsed input, because their disconnect may be behind it.
+        Work for all other clients could take so long that it would count as another pause."""
         for session in list(self._sessions.values()):
-            if session.input.buffered:
+            if session.input.is_reading_paused:
                 call_for(session, session.pipeline.update_reading)
 
     def _drop_abandoned(self) -> None:

@@ -1,5 +1,7 @@
 """A plain cluster forwards no abandoned command, and only a few times one that crashes each engine."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from azimuth.cluster.front.session.session import READ_RETRIES_MAX
@@ -88,6 +90,16 @@ def test_former_leader_drops_a_command_that_was_forwarded_to_it_before_its_pause
     world.run(2 * SECOND)
 
     assert client.closed and writer.call("GET", "k") == b"paid"
+
+
+def test_pause_causes_no_work_for_a_client_that_is_still_read(world: World, monkeypatch) -> None:
+    member = followers_of(world)[0]
+    session, update = connected(world, member).session, Mock()
+    session.receive(b"*2\r\n$3\r\nGET\r\n$9\r\npart")
+    assert session.input.buffered
+    monkeypatch.setattr(type(session.pipeline), "update_reading", update)
+    member.node.clients.forwarder.pause_detector._on_delay_start()
+    update.assert_not_called()
 
 
 def test_half_closed_client_is_answered_if_the_node_was_not_paused(world: World) -> None:

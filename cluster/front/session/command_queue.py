@@ -79,7 +79,7 @@ class CommandQueue:
         self._limits = ParserLimits(command_bytes_max=command_bytes_max)
         self._parser = CommandParser(self._limits if record.state.user else BEFORE_AUTH, in_steps=True)
         self._retries: deque[Command] = deque()
-        self._is_reading_paused = False
+        self.is_reading_paused = False
 
     @property
     def has_client_ended(self) -> bool:
@@ -195,9 +195,9 @@ class CommandQueue:
         unparsed input. That limit is higher if the node `must_see_end` of the connection behind the input."""
         bytes_max = BLOCKED_BYTES_MAX if must_see_end else BUFFERED_BYTES_MAX
         is_full = awaits_memory or (is_stalled and self.buffered > bytes_max)
-        if is_full and not self._is_reading_paused:
-            self._is_reading_paused = True
+        if is_full and not self.is_reading_paused:
+            self.is_reading_paused = True
             self._transport.pause_reading()
-        elif self._is_reading_paused and not is_full:
-            self._is_reading_paused = False
+        elif self.is_reading_paused and not is_full:
+            self.is_reading_paused = False
             self._transport.resume_reading()
