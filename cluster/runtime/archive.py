@@ -135,6 +135,7 @@ class ProcessArchive:
         self._keys = keys
         self._loop = asyncio.get_running_loop()
         self._applied = (0, "")
+        self._pauses_for_deletion = False
         node.cluster_settings.observers.append(self._apply)
         self._apply()
         self._watch = StoreWatch(
@@ -148,6 +149,9 @@ class ProcessArchive:
         worker.close()
 
     def _apply(self) -> None:
+        if self._pauses_for_deletion and WRITE_STOP not in self._node.cluster_settings.values:
+            self._pauses_for_deletion = False
+            self._node.clients.unpause_clients()
         snapshots = self._settings.config.snapshots
         days = snapshots.archive_days
         store = snapshots.store_in(self._directory) if days else ""
@@ -225,7 +229,8 @@ class ProcessArchive:
         """Make the archive catch up for the next seconds, and report how far it reaches."""
         node, archiver = self._node, self._node.archiver
         if archiver.is_enabled:
-            if request.pause_writes and WRITE_STOP not in node.cluster_settings.values:
+            if request.pause_writes:  # also while writes are refused, because only a pause stops expiry
+                self._pauses_for_deletion = WRITE_STOP in node.cluster_settings.values
                 node.clients.pause_clients(PAUSE_US, writes_only=True)
             archiver.hurry()
         # A migration's source cannot be held. Its writes that come later were not acknowledged here.
