@@ -1,6 +1,6 @@
 """A node's interfaces to its shell, and its settings."""
 
-from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol, TypeVar
@@ -17,6 +17,7 @@ from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.rdb.exact_copy import KeyDecoder
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.snapshot.manager import MissingLogBytes, SnapshotPolicy
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
@@ -183,11 +184,6 @@ class HistoryStore(Protocol):
         """Record that the shard has had a leader, so that it does not bootstrap again after its logs are
         lost. `as_founder` is whether this node has just taken part in the bootstrap."""
         ...
-
-
-KeyDecoder = Callable[
-    [Container[bytes]], Callable[[bytes], Iterator[list[list[bytes]]]]
-]  # see key_snapshot.py
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,86 +1,86 @@
 """Reads large keys from a new snapshot of the node, as commands that build them, for a slot move."""
 
-from collections.abc import Callable, Container, Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final
 
-from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.node.host import KeyDecoder
-from azimuth.cluster.node.psync.full_sync import SnapshotDownload
-from azimuth.cluster.rdb.commands import CommandReader, KeyCommands
+from azimuth.cluster.node.psync.full_sync import ChunkReader
+from azimuth.cluster.rdb.commands import KeyCommands
 from azimuth.cluster.rdb.encoding import RdbError, quoted
+from azimuth.cluster.rdb.exact_copy import KeyDecoder
 from azimuth.cluster.rdb.large_values import Command
 from azimuth.cluster.rdb.parser import Refused
 from azimuth.cluster.shard.slot_moves.context import MoveFailed
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
+from azimuth.cluster.shard.snapshot.store import Snapshot
 from azimuth.cluster.types import Offset
 
 POLL_US: Final = 500  # for the thread that reads and decodes the file
 
 
-def decode_rdb(keys: Container[bytes]) -> Callable[[bytes], Iterator[list[Command]]]:
-    """Return a function that takes the next chunk of an RDB file, and yields batches of the commands that
-    build `keys`. That function raises RdbError if one of them cannot be built."""
-    reader = CommandReader(wants=keys.__contains__)
-
-    def feed(chunk: bytes) -> Iterator[list[Command]]:
-        for event in reader.feed(chunk):
-            if isinstance(event, KeyCommands) and event.commands and not event.database:
-                yield event.commands
-            elif isinstance(event, Refused) and event.key in keys:
-                raise RdbError(f"key {quoted(event.key)}: {event.reason}")
-
-    return feed
-
-
 class NodeKeySnapshot:
     """The implementation of `KeySnapshot` (shard/slot_moves/context.py)."""
 
-    def __init__(self, snapshots: ShardSnapshots | None, decoder: KeyDecoder, keys: Container[bytes]) -> None:
+    def __init__(
+        self, snapshots: ShardSnapshots | None, decoder: KeyDecoder, keys: Mapping[bytes, Sequence[bytes]]
+    ) -> None:
         self.failure = "" if snapshots else "this node takes no snapshots"
         self._snapshots = snapshots
-        self._download = None if snapshots is None else SnapshotDownload(snapshots, None, for_redis_7_0=False)
-        self._feed = decoder(keys)
-        self._batches: Iterator[list[Command]] | None = None  # of the current chunk
+        self._snapshot: Snapshot | None = None
+        self._is_closed = False
+        self._reader = decoder(keys.__contains__, keys.__getitem__)
+        self._passes: list[ChunkReader] = []  # a second pass begins when the reader reads ahead
+        self._events: Iterator[KeyCommands | Refused] | None = None  # of the current chunk
+        if snapshots is not None:
+            snapshots.take(self._on_taken, needs_digest=False)
+
+    def _on_taken(self, snapshot: Snapshot | None, reason: str) -> None:
+        self._snapshot = snapshot
+        if snapshot is None:
+            self.failure = f"no snapshot could be taken: {reason}"
+        elif self._is_closed:
+            self.close()
 
     def poll(self) -> Offset | None:
-        if self._download is None:
-            return None
-        try:
-            self._download.check()
-        except SnapshotInvalid as error:
-            self.failure = str(error)
-        snapshot = self._download.prepare()
-        return None if snapshot is None else Offset(snapshot.offset)
+        return None if self._snapshot is None else Offset(self._snapshot.offset)
 
     def read(self) -> Generator[int | None, None, Sequence[Command] | None]:
-        assert self._snapshots is not None and self._download is not None, "the snapshot exists"
-        while (batches := self._batches) is None:
-            self.poll()
-            if self.failure:
-                raise MoveFailed(self.failure, is_temporary=True)
-            if self._download.is_complete:
+        assert self._snapshots is not None and self._snapshot is not None, "the snapshot exists"
+        if self._events is None:
+            if self._reader.is_complete:
                 return None
-            if chunk := self._download.next_chunk():
-                self._batches = self._feed(chunk)
-            else:
+            file = next((it for it in self._passes if it.returned_bytes == self._reader.position), None)
+            if file is None:
+                self._passes.append(file := ChunkReader(self._snapshots, self._snapshot))
+            while not (chunk := file.next_chunk()):
+                if file.failure or file.is_complete:
+                    raise MoveFailed(file.failure or "the snapshot is incomplete", is_temporary=True)
                 yield POLL_US
+            self._events = self._reader.feed(chunk)
         results: list[list[Command] | Exception | None] = []
-        self._snapshots.run_in_background(lambda: _next_batch(batches), results.append)
+        self._snapshots.run_in_background(partial(_next_batch, self._events), results.append)
         while not results:
             yield POLL_US
         if isinstance(batch := results[0], Exception):
             raise MoveFailed(f"a large key cannot be read from the snapshot: {batch}")
         if batch is None:
-            self._batches = None
+            self._events = None
         return batch or ()
 
     def close(self) -> None:
-        if self._download is not None:
-            self._download.close()
+        for file in self._passes:
+            file.is_closed = True
+        if self._snapshots is not None and self._snapshot is not None:
+            self._snapshots.release(self._snapshot)
+        self._snapshot, self._is_closed = None, True
 
 
-def _next_batch(batches: Iterator[list[Command]]) -> list[Command] | Exception | None:
+def _next_batch(events: Iterator[KeyCommands | Refused]) -> list[Command] | Exception | None:
+    """Return the commands of the next of `events` in database 0, an error, or None after the last."""
     try:
-        return next(batches, None)
+        event = next((it for it in events if not it.database), None)
     except RdbError as error:
         return error
+    if isinstance(event, Refused):
+        return RdbError(f"key {quoted(event.key)}: {event.reason}")
+    return None if event is None else event.commands

@@ -1,7 +1,7 @@
 """The adapters between the node and the shard layer's function replication and slot moves. `ShardHost` gives
 them access to other shards, the log and the engine, and a `Part` for each passes on the node's lifecycle."""
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from azimuth.cluster.engine.protocol import Lane
@@ -9,12 +9,12 @@ from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.grace import Grace
-from azimuth.cluster.node.host import KeyDecoder
-from azimuth.cluster.node.key_snapshot import NodeKeySnapshot, decode_rdb
+from azimuth.cluster.node.key_snapshot import NodeKeySnapshot
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.router_leases import RouterLeases
 from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.rdb.exact_copy import ExactReader, KeyDecoder
 from azimuth.cluster.shard.log_reader import LogReader
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.replica_host import Serving
@@ -44,7 +44,7 @@ class ShardHost:
         self.on_step_finished = search.run_held_queries
         self.wall_ms, self.expect_work = context.wall_ms, grace.expect
         self.has_unfenced_commands = clients.has_unfenced_commands
-        self._key_decoder = key_decoder or decode_rdb
+        self._key_decoder = key_decoder or ExactReader
         self.settle, self.on_slots_given = clients.settle, clients.on_slots_given
         self.is_removed = context.roster.is_removed
         self.maybe_end_read_leases = leases.maybe_end_for_move
@@ -91,7 +91,7 @@ class ShardHost:
     def read_log(self) -> LogReader:
         return self._context.committed_log.read_from(self._context.replica.commit_offset)
 
-    def read_snapshot(self, keys: Container[bytes]) -> NodeKeySnapshot:
+    def read_snapshot(self, keys: Mapping[bytes, Sequence[bytes]]) -> NodeKeySnapshot:
         return NodeKeySnapshot(self._context.snapshots, self._key_decoder, keys)
 
     def disk_refusal(self) -> str:

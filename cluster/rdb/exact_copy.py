@@ -15,7 +15,7 @@ import heapq
 import struct
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import groupby, islice
-from typing import Final
+from typing import Final, Protocol
 
 from azimuth.cluster.rdb.bloom import BLOOM_ID
 from azimuth.cluster.rdb.commands import RESTORE_BYTES_MAX, KeyCommands
@@ -46,6 +46,19 @@ PAYLOAD_BYTES_MAX: Final = VALUE_BYTES_MAX - (64 << 10)  # the rest is for the o
 _DELETED_IDS_MAX: Final = 1000  # in one command
 _ID: Final = struct.Struct(">QQ")
 _DOUBLE_TAG, _STRING_TAG = 4, 5  # of the items in a module's value
+
+
+class KeyReader(Protocol):
+    """The interface of `ExactReader`, which the simulator implements for its own snapshots."""
+
+    @property
+    def position(self) -> int: ...
+    @property
+    def is_complete(self) -> bool: ...
+    def feed(self, chunk: bytes) -> Iterator[KeyCommands | Refused]: ...
+
+
+KeyDecoder = Callable[[Callable[[bytes], bool], Callable[[bytes], Sequence[bytes]]], KeyReader]
 
 
 class ExactReader:

@@ -22,7 +22,7 @@ class SnapshotDownload:
         self.reader: LogReader | None = None
         self._snapshots = snapshots
         self._log = log
-        self._file: _ChunkReader | None = None
+        self._file: ChunkReader | None = None
         self._version_check = Redis70Check() if for_redis_7_0 else None
         self._is_relabeled = self._is_closed = False
         self._failure = ""
@@ -34,7 +34,7 @@ class SnapshotDownload:
         elif self._is_closed:
             self._snapshots.release(snapshot)
         else:
-            self._file = _ChunkReader(self._snapshots, snapshot)
+            self._file = ChunkReader(self._snapshots, snapshot)
             self.reader = None if self._log is None else self._log.read_after(snapshot.point)
 
     def check(self) -> None:
@@ -53,7 +53,7 @@ class SnapshotDownload:
             if version_check.result is None and not file.is_complete:
                 return None
             file.is_closed = True
-            self._file = _ChunkReader(self._snapshots, file.snapshot)
+            self._file = ChunkReader(self._snapshots, file.snapshot)
             self._version_check, self._is_relabeled = None, bool(version_check.result)
         return file.snapshot
 
@@ -82,7 +82,7 @@ class SnapshotDownload:
         self._is_closed = True
 
 
-class _ChunkReader:
+class ChunkReader:
     """One pass over a snapshot's file, which reads one chunk ahead. The last chunk of a damaged file is never
     returned, so a follower cannot load that file."""
 

@@ -3,7 +3,7 @@
 Only the primary changes the record, one change at a time, each through an entry in its log.
 """
 
-from collections.abc import Callable, Container, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum
 from typing import Any, Protocol
@@ -171,8 +171,9 @@ class SlotsHost(OpensLanes, Protocol):
         """Open a reader of the effects that commit from now on."""
         ...
 
-    def read_snapshot(self, keys: Container[bytes]) -> KeySnapshot:
-        """Request a snapshot with everything that is committed now, to read `keys` from it."""
+    def read_snapshot(self, keys: Mapping[bytes, Sequence[bytes]]) -> KeySnapshot:
+        """Request a snapshot with everything that is committed now, to read `keys` from it. Each key has the
+        options for its RESTORE. The commands leave out the keys' expiry times."""
         ...
 
     def has_unfenced_commands(self) -> bool:

@@ -20,7 +20,7 @@ from azimuth.cluster.shard.slot_moves.messages import Command
 from azimuth.cluster.shard.slot_moves.requests import Requests, memory_of
 from azimuth.cluster.shard.slot_moves.writes import FOLLOWED_MAX, Writes
 from azimuth.cluster.types import Offset, Slot
-from azimuth.cluster.value_types.table import value_type
+from azimuth.cluster.value_types.table import BLOOM, value_type
 
 SCAN_KEYS: Final = 1_000
 FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from then on
@@ -259,18 +259,26 @@ class Copier:
         self.large = {}
         call = yield from self.engine.read([(b"TYPE", key) for key in sizes])
         types = dict(zip(sizes, map(value_type, call.replies), strict=True))
-        whole = [key for key in sizes if not types[key].add_command]
+        filters = {
+            key: size for key, size in sizes.items() if types[key] is BLOOM and size > VALUE_BYTES_MAX // 2
+        }
+        whole = [key for key in sizes if not (types[key].add_command or key in filters)]
         self._whole.update(key for key in whole if types[key].name != b"none")
-        if split := [key for key in sizes if types[key].add_command]:
-            yield from self._copy_from_snapshot(dict.fromkeys([*split, *self.writes.feeding_lists]))
+        if split := [key for key in sizes if types[key].add_command or key in filters]:
+            yield from self._copy_from_snapshot([*split, *self.writes.feeding_lists], filters)
             for key in split if self._snapshot_failure else ():
                 if sizes[key] > 4 * VALUE_BYTES_MAX:  # not even worth a DUMP
                     raise self._too_large(key, sizes[key])
                 whole.append(key)
         yield from self.copy_again([key for key in whole if key not in self.writes.followed], follows=True)
 
-    def _copy_from_snapshot(self, keys: dict[bytes, None]) -> Steps:
-        writes, progress = self.writes, self._progress
+    def _copy_from_snapshot(self, names: Sequence[bytes], preallocated: Sizes) -> Steps:
+        """Copy and follow the keys `names`. The first command for a `preallocated` key takes all its
+        memory."""
+        writes, progress, standing = self.writes, self._progress, self._standing
+        uses = (yield from self.engine.read([(b"OBJECT", standing, key) for key in names])).replies
+        options = ((standing, b"%d" % use) if type(use) is int else () for use in uses)
+        keys = dict(zip(names, options, strict=True))
         snapshot = self._snapshot = self._host.read_snapshot(keys)
         while (offset := snapshot.poll()) is None and not snapshot.failure:
             progress.steps += 1  # the snapshot has its own timeouts
@@ -290,18 +298,11 @@ class Copier:
                 name = command[0]
                 if name == b"HPEXPIREAT" or (name == b"RESTORE" and has_expiring_fields(command[3])):
                     writes.followed[command[1]] = True
-                if name != b"PEXPIREAT":
-                    size = memory_of(command)
-                    yield from self.target.write([_without_expiry(command)], size)
-                    yield from self._count(size)
+                size = memory_of(command)
+                allocated = 0 if name == b"UNLINK" else preallocated.pop(command[1], 0)
+                yield from self.target.write([tuple(command)], max(size, allocated))
+                yield from self._count(size)
         snapshot.close()
-
-
-def _without_expiry(command: Sequence[bytes]) -> Command:
-    """Return a command of rdb/commands.py without the expiry time that it gives its key."""
-    if command[0] == b"RESTORE":
-        return (*command[:2], b"0", *command[3:])
-    return tuple(command[:3] if command[0] == b"SET" else command)
 
 
 def _check(replies: Sequence[object]) -> None:

@@ -7,8 +7,7 @@ exists throughout the scan, regardless of other changes. Its MATCH and TYPE opti
 
 import zlib
 from bisect import bisect_left
-from collections.abc import Callable, Container, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -102,22 +101,6 @@ def digest_value(db: Keyspace, key: bytes) -> Reply:
         return Status(b"0" * 40)
     content = msgpack.packb([model_snapshot.canonical(value), key in db.expires])
     return Status(b"%040x" % (zlib.crc32(content) + 1))
-
-
-def decode_keys(keys: Container[bytes]) -> Callable[[bytes], Iterator[list[list[bytes]]]]:
-    """Return the decoder of a model engine's snapshot, as `decode_rdb` of node/key_snapshot.py does."""
-    data = bytearray()
-
-    def feed(chunk: bytes) -> Iterator[list[list[bytes]]]:
-        data.extend(chunk)
-        db = Keyspace(lambda members, count: members[:count])
-        with suppress(EngineError):  # the file is still incomplete
-            model_snapshot.load(db, bytes(data), newer=True)
-        for key in filter(keys.__contains__, db.data):
-            payload = MAGIC + msgpack.packb(model_snapshot.canonical(db.data[key]))
-            yield [[b"RESTORE", key, b"%d" % db.expires.get(key, 0), payload, b"REPLACE", b"ABSTTL"]]
-
-    return feed
 
 
 HANDLERS: Final[dict[bytes, Handler]] = {

@@ -20,12 +20,12 @@ from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.sim.invariants.early_reads import EarlyReadCheck, EngineChanges
 from azimuth.cluster.sim.machine.admin import SimAdmin
 from azimuth.cluster.sim.machine.front_links import FrontLink
+from azimuth.cluster.sim.machine.key_reader import ModelKeyReader
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.machine.process_engine import SimEngine
 from azimuth.cluster.sim.machine.process_forks import SimForks
 from azimuth.cluster.sim.machine.stored_state import SimLayout
 from azimuth.cluster.sim.model.engine import ModelEngine
-from azimuth.cluster.sim.model.move import decode_keys
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
@@ -90,7 +90,7 @@ class AzimuthNode:
 
         has_data_loop = config.uses_native_path and not spec.journal_only
         self.forks: SimForks | None = None
-        setup = process.snapshot_setup and replace(process.snapshot_setup, key_decoder=decode_keys)
+        setup = process.snapshot_setup and replace(process.snapshot_setup, key_decoder=ModelKeyReader)
         if setup is not None and config.forks and not self.is_old:
             self.forks = SimForks(process, serving_engine)
             setup = replace(setup, forks=self.forks)
