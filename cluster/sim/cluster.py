@@ -43,7 +43,7 @@ class SimCluster(Environment):
         super().__init__(config, self._deliver, is_azimuth=subject.name == "azimuth", sink=sink)
         self.subject = subject
         self.machines: dict[NodeId, Machine] = {}
-        self.owners = SlotOwners(self)
+        self.owners = SlotOwners(self, self.machines)
         self.owner = self.owners.owner
         self.safety = Safety(self, self.machines, self.owners) if self.is_azimuth else None
         self.settlement = None if self.safety is None else self.safety.settlement

@@ -27,6 +27,7 @@ from azimuth.cluster.sim.client import Driver, Listener, SimClient
 from azimuth.cluster.sim.early_reader import EarlyReader
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.faults.damaged_copies import damage_copies
 from azimuth.cluster.sim.faults.engine_versions import finish_upgrades, upgrade_outdated
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
 from azimuth.cluster.sim.final_operations import FinalOperations
@@ -52,6 +53,7 @@ from azimuth.cluster.sim.limits import lowered
 from azimuth.cluster.sim.machine.process import Machine, Subject
 from azimuth.cluster.sim.machine.router import ROUTER, keep_seeds_current
 from azimuth.cluster.sim.migration.driver import MigrationDriver
+from azimuth.cluster.sim.move_clients import MoveClients
 from azimuth.cluster.sim.observe import observe, random_faults
 from azimuth.cluster.sim.operators.planned import OperatedCluster
 from azimuth.cluster.sim.operators.random_operators import RandomOperators
@@ -223,6 +225,10 @@ class Simulation(OperatedCluster):
                 WaitingClient(self).start()
             if self.config.impatient_consumer and not self.config.sources:
                 ImpatientConsumer(self).start()
+            if self.config.move_clients:
+                MoveClients(self).start()
+            if self.config.damaged_copy_percent:
+                damage_copies(self)
             if self.config.early_reader:
                 EarlyReader(self).start()
             if self.config.racing_clients:

@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster.engine.protocol import EXPIRY_PROBE, Engine
 from azimuth.cluster.sim.model.engine import ModelEngine
-from azimuth.cluster.sim.model.scripts import NUMBERED
+from azimuth.cluster.sim.model.scripts import NUMBERED, PUSH_UNDECLARED
 from azimuth.cluster.types import Offset
 from tests.engine.feeds import settled
 from tests.support.engine_driver import (
@@ -428,6 +428,14 @@ async def test_script_effects_are_wrapped_in_a_transaction(make: Maker) -> None:
     assert await client.call("LRANGE", "entries", 0, -1) == [b"x:1", b"y:2"]
     parts = [("MULTI",), ("INCR", "n"), ("RPUSH", "entries", "y:2"), ("EXEC",)]
     assert (await settled(recorder, client)).endswith(b"".join(pack(*words) for words in parts))
+
+
+async def test_script_writes_a_key_that_it_does_not_declare(make: Maker) -> None:
+    _, recorder, client = await new_primary(make)
+    assert await client.call("EVAL", PUSH_UNDECLARED, 0, "entries", "x") == 0
+    await client.call("RPUSH", "entries", "x")
+    assert await client.call("EVAL", PUSH_UNDECLARED, 1, "other", "entries", "y") == 2
+    assert (await settled(recorder, client)).endswith(pack("RPUSH", "entries", "y"))
 
 
 @pytest.mark.parametrize("prefix", ["", "S"])

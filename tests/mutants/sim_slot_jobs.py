@@ -1,13 +1,17 @@
-"""Bugs that let a job of a slot move act without permission from its shard's log."""
+"""Bugs that let a job of a slot move act without permission from its shard's log, or give away a wrong
+copy."""
 
 from tests.mutants import SLOT_JOB_TESTS, Mutant
+
+_WITH_CLIENTS = f"{SLOT_JOB_TESTS}test_slot_keeps_its_data_while_clients_use_it"
+_WITH_DAMAGE = f"{SLOT_JOB_TESTS}test_damaged_copy_is_found_by_the_move_or_else_by_the_checker"
 
 MUTANTS = (
     Mutant(
         why="a second cleanup begins while the end of the first is uncommitted",
         file="cluster/shard/slot_moves/manager.py",
-        old="not (is_exporting or self.is_changing):",
-        new="not is_exporting:",
+        old="self._sweeping is None and not self.is_changing",
+        new="self._sweeping is None",
         test=f"{SLOT_JOB_TESTS}test_no_cleanup_outlives_its_record_when_commits_are_slow",
     ),
     Mutant(
@@ -18,11 +22,74 @@ MUTANTS = (
         test=f"{SLOT_JOB_TESTS}test_leaders_that_cannot_commit_do_not_report_the_end_of_a_move",
     ),
     Mutant(
-        why="a late piece is restored into a slot that was received and given away again",
+        why="a late piece of an earlier move is executed",
         file="cluster/shard/slot_moves/target.py",
-        old=" == ledger.own or slot in ledger.record.leftovers",
-        new=" == ledger.own",
-        test=f"{SLOT_JOB_TESTS}test_late_piece_is_refused_after_its_slot_was_passed_on",
+        old=" and self.pieces.move == request.move",
+        new="",
+        test=_WITH_CLIENTS,
+    ),
+    Mutant(
+        why="a repeated piece is executed again",
+        file="cluster/shard/slot_moves/pieces.py",
+        old="        elif number in self._answers:\n",
+        new="        elif number in self._answers:\n            self._engine.send(piece.writes)\n",
+        test=_WITH_CLIENTS,
+    ),
+    Mutant(
+        why="scripts of other slots run during the last pause",
+        file="cluster/shard/slot_moves/manager.py",
+        old="self.export is not None and self.export.is_pausing",
+        new="False",
+        test=_WITH_CLIENTS,
+    ),
+    Mutant(
+        why="a renewed expiry time is not copied",
+        file="cluster/shard/slot_moves/writes.py",
+        old="        keys = self._host.keys_of(effect)\n",
+        new="        keys = () if name in _SETTING_EXPIRY else self._host.keys_of(effect)\n",
+        test=_WITH_CLIENTS,
+    ),
+    Mutant(
+        why="a followed key can expire at the target",
+        file="cluster/shard/slot_moves/copier.py",
+        old="if is_followed or expires_ms",
+        new="if expires_ms",
+        test=_WITH_CLIENTS,
+    ),
+    Mutant(
+        why="the values of the copy are not compared",
+        file="cluster/shard/slot_moves/verifier.py",
+        old="if our_digest != their_digest:",
+        new="if False:",
+        test=_WITH_DAMAGE,
+    ),
+    Mutant(
+        why="the target is not searched for extra keys",
+        file="cluster/shard/slot_moves/verifier.py",
+        old="if call.replies != [len(keys)]:",
+        new="if False:",
+        test=_WITH_DAMAGE,
+    ),
+    Mutant(
+        why="listings show left-over keys",
+        file="cluster/node/foreign_slots.py",
+        old="slots = record.leftovers",
+        new="slots = frozenset()",
+        test=_WITH_CLIENTS,
+    ),
+    Mutant(
+        why="listings show arriving keys",
+        file="cluster/node/foreign_slots.py",
+        old="if record.incoming is not None:",
+        new="if False:",
+        test=_WITH_CLIENTS,
+    ),
+    Mutant(
+        why="DBSIZE counts foreign keys",
+        file="cluster/front/session/listings.py",
+        old='served.correct_size if name == "dbsize" else rewrite',
+        new="rewrite",
+        test=_WITH_CLIENTS,
     ),
     Mutant(
         why="the first shard reports the slots of a removed shard as its own",

@@ -35,6 +35,8 @@ def draw_background_work(config: SimConfig, phases: Sequence[str] = ()) -> SimCo
         config = replace(
             config,
             resting_keys=config.shards * (6 if is_slow else rng.choice((15, 60, 60))),
+            move_clients=True,
+            damaged_copy_percent=random.Random(f"damaged copies {config.seed}").choice((0, 0, 25)),
             chunk_bytes=max(config.chunk_bytes, CHUNK_BYTES_MIN),
         )
     return replace(

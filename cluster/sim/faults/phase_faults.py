@@ -121,8 +121,14 @@ def _duplicate_messages(sim: SimCluster, leader: Machine, fault: PlannedFault) -
         nonlocal left
         left = 0
 
+    def on_reached(phase: ReachedPhase) -> None:
+        if phase.target is not None and phase.name in ("verify", "catch_up", "pause", "seal"):
+            repeat(phase.target)
+        elif phase.name != "copy":
+            repeat(phase.shard)
+
     repeat(leader.shard)
-    sim.phases.on_reached.add(lambda phase: None if phase.name == "copy" else repeat(phase.shard))
+    sim.phases.on_reached.add(on_reached)
     return stop
 
 

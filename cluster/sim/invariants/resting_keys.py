@@ -68,7 +68,8 @@ class RestingKeys:
 
     def on_effects(self, shard: ShardId, effects: bytes, is_in_log: Callable[[Slot], bool]) -> None:
         """Check and record the committed `effects` of `shard`. `is_in_log` returns whether the shard's own
-        log says that it owns a slot. Until then, the source of a move may repeat a key."""
+        log says that it owns a slot. Until then, the source of a move may repeat a key, and
+        slot_copies.py checks its value."""
         if PREFIX not in effects:
             return
         for argv, _ in cut_whole(effects) or ():
@@ -78,8 +79,6 @@ class RestingKeys:
                     assert self._owner(key.slot) != shard, f"{shard} deletes {text} from its own slot (28)"
                     self._held[shard].discard(name)
                     continue
-                is_same = argv[0] == b"RESTORE" and (int(argv[2]), argv[3][len(MAGIC) :]) == key[1:]
-                assert is_same, f"{shard} changes the value or expiry time of {text} (28)"
                 assert self.is_loading or not is_in_log(key.slot), (
                     f"{shard} overwrites {text} in its own slot (28)"
                 )

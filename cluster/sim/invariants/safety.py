@@ -44,7 +44,8 @@ Raft thesis.
 25. Invariant 25 concerns reading the WAL, and is in stored_log.py.
 26. Invariant 26 concerns reads that do not wait for a commit, and is in early_reads.py.
 27. Invariant 27 concerns the order of different clients' commands, and is in arrival_order.py.
-28. Invariants 28 and 29 concern the keys and jobs of slot moves, and are in resting_keys.py and slot_jobs.py.
+28. Invariants 28 and 29 concern the keys and jobs of slot moves, and are in resting_keys.py, slot_copies.py
+    and slot_jobs.py.
 30. Invariants 30 to 38 concern operators' commands; see operations.py.
 
 The Raft core's own invariants are checked whenever an index, the term or the role changes, and periodically

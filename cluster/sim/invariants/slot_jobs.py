@@ -29,6 +29,7 @@ from azimuth.cluster.shard.slot_moves.messages import (
     SlotMessage,
     SlotUpdate,
 )
+from azimuth.cluster.shard.slot_moves.source import Export, Phase
 from azimuth.cluster.sim.invariants.interception import intercept
 from azimuth.cluster.sim.invariants.slot_log import SlotLog, SlotState, slot_mask
 from azimuth.cluster.sim.machine.process import SimProcess
@@ -38,6 +39,7 @@ from azimuth.cluster.types import NodeId, ShardId, Slot
 COUNTED_BATCHES: Final = (1, 10, 50)
 RECENT_MESSAGES_MAX: Final = 32
 _PHASES: Final = {MoveOffer: "offer", MovePiece: "copy", MoveGiven: "decision_committed", MoveOver: "end"}
+_SOURCE_PHASES: Final = {Phase.VERIFY: "verify", Phase.CATCH_UP: "catch_up", Phase.HOLD: "pause"}
 
 
 class SlotJobs:
@@ -66,13 +68,16 @@ class _NodeJobs:
         self._sim, self._id, self._shard = process.sim, process.id, process.spec.shard
         self._cleanup_slots: frozenset[Slot] = frozenset()
         self._batches = Counter[str]()  # of the running job of each kind
-        self._last_request: MoveRequest | None = None
+        self._sent = Counter[MoveId]()  # the number of each move's last request
+        self._checked_inputs = 0, 0
         moves = node.inner.moves
         intercept(moves.host, "execute", self._on_execute)
         intercept(moves.host, "send_slots", self._on_send)
         intercept(moves.engine, "send", self._on_copy)
+        intercept(moves, "start", self._on_start)
         intercept(moves, "give", self._on_decision)
         intercept(moves, "owned", self._on_report)
+        intercept(moves, "update_held", self._on_slots_changed)
         intercept(moves, "_sweep", self._on_cleanup)
 
     def _require(self, permits: Callable[[SlotState], bool], action: str) -> None:
@@ -90,6 +95,17 @@ class _NodeJobs:
         self._batches[job] += 1
         if self._batches[job] in COUNTED_BATCHES:
             self._sim.trace.marks[f"job:{job}:{self._batches[job]}"] += 1
+
+    def _on_start(self, start: Callable[..., Export], *arguments: object, **options: object) -> Export:
+        export = start(*arguments, **options)
+
+        def on_enter(enter: Callable[..., None], phase: Phase, **options: object) -> None:
+            enter(phase, **options)
+            if phase in _SOURCE_PHASES:
+                self._sim.phases.reach(_SOURCE_PHASES[phase], self._shard, self._id, export.to)
+
+        intercept(export, "_enter", on_enter)
+        return export
 
     def _on_cleanup(self, begin: Callable[[frozenset[Slot]], None], slots: frozenset[Slot]) -> None:
         self._cleanup_slots, self._batches["cleanup"] = slots, 0
@@ -118,6 +134,14 @@ class _NodeJobs:
             self._count_batch("cleanup")
         execute(words, on_reply)
 
+    def _on_slots_changed(self, update: Callable[[], None]) -> None:
+        """Check the slots that the node would report now, because a snapshot can begin at any time."""
+        update()
+        moves = self._node.moves
+        if (inputs := (moves.record.version, len(moves.host.orphans))) != self._checked_inputs:
+            self._checked_inputs = inputs
+            moves.owned()
+
     def _on_report(self, owned: Callable[[], list[str]]) -> list[str]:
         ranges = owned()
         reported = slot_mask(map(parse_slot_range, ranges))
@@ -135,20 +159,25 @@ class _NodeJobs:
         return is_proposed
 
     def _on_send(self, send: Callable[..., None], to: NodeId, message: SlotMessage) -> None:
-        if not isinstance(message, SlotUpdate) and message is not self._last_request:
+        if not isinstance(message, SlotUpdate):
             if (self._id, message) not in (recent := self._jobs.recent_messages[shard_of(to)]):
                 recent.append((self._id, message))
             if isinstance(message, MoveRequest):
-                self._on_new_request(message, shard_of(to))
+                self._on_request(message, shard_of(to))
         send(to, message)
 
-    def _on_new_request(self, request: MoveRequest, target: ShardId) -> None:
-        self._last_request = request
+    def _on_request(self, request: MoveRequest, target: ShardId) -> None:
+        if request.number:
+            if request.number <= self._sent[request.move]:
+                return  # it is sent again
+            self._sent[request.move] = request.number
         if isinstance(request.body, MoveOffer):
             self._batches["find"] = self._batches["copy"] = 0
             self._log.decisions[request.move] = 0
         elif isinstance(request.body, MovePiece):
             self._count_batch("copy")
+            if request.body.is_last:
+                self._sim.phases.reach("seal", self._shard, self._id, target)
         elif isinstance(request.body, MoveOver):
             self._check_end(request)
         if request.number:  # otherwise it answers a question

@@ -8,6 +8,8 @@
 17. **No keys move into a slot that is being emptied**: they would be deleted with its leftovers.
 """
 
+from collections.abc import Mapping
+
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.routing.slot_ownership import (
     Change,
@@ -20,15 +22,16 @@ from azimuth.cluster.shard.routing.slot_ownership import (
 from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.invariants.resting_keys import RestingKeys
+from azimuth.cluster.sim.invariants.slot_copies import SlotCopies
 from azimuth.cluster.sim.invariants.slot_log import SlotLog, SlotState, highest_slot, slot_mask
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.types import ShardId, Slot, Subscribers
+from azimuth.cluster.types import NodeId, ShardId, Slot, Subscribers
 
 
 class SlotOwners:
-    def __init__(self, sim: Environment) -> None:
-        self._sim = sim
+    def __init__(self, sim: Environment, machines: Mapping[NodeId, Machine]) -> None:
+        self._sim, self._machines = sim, machines
         self._truth = Ownership()
         self._moves: set[MoveId] = set()
         self._changes: list[tuple[int, Change]] = []  # with their times, ascending
@@ -39,6 +42,9 @@ class SlotOwners:
         self._first_topology = sim.topology
         self._logs = {shard.id: SlotLog(shard.id, slot_mask(shard.slots)) for shard in sim.topology.shards}
         self.resting = RestingKeys(self.owner)
+        self._copies = SlotCopies()
+        self.on_effects = Subscribers[[ShardId, bytes]]()  # committed ones, in runs with resting keys
+        self.on_effects.add(self._copies.on_effects)
         self.emptied_shards: set[ShardId] = set()  # those that have owned no slot at some time
         self.on_given = Subscribers[[ShardId]]()  # that shard has committed a record that gives slots away
 
@@ -67,6 +73,7 @@ class SlotOwners:
         before a node starts with that log."""
         self._logs[shard] = self.log_of(shard).replacement()
         self.resting.on_log_lost(shard)
+        self._copies.on_log_lost(shard)
         self.resting.forget_missing(shard)
 
     def on_committed(self, shard: ShardId, entry: Entry) -> None:
@@ -81,6 +88,7 @@ class SlotOwners:
             self._check_claim(shard, log, before)
         elif entry.kind is EntryKind.EFFECTS and self.resting.slots:
             self.resting.on_effects(shard, entry.payload[HEADER_BYTES:], log.last.owns)
+            self.on_effects.notify(shard, entry.payload[HEADER_BYTES:])
         log.on_committed(entry)
 
     def _undo_lost_moves(self, shard: ShardId, log: SlotLog) -> None:
@@ -132,6 +140,13 @@ class SlotOwners:
         self._truth = self._truth.merged(ownership)
         for change in changes:
             self._check_receiver(shard, change)
+        if (
+            changes
+            and self.resting.slots
+            and self.log_of(changes[0].since.shard).expects(shard, changes[0].slots)
+        ):
+            latest_us = max(machine.clock.wall_us() for machine in self._machines.values())
+            self._copies.check_given(shard, changes, latest_us // 1000)
         if changes and not self.slot_count(shard):
             self.emptied_shards.add(shard)
 

@@ -162,6 +162,8 @@ class SimConfig:
     # Background work (sim/faults/background_work.py)
     resting_keys: int = 0  # in the whole cluster, written before the clients start (sim/preload.py)
     job_key_us: int = 0  # the engine's time for each key that it scans, dumps, restores or unlinks
+    move_clients: bool = False  # further clients use the slots of each move (sim/move_clients.py)
+    damaged_copy_percent: int = 0  # of the moves (sim/faults/damaged_copies.py)
     functions: bool = False  # the engines have the FUNCTION commands
     varies_archive: bool = False  # archived data also expire while slots move, and idle shards may defer
     # Limits

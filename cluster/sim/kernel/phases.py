@@ -8,7 +8,18 @@ from typing import Final, NamedTuple
 
 from azimuth.cluster.types import NodeId, ShardId, Subscribers
 
-MOVE_PHASES: Final = ("offer", "copy", "decision_proposed", "decision_committed", "end", "cleanup")
+MOVE_PHASES: Final = (
+    "offer",
+    "copy",
+    "verify",
+    "catch_up",
+    "pause",
+    "seal",
+    "decision_proposed",
+    "decision_committed",
+    "end",
+    "cleanup",
+)
 MEMBERSHIP_PHASES: Final = ("joint_proposed", "final_proposed")
 ELECTION_WON: Final = "election_won"  # the new leader has not committed an entry yet
 NODE_PHASES: Final = (*MOVE_PHASES, *MEMBERSHIP_PHASES, ELECTION_WON)

@@ -27,7 +27,6 @@ def _categories(rows: Iterable[object]) -> Iterator[tuple[bytes, frozenset[bytes
                 yield from _categories(subcommands)
 
 
-_FOR_LUA = (b"+eval|", b"+failover|", b"-failover")  # these allow one script, or name the foreign slots
 _NAMES = dict(_categories([*COMMAND_TABLE, *FUNCTION_COMMANDS]))
 
 
@@ -42,6 +41,8 @@ class Users:
 
     def __init__(self) -> None:
         self._allowed: dict[bytes, frozenset[bytes]] = {DEFAULT: frozenset(_NAMES)}
+        # By user: the allowed first arguments of FAILOVER, from which scripts read the foreign slots
+        self.failover_arguments: dict[bytes, list[bytes]] = {}
 
     def __contains__(self, user: bytes) -> bool:
         return user in self._allowed
@@ -51,13 +52,16 @@ class Users:
         allowed = self._allowed.get(user, frozenset())
         for rule in map(bytes.lower, rules):
             named = _selected_by(rule[1:])
-            if rule == b"reset":
-                allowed = frozenset()
+            if rule in (b"reset", b"-failover"):
+                allowed = frozenset() if rule == b"reset" else allowed
+                self.failover_arguments.pop(user, None)
+            elif rule.startswith(b"+failover|"):
+                self.failover_arguments.setdefault(user, []).append(rule.partition(b"|")[2])
             elif rule[:1] == b"+" and named:
                 allowed |= named
             elif rule[:1] == b"-" and named:
                 allowed -= named
-            elif rule not in _WITHOUT_EFFECT and not rule.startswith(_FOR_LUA):
+            elif rule not in _WITHOUT_EFFECT and not rule.startswith(b"+eval|"):  # allows one Lua script
                 raise Refused(f"ERR Error in ACL SETUSER modifier '{rule.decode()}': not in the model")
         self._allowed[user] = allowed
 

@@ -7,7 +7,7 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.sim.model.keyspace import integer
 from azimuth.cluster.sim.model.lane import LaneHost, ModelLane, full_name
 from azimuth.cluster.sim.model.replies import NULL_ARRAY, OK, Push, Refused, Reply, Status, wrong_arity
-from azimuth.cluster.sim.model.scripts import SCRIPTS
+from azimuth.cluster.sim.model.scripts import PUSH_UNDECLARED, SCRIPTS, check_undeclared_key, has_key_guard
 
 
 def _ping(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
@@ -169,12 +169,16 @@ def _eval(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
         raise Refused("NOSCRIPT No matching script.")
     if not engine.is_primary and argv[0].lower() != b"eval_ro":
         raise Refused("READONLY You can't write against a read only replica.")
-    return SCRIPTS[engine.scripts[digest]](engine.call, argv[3 : 3 + count], argv[3 + count :])
+    text, keys, args = engine.scripts[digest], argv[3 : 3 + count], argv[3 + count :]
+    if has_key_guard(text):
+        check_undeclared_key(keys, args, engine.users.failover_arguments.get(lane.user, ()))
+        text = PUSH_UNDECLARED
+    return SCRIPTS[text](engine.call, keys, args)
 
 
 def _load_script(engine: LaneHost, text: bytes) -> bytes:
     """Add a script to the engine's cache, and return its digest."""
-    if text not in SCRIPTS:
+    if text not in SCRIPTS and not has_key_guard(text):
         raise Refused("ERR the model has no twin of this script")
     digest = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
     engine.scripts[digest] = text

@@ -24,23 +24,44 @@ class _Ignored:
         return self._file
 
 
+class Replayer:
+    """A model engine that loads `file`, unless that is empty, and applies effects when its data are
+    needed."""
+
+    def __init__(self, file: bytes = b"") -> None:
+        self._work: deque[Callable[[], None]] = deque()
+        self._effects = bytearray()
+        host: Any = _Ignored(file)
+        self._engine = ModelEngine(
+            events=cast(EngineEvents, host),
+            clock=host,
+            defer=self._work.append,
+            files=host,
+            version=NEWER_VERSION,
+        )
+        self._run(self._engine.boot)
+        self._run(lambda: self._engine.feed_full(Offset(0), "base" if file else None))
+
+    def _run(self, step: Callable[[], None]) -> None:
+        step()
+        while self._work:
+            self._work.popleft()()
+
+    def add(self, effects: bytes) -> None:
+        self._effects += effects
+
+    def rows(self) -> list[list[object]]:
+        """Return the rows of a snapshot after all effects so far."""
+        self._run(lambda: self._engine.feed(bytes(self._effects)))
+        self._effects.clear()
+        data = Keyspace(lambda members, count: members[:count])
+        model_snapshot.load(data, self._engine.snapshot(), newer=True)
+        return list(model_snapshot.rows(data))
+
+
 def replayed(file: bytes, effects: bytes) -> list[list[object]]:
     """Return the rows of the data that a model engine has after loading `file`, unless that is empty, and
     applying `effects`."""
-    work: deque[Callable[[], None]] = deque()
-    host: Any = _Ignored(file)
-    engine = ModelEngine(
-        events=cast(EngineEvents, host), clock=host, defer=work.append, files=host, version=NEWER_VERSION
-    )
-    steps = (
-        engine.boot,
-        lambda: engine.feed_full(Offset(0), "base" if file else None),
-        lambda: engine.feed(effects),
-    )
-    for step in steps:
-        step()
-        while work:
-            work.popleft()()
-    data = Keyspace(lambda members, count: members[:count])
-    model_snapshot.load(data, engine.snapshot(), newer=True)
-    return list(model_snapshot.rows(data))
+    replayer = Replayer(file)
+    replayer.add(effects)
+    return replayer.rows()

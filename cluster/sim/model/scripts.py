@@ -4,12 +4,15 @@ Valkey runs the Lua text and the model runs the Python function. tests/engine/te
 both give the same replies and effects. Any other script is rejected.
 """
 
+import binascii
 import hashlib
+import re
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from azimuth.cluster.engine.protocol import EXPIRY_PROBE
-from azimuth.cluster.sim.model.replies import Reply
+from azimuth.cluster.sim.model.replies import Refused, Reply
+from azimuth.cluster.types import SLOT_COUNT
 
 Call = Callable[[list[bytes]], Reply]  # redis.call
 
@@ -18,6 +21,12 @@ NUMBERED: Final = (
     "local n = redis.call('INCR', KEYS[1]) redis.call('RPUSH', KEYS[2], ARGV[1] .. ':' .. n) return n"
 )
 NUMBERED_DIGEST: Final = hashlib.sha1(NUMBERED.encode(), usedforsecurity=False).hexdigest()
+# Appends to a list that is not among the declared keys, if that list exists.
+_UNDECLARED_MARK: Final = b" -- push undeclared"
+PUSH_UNDECLARED: Final = (
+    b"return redis.call('EXISTS', ARGV[1]) == 1 and redis.call('RPUSH', ARGV[1], ARGV[2]) or 0"
+    + _UNDECLARED_MARK
+)
 
 
 def _numbered(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
@@ -25,6 +34,31 @@ def _numbered(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply
     assert isinstance(number, int)
     call([b"RPUSH", keys[1], b"%b:%d" % (args[0], number)])
     return number
+
+
+def _push_undeclared(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
+    return call([b"EXISTS", args[0]]) and call([b"RPUSH", *args[:2]])
+
+
+def has_key_guard(text: bytes) -> bool:
+    """Return whether `text` is PUSH_UNDECLARED with the checks that a node adds
+    (front/commands/key_guard.py)."""
+    return _UNDECLARED_MARK in text and text != PUSH_UNDECLARED
+
+
+def check_undeclared_key(
+    keys: Sequence[bytes], args: Sequence[bytes], foreign_subtrees: Sequence[bytes]
+) -> None:
+    """Raise Refused if the node's check (lua/script/one_key.lua) rejects the key of PUSH_UNDECLARED. All keys
+    must have a hash tag. The last of `args` ends with the shard's slots."""
+    tag, *declared = (key[key.index(b"{") + 1 : key.index(b"}")] for key in (args[0], *keys[:1]))
+    slot = binascii.crc_hqx(tag, 0) % SLOT_COUNT
+    is_foreign = any(b"%d" % (SLOT_COUNT + slot >> level) in foreign_subtrees for level in range(15))
+    ranges = re.findall(rb"(\d+)-(\d+)", args[-1].rpartition(b" ")[2])
+    if tag not in declared and (
+        is_foreign or not any(int(first) <= slot <= int(last) for first, last in ranges)
+    ):
+        raise Refused("ERR Attempted to access a non local key in a cluster node")
 
 
 def _expiry_probe(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
@@ -38,5 +72,6 @@ def _expiry_probe(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> R
 
 SCRIPTS: Final[dict[bytes, Callable[[Call, Sequence[bytes], Sequence[bytes]], Reply]]] = {
     NUMBERED.encode(): _numbered,
+    PUSH_UNDECLARED: _push_undeclared,
     EXPIRY_PROBE: _expiry_probe,
 }

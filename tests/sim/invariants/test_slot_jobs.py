@@ -7,11 +7,13 @@ from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import GONE_VERSION, Members
 from azimuth.cluster.shard.routing.slot_ownership import Incoming, MoveId, Ownership, SlotRecord
-from azimuth.cluster.shard.slot_moves import manager, source
-from azimuth.cluster.shard.slot_moves.messages import Item, MovePiece
+from azimuth.cluster.shard.slot_moves import copier, manager, verifier
+from azimuth.cluster.shard.slot_moves.messages import MovePiece
 from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.faults.damaged_copies import DAMAGES, damage_copy
 from azimuth.cluster.sim.kernel.config import PlannedFault
 from azimuth.cluster.sim.kernel.phases import MOVE_PHASES
+from azimuth.cluster.sim.move_clients import MoveClients
 from azimuth.cluster.sim.workloads.slots import tag_slot
 from tests.sim.regressions.stage import MS, SECOND, Stage
 
@@ -29,8 +31,8 @@ class MoveStage(Stage):
         primary = self.sim.primary_of(self.sim.owner(self.slot))
         primary.process.guarded(lambda: primary.node.move_slots([self.slot], to))
 
-    def plan(self, kind, phase, duration_us):
-        swarm.apply(self.sim, PlannedFault(0, kind, 0.9, duration_us, 0.2, phase))
+    def plan(self, kind, phase, duration_us, amount=0.2):
+        swarm.apply(self.sim, PlannedFault(0, kind, 0.9, duration_us, amount, phase))
 
 
 def test_no_cleanup_outlives_its_record_when_commits_are_slow(monkeypatch):
@@ -78,7 +80,7 @@ def test_late_piece_is_refused_after_its_slot_was_passed_on():
         stage.until(lambda: moves.record.leftovers, "the slot is passed on")
         sender, piece = sim.safety.slot_jobs.recent_messages[SECOND_SHARD][1]
         assert isinstance(piece.body, MovePiece)
-        moves.incoming.forget()  # like a new primary
+        moves.incoming.forget(is_primary=False)  # like a new primary
         target.process.guarded(lambda: moves.on_message(sender, piece))
 
     assert stage.play(script) == []
@@ -93,16 +95,52 @@ def test_first_shard_does_not_report_the_slots_of_a_removed_shard():
     assert node.moves.owned() == ["0-8191"]
 
 
-def test_slot_that_is_given_without_its_keys_is_reported(monkeypatch):
-    monkeypatch.setattr(source.Export, "_note", lambda self, keys: None)
-    stage = MoveStage()
-    assert f"0002 is given slot {stage.slot} without resting:" in stage.play(stage.move)[0]
+@pytest.mark.parametrize("is_verified", [True, False])
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_damaged_copy_is_found_by_the_move_or_else_by_the_checker(monkeypatch, damage, is_verified):
+    if not is_verified:
+        monkeypatch.setattr(verifier.Verifier, "compare_all", lambda self: iter(()))
+    stage = MoveStage(replicas=1)
+
+    def script():
+        stage.move()
+        damage_copy(stage.sim, stage.primary().node, damage)
+        stage.until(lambda: stage.marks["reached:end"], "the move ends")
+
+    violations = stage.play(script)
+    assert stage.marks[f"damaged_copy:{damage}"]
+    assert violations == [] if is_verified else "resting:" in violations[0] and "(28)" in violations[0]
 
 
 def test_changed_expiry_time_is_reported(monkeypatch):
-    monkeypatch.setattr(source, "Item", lambda key, expires_ms, value: Item(key, 1 << 43, value))
-    stage = MoveStage()
-    assert "0002 changes the value or expiry time" in stage.play(stage.move)[0]
+    monkeypatch.setitem(DAMAGES, "time", lambda restore: [(*restore[:2], b"%d" % (1 << 43), *restore[3:])])
+    monkeypatch.setattr(verifier.Verifier, "compare_all", lambda self: iter(()))
+    stage = MoveStage(replicas=1)
+
+    def script():
+        stage.move()
+        damage_copy(stage.sim, stage.primary().node, "time")
+        stage.until(lambda: stage.marks["reached:end"], "the move ends")
+
+    assert f"but 0002 has ({1 << 43}, " in stage.play(script)[0]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("followed_bytes", [1, 1000])
+def test_slot_keeps_its_data_while_clients_use_it(monkeypatch, followed_bytes):
+    monkeypatch.setattr(copier, "FOLLOWED_BYTES", followed_bytes)
+    stage = MoveStage(job_key_us=300, sync_max_us=2 * MS)
+
+    def script():
+        MoveClients(stage.sim).start()
+        stage.plan("duplicate_messages", "offer", 100 * SECOND, amount=0)
+        for to in (SECOND_SHARD, FIRST) * 6:
+            stage.move(to)
+            stage.settle()
+
+    assert stage.play(script) == []
+    assert stage.marks["reached:decision_committed"] == 12 and stage.marks["undeclared_write_during_move"]
+    assert stage.marks["listing_with_foreign_keys"]
 
 
 def test_deletion_by_the_owner_is_reported():

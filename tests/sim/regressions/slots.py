@@ -114,7 +114,7 @@ def _decision_is_cut_off() -> list[str]:
     def script() -> None:
         stage.acked(stage.set())
         source = move.start()
-        move.until_phase(source, Phase.COPY)
+        move.until_phase(source, Phase.DECIDE)
         for other in stage.others(source):
             stage.cut(source, other)
         stage.go(SECOND)
@@ -285,9 +285,12 @@ def _given_up(end: Callable[[Move, Machine], None]) -> list[str]:
 
 
 def _lose_target(move: Move, source: Machine, to: ShardId = TARGET) -> None:
+    """Cut the source off from the target, and cancel its move."""
     for machine in move.stage.sim.machines_in_order:
         if machine.shard == to:
             move.stage.cut(source, machine)
+    export = move.stage.node(source).inner.moves.export
+    assert export is not None and export.cancel()
 
 
 def _lose_source(move: Move, source: Machine) -> None:
@@ -310,7 +313,6 @@ def _again_at_once() -> list[str]:
             assert engine is not None
             stage.until(lambda: len(engine.keys()) > 0, "the first keys")  # noqa: B023
             _lose_target(move, giver, to)
-            move.until_phase(giver, Phase.END)
             wire = stage.wire(giver)
             for number in range(120):
                 wire.send("DEL", f"{{{stage.sim.tags[SHARD]}}}filling{number}")
