@@ -34,7 +34,14 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.engine": (),
     "cluster.value_types": (),
     "cluster.rdb": ("cluster.value_types",),
-    "cluster.shard": ("cluster.raft", "cluster.wal", "cluster.az", "cluster.engine", "cluster.rdb"),
+    "cluster.shard": (
+        "cluster.raft",
+        "cluster.wal",
+        "cluster.az",
+        "cluster.engine",
+        "cluster.rdb",
+        "cluster.value_types",
+    ),
     "cluster.front": (
         "cluster.shard.routing.slots",
         "cluster.shard.routing.health",
