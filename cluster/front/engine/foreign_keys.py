@@ -19,6 +19,8 @@ HOLDS_SHARED_STATE = False
 
 LISTINGS: Final = frozenset({"dbsize", "keys", "randomkey", "scan"})
 NO_FOREIGN_SLOTS: Final = "-failover"
+RULES_MAX: Final = 1024  # of all users together; the engine needs quadratic time to add those of one user
+RULES_OF_ONE_RANGE: Final = 28
 # The engine rejects an unknown command in the same way for every user, and also while it runs a script.
 FENCE: Final = encode_command([b"azimuth.fence"])
 FENCE_REPLY: Final = b"-ERR unknown command 'azimuth.fence'"
@@ -37,14 +39,19 @@ class HiddenSlots(Protocol):
         ...
 
 
-def acl_rules_for(slots: Iterable[Slot]) -> list[str]:
+def acl_rules_for(slots: Iterable[Slot], users: int = 1) -> list[str]:
     """Encode foreign `slots` as ACL rules. The slots are the leaves of a binary tree, in which node n has the
-    children 2n and 2n + 1. Each rule names a complete subtree, and 0 means that there is at least one."""
+    children 2n and 2n + 1. Each rule names a complete subtree, and 0 means that there is at least one.
+
+    If that takes too many rules for `users` users, scripts are told to use the shard's own slots instead.
+    """
     level = {SLOT_COUNT + slot for slot in slots}
     subtrees = [0] if level else []
     while level:
         subtrees += sorted(node for node in level if node ^ 1 not in level)
         level = {node // 2 for node in level if node ^ 1 in level}
+    if len(subtrees) > max(RULES_OF_ONE_RANGE, RULES_MAX // users):
+        return [NO_FOREIGN_SLOTS, "+failover|0", "+failover|scattered"]
     return [NO_FOREIGN_SLOTS, *(f"+failover|{node}" for node in subtrees)]
 
 

@@ -130,7 +130,7 @@ class EngineUsers:
 
     def set_foreign_slots(self, slots: frozenset[Slot]) -> None:
         """Make the engine's scripts refuse and hide the keys in `slots`."""
-        self._foreign_rules, self.knows_foreign_slots = acl_rules_for(slots), False
+        self._foreign_rules, self.knows_foreign_slots = acl_rules_for(slots, 1 + len(self._known)), False
         self._send_foreign_slots()
 
     def retry_foreign_slots(self) -> None:

@@ -282,6 +282,20 @@ def test_scripts_and_functions_see_no_foreign_key(pair: list[Server], rights: st
     server("FLUSHALL")
 
 
+def test_scripts_use_their_own_slots_if_the_foreign_ones_are_scattered(pair: list[Server]) -> None:
+    server, rules = pair[0], acl_rules_for(range(8193, 16384, 2))
+    assert len(rules) == 3
+    server.slots = "0-8191"
+    server("FLUSHALL")
+    server("MSET", OURS, "v", THEIRS, "v")
+    server("ACL", "SETUSER", "mover", "reset", "on", "nopass", "~*", "+@all", "-info", *rules)
+    listed = server("EVAL", "return redis.call('keys', '*')", "0", user=b"mover")
+    assert listed == encode_command([OURS.encode()])
+    server.load(GET)
+    assert server("FCALL", "f", "0", THEIRS, user=b"mover").startswith(NON_LOCAL)
+    server("FLUSHALL")
+
+
 PAGES = [
     "return redis.call('SSCAN', KEYS[1], ARGV[1])",
     "local page = redis.pcall('sscan', KEYS[1], ARGV[1] + 0) return {cjson.encode(page[1] + 0), page[2]}",

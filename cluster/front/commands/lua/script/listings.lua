@@ -3,7 +3,7 @@
 -- luacheck: read globals is_foreign slot_of tag_of, ignore 211/hiding
 local function hiding(name, here)
   local keys_max = 100000
-  local function is_hidden(key) return type(key) == 'string' and is_foreign(slot_of(tag_of(key))) end
+  local function is_hidden(key) return type(key) == 'string' and is_foreign(slot_of(tag_of(key))) == true end
   local function served(keys)
     local kept = {}
     for _, key in ipairs(keys) do
