@@ -63,8 +63,8 @@ MUTANTS = (
     Mutant(
         why="DD deletes arriving documents",
         file=SHARD,
-        old="slot_table(run.slots) if run.had_foreign_keys else",
-        new="slot_table(run.slots) if False else",
+        old="if not run.had_foreign_keys:",
+        new="if True:",
         test=FILTERING + "test_only_served_documents_are_deleted",
     ),
     Mutant(

@@ -16,7 +16,7 @@ from tests.support.seeds import seeds
 
 pytestmark = [pytest.mark.process, needs_modules]
 LOW, HIGH = ((0, 8191),), ((8192, 16383),)  # with the hash tags {b} and {a}
-FOREIGN, SERVED = 2100, 30
+FOREIGN, SERVED = 4100, 30
 ORIGIN = bytes(4)  # a vector of one dimension
 KNN = ("*=>[KNN $k @v $b AS d]", "PARAMS", 4, "k", 2, "b", ORIGIN, "SORTBY", "d", "DIALECT", 2)
 
@@ -91,6 +91,8 @@ def test_results_equal_those_of_one_engine(engines, seed):
 
 
 def test_nearest_documents_are_found_if_the_listed_ones_are_deleted(primary):
+    assert replies.decode(primary.search(*KNN).finish()) == [2, b"{b}1", b"{b}2"]
+    primary.engine.must("DEL", *(f"{{a}}{n}" for n in range(5, FOREIGN + 1)))
     primary.search(*KNN).step()
     primary.engine.must("DEL", *(f"{{b}}{n}" for n in range(2, 25)))
     assert replies.decode(primary.finish()) == [2, b"{b}1", b"{b}25"]
@@ -136,6 +138,7 @@ def test_query_that_cannot_be_filtered_waits_for_the_end_of_the_move(primary, mo
 
 
 def test_only_served_documents_are_deleted(primary):
-    primary.queries.on_query("asker", ShardQuery(1, b"idx", (), deletes_with_stamp=b""))
-    assert replies.decode(primary.finish()) == b""
+    for is_last in (False, True):
+        primary.queries.on_query("asker", ShardQuery(1, b"idx", (), deletes_with_stamp=b""))
+        assert (replies.decode(primary.finish()) == b"") == is_last
     assert (primary.engine.must("KEYS {b}*"), primary.engine.must("DBSIZE")) == ([], FOREIGN)

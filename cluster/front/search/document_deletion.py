@@ -5,6 +5,7 @@ the script drops such an index first, deletes the documents, and creates the ind
 the same definitions as before, and the command can be repeated if it fails on another shard.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 import msgpack
@@ -18,6 +19,7 @@ VECTORS_DELETED_AT_ONCE: Final = 100  # while their graph exists
 # An index is emptied in one step, which is one entry of the log, once it is within these limits.
 EMPTIED_DOCUMENTS_MAX: Final = 250_000
 EMPTIED_KEY_BYTES_MAX: Final = 32 << 20
+NOTHING_LEFT: Final = b"$0\r\n\r\n"
 _TERMS_AT_ONCE: Final = 4_000  # Lua limits the number of arguments
 
 _DELETE: Final = load_lua(
@@ -29,19 +31,27 @@ _DELETE: Final = load_lua(
 )
 
 
-def command_to_delete_documents(name: bytes, stamp: bytes, index: Index | None, slots: bytes = b"") -> Words:
+def command_to_list_documents(name: bytes, count: int) -> Words:
+    """Return the search for the keys of any `count` documents of the index `name`."""
+    return b"FT.SEARCH", name, *b"* NOCONTENT WITHOUTCOUNT TIMEOUT 0 LIMIT 0".split(), b"%d" % count
+
+
+def command_to_delete_documents(
+    name: bytes, stamp: bytes, index: Index | None, keys: Sequence[bytes] = ()
+) -> Words:
     """Return the command that deletes some or all documents of the index `name`, if it still has `stamp`.
 
     `index` is the shard's definition of the index, if it has one. The reply is an empty string if the command
-    has deleted the last documents. The reply repeats if the documents cannot be deleted. With `slots`,
-    which is a `slot_filter.slot_table`, the documents of other slots are kept.
+    has deleted the last documents. The reply repeats if the documents cannot be deleted. With `keys`,
+    only some of these are deleted, and the reply is never empty.
     """
-    head = (b"EVAL", _DELETE, b"0", name, stamp)
+    keys = keys[:DELETED_AT_ONCE]
+    head = (b"EVAL", _DELETE, b"%d" % len(keys), *keys, name, stamp)
     if index is None or index.stamp != stamp or not _has_graph(index):
-        return *head, b"%d" % DELETED_AT_ONCE, slots
+        return *head, b"%d" % DELETED_AT_ONCE
     changes = Definitions().changes_to(Definitions({name: index}))
     commands = [part for change in changes for part in _in_parts(change.executed_words)]
-    return *head, b"%d" % VECTORS_DELETED_AT_ONCE, slots, msgpack.packb(commands, use_bin_type=False)
+    return *head, b"%d" % VECTORS_DELETED_AT_ONCE, msgpack.packb(commands, use_bin_type=False)
 
 
 def _has_graph(index: Index) -> bool:

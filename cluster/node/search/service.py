@@ -37,6 +37,7 @@ from azimuth.cluster.front.search.definitions import (
     deletes_documents,
     prefixes_to_create,
 )
+from azimuth.cluster.front.search.document_deletion import NOTHING_LEFT
 from azimuth.cluster.front.search.hits import plan_search
 from azimuth.cluster.front.search.index_state import IndexState
 from azimuth.cluster.front.search.options import Option
@@ -81,7 +82,6 @@ _WITHOUT_INDEX: Final = frozenset({"ft._list", "ft.config", "ft.dictadd", "ft.di
 # The least number of words. The module reports no arity.
 _WORDS_MIN: Final = {"ft._list": 1, "ft.search": 3, "ft.aggregate": 3, "ft.aliasadd": 3, "ft.aliasupdate": 3}
 _UNKNOWN_INDEX: Final = b"-Unknown Index name\r\n"  # the engine's text, by which clients recognize the error
-_NOTHING_LEFT: Final = b"$0\r\n\r\n"
 
 
 @dataclass(slots=True)
@@ -410,7 +410,7 @@ class Search(Part):
         def on_deleted(before: list[bytes], gathered: Gathered) -> None:
             if error := _first_error(gathered.replies):
                 raise Err(error[1:-2].decode("utf-8", "replace"))
-            unfinished = [reply for reply in gathered.replies if reply != _NOTHING_LEFT]
+            unfinished = [reply for reply in gathered.replies if reply != NOTHING_LEFT]
             if not unfinished:
                 self.definitions.ask((b"FT.DROPINDEX", index.name), call.on_done)
             elif all(reply in before for reply in unfinished):

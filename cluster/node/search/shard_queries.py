@@ -15,14 +15,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
-from azimuth.cluster.errors import Err
+from azimuth.cluster.errors import Err, TryAgain
 from azimuth.cluster.front.protocol.module_commands import SEARCH_READS
 from azimuth.cluster.front.search import replies, valkey_search
 from azimuth.cluster.front.search.definition_store import command_to_read, read_definitions
-from azimuth.cluster.front.search.document_deletion import command_to_delete_documents
+from azimuth.cluster.front.search.document_deletion import (
+    DELETED_AT_ONCE,
+    NOTHING_LEFT,
+    command_to_delete_documents,
+    command_to_list_documents,
+)
 from azimuth.cluster.front.search.index_state import command_to_check, read_state, without_version
 from azimuth.cluster.front.search.plan import Words
-from azimuth.cluster.front.search.slot_filter import CannotFilter, SlotFilter, needs_filter, slot_table
+from azimuth.cluster.front.search.slot_filter import CannotFilter, SlotFilter, keys_in, needs_filter
 from azimuth.cluster.node.search.memory import MEMORY_DELAY, NO_MEMORY, TOO_LARGE, SearchMemory
 from azimuth.cluster.node.search.messages import Message, ShardAnswer, ShardDelay, ShardQuery
 from azimuth.cluster.types import NodeId
@@ -117,7 +122,7 @@ class ShardQueries:
         if query.reads_documents and host.awaits_slots():
             return True
         if query.deletes_with_stamp is not None:
-            return host.is_paused_for_move()
+            return host.is_paused_for_move() or (bool(obstacle) and host.has_foreign_keys())
         if not (host.has_foreign_keys() and needs_filter(query.words)):
             return False
         return bool(obstacle) or host.has_valkey_search() or any(one.filter for one in self._running.values())
@@ -135,8 +140,7 @@ class ShardQueries:
         run = _Execution(sender, query, self._host.own_slots(), self._host.has_foreign_keys())
         self._running[sender, query.number] = run
         if query.index_name is not None and query.deletes_with_stamp is not None:
-            on_reply = partial(self._delete, run, query.index_name, query.deletes_with_stamp)
-            self._host.transact([command_to_read()], 2, on_reply)
+            self._prepare_deletion(run, query.index_name, query.deletes_with_stamp, 2 * DELETED_AT_ONCE)
             return
         if run.had_foreign_keys and needs_filter(query.words):
             try:
@@ -153,18 +157,36 @@ class ShardQueries:
         have_keys_arrived = self._host.has_foreign_keys() and not run.had_foreign_keys
         return run.query.reads_documents and (have_keys_arrived or run.slots != self._host.own_slots())
 
-    def _delete(self, run: _Execution, name: bytes, stamp: bytes, reply: bytes) -> None:
-        """Delete documents of the index `name`, given the `reply` with the shard's definitions."""
+    def _prepare_deletion(self, run: _Execution, name: bytes, stamp: bytes, count: int) -> None:
+        """Read the shard's definitions. If it has foreign keys, also list `count` documents of the index."""
+        listing = [command_to_check(name, ()), command_to_list_documents(name, count)] * run.had_foreign_keys
+        self._host.transact([command_to_read(), *listing], 2, partial(self._delete, run, name, stamp, count))
+
+    def _delete(self, run: _Execution, name: bytes, stamp: bytes, count: int, reply: bytes) -> None:
+        """Delete documents of the index `name`, given the `reply` to `_prepare_deletion`."""
         if self._must_wait(run.query) or self._is_outdated(run):
             self._hold(run.sender, run.query)
             self.run_held()
             return
+        results = replies.decode(reply)
         try:
-            index = read_definitions(replies.decode(reply)[0]).indexes.get(name)
+            index = read_definitions(results[0]).indexes.get(name)
         except replies.UNEXPECTED_SHAPE:
             index = None  # the deletion works without the definition, but is slow for vectors
-        slots = slot_table(run.slots) if run.had_foreign_keys else b""
-        self._run(run, [command_to_delete_documents(name, stamp, index, slots)])
+        if not run.had_foreign_keys:
+            self._run(run, [command_to_delete_documents(name, stamp, index)])
+        elif reply[:1] != b"*" or not (isinstance(results[1], bytes) and isinstance(results[2], list)):
+            self._hold(run.sender, run.query, "its documents cannot be listed")
+        elif keys := keys_in(run.slots, results[2][1:]):
+            self._run(run, [command_to_delete_documents(name, stamp, index, keys)])
+        elif len(results[2]) > count:
+            self._prepare_deletion(run, name, stamp, 3 * count)
+        else:
+            self._running.pop((run.sender, run.query.number), None)
+            state = without_version(results[1])
+            is_same = (found := read_state(state)) is not None and found.stamp == stamp
+            result = NOTHING_LEFT if is_same else TryAgain("The index was changed meanwhile").resp()
+            self._host.send(run.sender, ShardAnswer(run.query.number, run.slots, state, result))
 
     def _run(self, run: _Execution, commands: list[Words], error: bytes = b"") -> None:
         """Execute `commands` together with the check of the query's index. An `error` is sent instead of
