@@ -127,11 +127,25 @@ def test_subscribers_get_all_real_events_and_none_of_a_move(world: World, slow: 
     assert not any(one.node.clients.native_policy().holds_listings for one in world.members.values())
 
 
-def test_script_waits_until_the_engine_knows_the_foreign_slots(world: World, undeclared_write) -> None:
+def test_copy_waits_until_the_target_knows_the_foreign_slots(world: World) -> None:
+    target = world.primary(SECOND_SHARD)
+    target.node.users.engine._send_foreign_slots = lambda: None
+    world.primary(FIRST).node.moves.start({SLOT}, SECOND_SHARD)
+    world.run(SECOND)
+    assert target.engine.keys() == [STAYING[SECOND_SHARD]]
+    del target.node.users.engine._send_foreign_slots
+    world.run_until(lambda: set(MOVING) < set(target.engine.keys()))
+
+
+def test_script_and_cleanup_wait_until_the_source_knows_the_foreign_slots(
+    world: World, undeclared_write
+) -> None:
     source = world.primary(FIRST)
     users, client = source.node.users.engine, world.client(source)
     users._send_foreign_slots = lambda: None
     move(world, "b", FIRST, SECOND_SHARD)
+    world.run(SECOND)
+    assert set(MOVING) < set(source.engine.keys())
     client.send("EVAL", STRAY, 1, "{c}count", "c")
     world.run(SECOND // 4)
     assert not client.replies
