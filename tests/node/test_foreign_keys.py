@@ -93,14 +93,15 @@ def test_no_key_arrives_before_a_listing_in_flight_has_run(world: World, monkeyp
     def write_slowly(lane: ModelLane, data: bytes) -> None:
         if b"\nKEYS\r" in data:
             slow_lanes.add(lane)
-        (delay(world, write, SECOND // 3) if lane in slow_lanes else write)(lane, data)
+        (delay(world, write, SECOND) if lane in slow_lanes else write)(lane, data)
 
     monkeypatch.setattr(ModelLane, "write", write_slowly)
     client = world.client(primary_and_replica(world, SECOND_SHARD)[position])
+    client.call("DBSIZE")  # opens the lane
     client.send("KEYS", "*")
     copy_without_decision(world)
-    world.run_until(lambda: bool(client.replies))
-    assert client.replies == [[STAYING[SECOND_SHARD]]]
+    world.run_until(lambda: len(client.replies) == 2)
+    assert client.replies == [1, [STAYING[SECOND_SHARD]]]
 
 
 @pytest.mark.parametrize("slow", ["fence", "messages", "feed"])
