@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.shard.slot_moves import source
+from azimuth.cluster.shard.slot_moves import requests
 from azimuth.cluster.sim.dialogue_runner import WRONG_REPLY
 from azimuth.cluster.sim.faults.swarm import DRAWN, draw_base_config, draw_client_config
 from azimuth.cluster.sim.kernel.config import LoweredLimit, PlannedFault, ReferenceLoad, SimConfig
@@ -44,11 +44,11 @@ def test_some_seeds_have_no_further_inputs():
 
 
 def test_limits_are_restored_after_an_exception():
-    before = source.BATCH_KEYS
+    before = requests.PIECE_COMMANDS
     with pytest.raises(ZeroDivisionError), lowered(LOWEST_LIMITS):
-        assert before > source.BATCH_KEYS
+        assert before > requests.PIECE_COMMANDS
         raise ZeroDivisionError
-    assert before == source.BATCH_KEYS
+    assert before == requests.PIECE_COMMANDS
 
 
 @pytest.mark.ci
@@ -61,7 +61,10 @@ def test_replies_equal_the_reference_after_a_slot_move_with_the_lowest_limits(ro
 
 
 def test_reference_client_reports_a_key_that_has_lost_its_expiry(monkeypatch):
-    monkeypatch.setattr(source, "Item", lambda key, expiry, value, item=source.Item: item(key, 0, value))
+    def write_without_expiry(self, commands, size, write=requests.Requests.write):
+        return write(self, [(*it[:2], b"0", *it[3:]) if it[0] == b"RESTORE" else it for it in commands], size)
+
+    monkeypatch.setattr(requests.Requests, "write", write_without_expiry)
     violations = Simulation(SLOT_MOVE).run().violations
     assert any(one.kind == WRONG_REPLY and "PEXPIRETIME" in one.text for one in violations)
 

@@ -137,7 +137,9 @@ class _NodeJobs:
     def _on_slots_changed(self, update: Callable[[], None]) -> None:
         """Check the slots that the node would report now, because a snapshot can begin at any time."""
         update()
-        moves = self._node.moves
+        moves, committed = self._node.moves, self._node.raft.commit_index
+        if moves.record.version > self._log.states_between(committed, committed)[-1].record.version:
+            return  # the node is installing a snapshot, or the checker has yet to see its commit
         if (inputs := (moves.record.version, len(moves.host.orphans))) != self._checked_inputs:
             self._checked_inputs = inputs
             moves.owned()

@@ -56,7 +56,7 @@ def test_bursts_add_operations_to_a_quiet_run():
         (UncommittedKeys, "is_clean", lambda *_: True, "which has an uncommitted change (26)"),
         (Clients, "keys_of", lambda *_: (), "which has an uncommitted change (26)"),
         (UncommittedKeys, "is_clean", lambda *_: False, "no uncommitted effect names (26)"),
-        (Export, "_decide", lambda move: move.give_up("a bug"), "a slot move does not succeed"),
+        (Export, "_pause", lambda *_: iter(()), "a slot move does not succeed"),
         (Elections, "on_timeout_now", lambda *_: None, "a planned failover does not succeed"),
     ],
 )
