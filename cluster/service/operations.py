@@ -17,9 +17,11 @@ from azimuth.cluster.control import settings
 from azimuth.cluster.control.local.ending import delete_cluster, stop_cluster
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import using_real_cluster
+from azimuth.cluster.control.local.leftovers import backups_and_keys_in
 from azimuth.cluster.control.local.new_cluster import remove_unless_written
 from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.control.operations.upgrade import upgrade
+from azimuth.cluster.control.snapshots.automatic import ends_earlier_history
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
 from azimuth.cluster.control.snapshots.create import create_set
 from azimuth.cluster.control.snapshots.known_stores import open_for_writing
@@ -171,12 +173,15 @@ def delete(task: Task) -> None:
     cluster = task.registry.cluster(task.target)
     launcher = cluster.launcher()
     if launcher.exists():
-        cluster_id = launcher.topology.cluster_id
+        config = settings.effective_config(launcher)
         final = partial(make_final_snapshot, task) if task.arguments.get("snapshot") else None
         task.warn(delete_cluster(launcher, task.on_progress, final).warning)
-        delete_daily_snapshots(task.registry, cluster_id)
-    if task.registry.is_ours(cluster.directory):
-        shutil.rmtree(cluster.directory, ignore_errors=True)
+        for name in delete_daily_snapshots(task.registry, config.topology.cluster_id):
+            task.warn(f"snapshot {name} was kept, because it is the last one of a lost or removed shard")
+        if kept := backups_and_keys_in(cluster.directory, config):
+            task.warn(f"the directory was kept, because it has backups or a master key: {', '.join(kept)}")
+        elif task.registry.is_ours(cluster.directory):
+            shutil.rmtree(cluster.directory, ignore_errors=True)
     task.registry.forget(cluster)
 
 
@@ -209,14 +214,17 @@ def _own_snapshot(store: SnapshotRepository, name: str, launcher: Launcher) -> S
     return next((each for each in list_sets(store).sets if (each.name, each.cluster_id) == wanted), None)
 
 
-def delete_daily_snapshots(registry: Registry, cluster_id: str) -> None:
-    """Delete a cluster's automatic snapshots, as MemoryDB does with a deleted cluster. Manual snapshots are
-    kept."""
+def delete_daily_snapshots(registry: Registry, cluster_id: str) -> list[str]:
+    """Delete a cluster's automatic snapshots, as MemoryDB does with a deleted cluster. Returns those that are
+    kept because they end an earlier history. Manual snapshots are kept too."""
     store = open_repository(str(registry.snapshots))
-    if registry.snapshots.is_dir():
-        for each in list_sets(store).sets:
-            if each.automatic and each.cluster_id == cluster_id:
-                delete_set(store, each.name)
+    sets = list_sets(store).sets if registry.snapshots.is_dir() else []
+    own = [each for each in sets if each.cluster_id == cluster_id]
+    kept = [each.name for each in own if each.automatic and ends_earlier_history(each, own)]
+    for each in own:
+        if each.automatic and each.name not in kept:
+            delete_set(store, each.name)
+    return kept
 
 
 # -- shards, slots, replicas -------------------------------------------------------------------------------

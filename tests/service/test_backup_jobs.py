@@ -1,15 +1,20 @@
 """The service's jobs keep a cluster's last copy and its store. The nodes are fakes."""
 
 from contextlib import nullcontext
+from datetime import timedelta
 from unittest.mock import MagicMock
 
 import pytest
 
 from azimuth.cluster.control.local import new_cluster
 from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
+from azimuth.cluster.control.snapshots.catalog import list_sets, no_report
+from azimuth.cluster.control.snapshots.create import create_set
+from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service import operations
-from tests.control.snapshots.fake_nodes import FakeNodes, keep_settings_in_memory, make_launcher
+from azimuth.cluster.shard.history import HistoryRecord
+from tests.control.snapshots.fake_nodes import NOW, FakeNodes, keep_settings_in_memory, make_launcher
 
 
 @pytest.fixture
@@ -46,3 +51,31 @@ def test_change_of_retention_keeps_the_store_of_an_adopted_cluster(task, monkeyp
     monkeypatch.setattr(operations.settings, "set_schedule", change := MagicMock())
     operations.set_retention(task)
     assert change.call_args.kwargs["store"] == (None if own else str(task.registry.snapshots))
+
+
+@pytest.mark.parametrize("name", ["master.keys", "snapshots", "other"])
+def test_deletion_keeps_a_master_key_or_store_in_the_clusters_directory(task, tmp_path, monkeypatch, name):
+    cluster, directory = task.registry.cluster(), tmp_path / "encrypted"
+    launcher = make_launcher(directory, encryption=f"file:{directory / 'master.keys'}")
+    cluster.directory, cluster.launcher.return_value = directory, launcher
+    (directory / name).touch()
+    keep_settings_in_memory(monkeypatch)
+    monkeypatch.setattr(operations, "delete_cluster", lambda *_: launcher.wipe() or MagicMock())
+    for _ in range(2):  # the job is resumed if the service ends before it is recorded as done
+        operations.delete(task)
+    assert (directory / name).exists() == (name != "other")
+
+
+def test_deletion_keeps_the_last_daily_snapshot_of_a_lost_shard(task):
+    launcher, nodes, store = (
+        task.launcher(),
+        FakeNodes(task.launcher()),
+        DirectoryRepository(task.registry.snapshots),
+    )
+    for day, history_id in enumerate((1, 1, 2)):
+        nodes.histories["0002"] = HistoryRecord(history_id).encode()
+        create_set(
+            store, f"automatic.demo-2026-12-0{day + 1}", launcher, nodes, no_report, NOW + timedelta(day)
+        )
+    kept = operations.delete_daily_snapshots(task.registry, launcher.topology.cluster_id)
+    assert kept == [each.name for each in list_sets(store).sets] == ["automatic.demo-2026-12-02"]

@@ -55,6 +55,14 @@ def list_kept(directory: Path, config: ClusterConfig) -> list[Kept]:
     return kept
 
 
+def backups_and_keys_in(directory: Path, config: ClusterConfig) -> list[str]:
+    """Return the existing stores and master key files of a cluster that are inside its `directory`."""
+    paths = [*map(Path, _stores(directory, config)), *_key_files(config)]
+    return [
+        str(it) for it in paths if it.exists() and it.parent.resolve().is_relative_to(directory.resolve())
+    ]
+
+
 def _stores(directory: Path, config: ClusterConfig) -> list[str]:
     """Return the store of the cluster's schedule, and the default store."""
     return list(dict.fromkeys([config.snapshots.store_in(directory), str(directory / SNAPSHOTS_NAME)]))

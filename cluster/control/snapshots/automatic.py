@@ -135,6 +135,12 @@ def why_kept(found: SnapshotSet, sets: Sequence[SnapshotSet]) -> str:
     )
 
 
+def ends_earlier_history(found: SnapshotSet, sets: Sequence[SnapshotSet]) -> bool:
+    """Return whether `found` is the last snapshot of a history that its cluster's newest snapshot lacks.
+    `sets` are all snapshots of that cluster, oldest first."""
+    return found != sets[-1] and bool(_shards_not_superseded(found, sets))
+
+
 def _complete_automatic(sets: Sequence[SnapshotSet], cluster_id: str) -> list[SnapshotSet]:
     """Return a cluster's complete automatic snapshots among `sets`, in reverse order."""
     return [it for it in reversed(sets) if it.automatic and it.cluster_id == cluster_id and not it.incomplete]
