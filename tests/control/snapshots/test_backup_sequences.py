@@ -202,6 +202,8 @@ class Sequence:
         fault = rng.choice(("none", "kill", "unmount", "overlap", "overlap", "pause", "pause"))
         # A node takes one daily snapshot at a time, and a rotation locks the cluster's directory.
         other = rng.choice([it for it in OVERLAPS if it != name or it not in ("take_daily", "rotate")])
+        if fault == "pause" and name in ("create", "copy") and other != "rotate":
+            other = "delete"  # only these two commands revoke the claim of a paused one
         requests = iter(range(rng.randrange(REQUESTS_MAX)))
 
         def on_request():
