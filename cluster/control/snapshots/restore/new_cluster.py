@@ -147,9 +147,14 @@ class Destination(NamedTuple):
     slots: Mapping[ShardId, tuple[str, ...]]
     directory: Path
     cluster_id: str = ""
-    check_space: Callable[[int], None] = lambda size: None  # raises ConfigError if the bytes do not fit
+    disk_space: DiskSpace | None = None  # of its local nodes
     # A rehearsal loads one file at a time, copies no file that it can use directly, and trusts no digest.
     is_rehearsal: bool = False
+
+    def check_space(self, size: int) -> None:
+        """Raise ConfigError if `size` more bytes would not fit on the disk of the local nodes."""
+        if self.disk_space is not None:
+            self.disk_space.check(size)
 
 
 def destination_of(launcher: Launcher, owners: ShardMap) -> Destination:
@@ -160,7 +165,7 @@ def destination_of(launcher: Launcher, owners: ShardMap) -> Destination:
         {shard.id: tuple(map(str, owners.slots_of(shard.id))) for shard in launcher.topology.shards},
         launcher.directory,
         launcher.topology.cluster_id,
-        DiskSpace(launcher).check,
+        DiskSpace(launcher),
     )
 
 
