@@ -257,6 +257,7 @@ class Copier:
         if not (sizes := self.large):
             return
         self.large = {}
+        self.writes.ever_large.update(sizes)
         call = yield from self.engine.read([(b"TYPE", key) for key in sizes])
         types = dict(zip(sizes, map(value_type, call.replies), strict=True))
         filters = {

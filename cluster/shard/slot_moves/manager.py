@@ -267,7 +267,16 @@ class SlotMoves(SlotLedger):
         self._number += 1
         move = MoveId(self.own, term, self._number)
         export = self.export = Export(
-            self, self.engine, move, wanted, to, hold_us, bytes_per_s, self.update_held, self._on_export_over
+            self,
+            self.engine,
+            self._log,
+            move,
+            wanted,
+            to,
+            hold_us,
+            bytes_per_s,
+            self.update_held,
+            self._on_export_over,
         )
         self._log.info("move_started", slots=len(wanted), to=to)
         export.resume()

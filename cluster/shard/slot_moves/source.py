@@ -30,7 +30,7 @@ from azimuth.cluster.shard.slot_moves.engine_link import EngineLink
 from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveGiven, MoveOffer, MoveOver
 from azimuth.cluster.shard.slot_moves.requests import REQUEST_ROUND_TRIPS, Requests
 from azimuth.cluster.shard.slot_moves.verifier import Verifier
-from azimuth.cluster.types import ShardId, Slot
+from azimuth.cluster.types import Log, ShardId, Slot
 
 OFFER_US: Final = 60_000_000  # timeout of any request; for an offer, the target may have to delete leftovers
 TELL_US: Final = 300_000  # how long clients wait for the target to commit the new ownership
@@ -76,6 +76,7 @@ class Export:
         self,
         ledger: SlotLedger,
         engine: EngineLink,
+        log: Log,
         move: MoveId,
         slots: frozenset[Slot],
         to: ShardId,
@@ -97,7 +98,7 @@ class Export:
         self.was_cancelled = False
         self.is_holding = False  # commands for the slots wait
         self.ends_read_leases = False
-        self._ledger, self._host, self._engine = ledger, ledger.host, engine
+        self._ledger, self._host, self._engine, self._log = ledger, ledger.host, engine, log
         self._on_held_changed, self._on_over = on_held_changed, on_over
         self._hold_us, self._bytes_per_s = hold_us, bytes_per_s
         self._closed = ledger.record.closed
@@ -127,6 +128,7 @@ class Export:
         assert phase in TRANSITIONS[self.phase], f"{self.phase} → {phase}"
         self.phase, self.is_holding = phase, holds
         self.progress.steps += 1
+        self._log.info("move_phase", phase=phase.value, commands=self._target.written)
         if self._copy is not None and not self._is_undecided:
             self._copy.close()
             self._copy = None

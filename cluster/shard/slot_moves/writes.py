@@ -26,6 +26,7 @@ READ_AHEAD_BYTES: Final = 4 << 20  # the rest stays in the log
 PARSE_BYTES: Final = 128 << 10  # in one turn of the event loop
 FOLLOWED_MAX: Final = 1_000  # besides the keys from snapshots; each lengthens the last pause a little
 _REPLACING: Final = frozenset(b"SET SETEX PSETEX MSETEX GETEX RESTORE SORT".split())
+_MOVING_ELEMENTS: Final = frozenset({b"LMOVE", b"RPOPLPUSH"})
 _SETTING_EXPIRY: Final = frozenset({b"PEXPIREAT", b"PERSIST"})
 _WRITING_FIRST_KEY: Final = frozenset(
     b"BITOP GEOSEARCHSTORE SDIFFSTORE SINTERSTORE SUNIONSTORE ZDIFFSTORE ZINTERSTORE ZRANGESTORE "
@@ -50,7 +51,10 @@ class Writes:
         self.followed: dict[bytes, bool] = {}  # with whether the key has expiring fields
         self.dirty_fields: dict[bytes, dict[bytes, None]] = {}
         self.forwarded: list[Command] = []
-        self.feeding_lists: dict[bytes, None] = {}  # LMOVE has taken from them for a followed list
+        self.ever_large: set[bytes] = set()  # the keys that have needed a snapshot
+        self.feeding_lists: dict[
+            bytes, None
+        ] = {}  # their elements move to such a key, so they share its snapshot
         self.watched: set[bytes] = set()  # a key is removed when it becomes dirty
         self.changes = 0  # the effects that expiry and eviction cannot explain
         self._host, self._slots = host, slots
@@ -105,6 +109,9 @@ class Writes:
         if not (moving := [key for key in written if key_slot(key) in self._slots]):
             return
         self.changes += name not in DELETING
+        feeds = name in _MOVING_ELEMENTS and (effect[2] in self.ever_large or effect[2] in self.feeding_lists)
+        if feeds and effect[1] in moving and len(self.feeding_lists) < FOLLOWED_MAX:
+            self.feeding_lists[effect[1]] = None
         if keys is None or name in _REPLACING or self.followed.keys().isdisjoint(moving):
             self.mark_dirty(moving)
         elif name in (b"DEL", b"UNLINK"):
@@ -142,11 +149,9 @@ class Writes:
             parts = (b"SREM", source, effect[3]), (b"SADD", destination, effect[3])
             self.forwarded += (part for part in parts if part[1] in followed)
             return followed
-        if name not in (b"LMOVE", b"RPOPLPUSH"):
+        if name not in _MOVING_ELEMENTS:
             return ()
         if source not in followed:
-            if key_slot(source) in self._slots and len(self.feeding_lists) < FOLLOWED_MAX:
-                self.feeding_lists[source] = None
             return ()
         pop = b"LPOP" if name == b"LMOVE" and effect[3].upper() == b"LEFT" else b"RPOP"
         self.forwarded.append(tuple(effect) if destination in followed else (pop, source))
