@@ -1,8 +1,8 @@
 """Reads large keys from a new snapshot of the node, as commands that build them, for a slot move."""
 
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import TypeVar
 
 from azimuth.cluster.node.psync.full_sync import ChunkReader
 from azimuth.cluster.rdb.commands import KeyCommands
@@ -15,15 +15,20 @@ from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.store import Snapshot
 from azimuth.cluster.types import Offset
 
-POLL_US: Final = 500  # for the thread that reads and decodes the file
+T = TypeVar("T")
 
 
 class NodeKeySnapshot:
     """The implementation of `KeySnapshot` (shard/slot_moves/context.py)."""
 
     def __init__(
-        self, snapshots: ShardSnapshots | None, decoder: KeyDecoder, keys: Mapping[bytes, Sequence[bytes]]
+        self,
+        snapshots: ShardSnapshots | None,
+        decoder: KeyDecoder,
+        keys: Mapping[bytes, Sequence[bytes]],
+        resume: Callable[[], None],
     ) -> None:
+        self._resume = resume
         self.failure = "" if snapshots else "this node takes no snapshots"
         self._snapshots = snapshots
         self._snapshot: Snapshot | None = None
@@ -55,17 +60,28 @@ class NodeKeySnapshot:
             while not (chunk := file.next_chunk()):
                 if file.failure or file.is_complete:
                     raise MoveFailed(file.failure or "the snapshot is incomplete", is_temporary=True)
-                yield POLL_US
+                yield from self._in_background(lambda: None)  # it runs after the read
             self._events = self._reader.feed(chunk)
-        results: list[list[Command] | Exception | None] = []
-        self._snapshots.run_in_background(partial(_next_batch, self._events), results.append)
-        while not results:
-            yield POLL_US
-        if isinstance(batch := results[0], Exception):
+        batch = yield from self._in_background(partial(_next_batch, self._events))
+        if isinstance(batch, Exception):
             raise MoveFailed(f"a large key cannot be read from the snapshot: {batch}")
         if batch is None:
             self._events = None
         return batch or ()
+
+    def _in_background(self, work: Callable[[], T]) -> Generator[None, None, T | Exception]:
+        """Run `work` on the thread for file operations, and return its result."""
+        assert self._snapshots is not None, "the snapshot exists"
+        results: list[T | Exception] = []
+
+        def on_done(result: T | Exception) -> None:
+            results.append(result)
+            self._resume()
+
+        self._snapshots.run_in_background(work, on_done)
+        while not results:
+            yield
+        return results[0]
 
     def close(self) -> None:
         for file in self._passes:

@@ -92,7 +92,7 @@ class ShardHost:
         return self._context.committed_log.read_from(self._context.replica.commit_offset)
 
     def read_snapshot(self, keys: Mapping[bytes, Sequence[bytes]]) -> NodeKeySnapshot:
-        return NodeKeySnapshot(self._context.snapshots, self._key_decoder, keys)
+        return NodeKeySnapshot(self._context.snapshots, self._key_decoder, keys, self._context.moves.resume)
 
     def disk_refusal(self) -> str:
         return self._clients.disk_refusal.reason

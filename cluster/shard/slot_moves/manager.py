@@ -67,7 +67,7 @@ class SlotMoves(SlotLedger):
         self.awaits_owners = False  # the log is new, and does not say yet which slots are this shard's
         self._incomplete: frozenset[Slot] = frozenset()  # the held slots that are not leaving
         self._conditions: object = None  # when the host was last notified
-        self.engine = EngineLink(host, self._resume)
+        self.engine = EngineLink(host, self.resume)
         self.incoming = Import(self, self.engine, self.learn_update)
 
     # -- the record ------------------------------------------------------------------------------------
@@ -309,7 +309,8 @@ class SlotMoves(SlotLedger):
             if self.incoming.running_bytes:
                 self.host.call_later(0, self.incoming.resume)
 
-    def _resume(self) -> None:
+    def resume(self) -> None:
+        """Continue both sides of a move, because something that they may wait for has happened."""
         self.incoming.resume()
         if self.export is not None:
             self.export.resume()
