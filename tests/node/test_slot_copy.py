@@ -129,3 +129,19 @@ def test_rate_limit_slows_the_copy_while_the_slot_is_served():
     move.world.run(SECOND)
     assert move.client.call("RPUSH", "{b}list", 2) == 2 and move.export.phase is Phase.COPY
     assert move.finish().call("LLEN", "{b}list") == 2 and not move.export.left
+
+
+def test_target_does_not_answer_the_last_piece_while_a_departed_clients_command_may_run(monkeypatch):
+    move = Move()
+    monkeypatch.setattr(move.target.node.moves.host, "has_unfenced_commands", lambda: True)
+    move.world.run(SECOND)
+    assert move.export.left and move.target.node.moves.blocks_writes_to_any_key
+    monkeypatch.undo()
+    assert move.finish().call("DBSIZE") == 2 and not move.export.left
+
+
+def test_deletion_of_an_arriving_key_after_its_comparison_fails_the_move():
+    move = Move()
+    move.stall_at(lambda piece: any(read[0] == b"DEBUG" for read in piece.reads))
+    move.target.node.clients.lanes.execute((b"UNLINK", b"{b}text"), lambda reply: None)
+    assert move.finish().call("DBSIZE") == 2 and "changed the arriving key" in move.export.trouble

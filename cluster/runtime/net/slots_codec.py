@@ -131,6 +131,8 @@ def _piece(piece: pb.MovePiece) -> MovePiece:
     are_tuples = all(type(command) is tuple and len(command) > 1 for command in commands)
     if not are_tuples or set(map(type, chain.from_iterable(commands))) - {bytes}:
         raise ValueError("a piece of a slot move has something else than commands")
+    if any(write[0] == b"RESTORE" and not any(write[3:4]) for write in writes):
+        raise ValueError("a piece of a slot move has a RESTORE without a payload")
     if any(read[0] not in _READS and read[:2] != DIGEST for read in reads):
         raise ValueError("a piece of a slot move has an unknown read")
     return MovePiece(writes, reads, _number(piece.memory_bytes), piece.is_last)

@@ -13,7 +13,7 @@ import hiredis
 
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.rdb.encoding import RdbError, quoted
-from azimuth.cluster.rdb.payload import last_field_expiry
+from azimuth.cluster.rdb.payload import has_expiring_fields, last_field_expiry
 from azimuth.cluster.shard.routing.slot_ownership import Incoming
 from azimuth.cluster.shard.routing.slots import key_slots, keys_in
 from azimuth.cluster.shard.slot_moves.context import MoveFailed, Settling, SlotLedger
@@ -56,7 +56,7 @@ class Pieces:
         self._settling: Settling | None = None
         self._free_bytes: int | None = 0  # below maxmemory; None without that limit
         self._evictions = ""
-        self._has_written = False
+        self._has_written = self._has_expiry = False
 
     @property
     def running_bytes(self) -> int:
@@ -84,10 +84,12 @@ class Pieces:
             name = effect[0].upper()
             if name in FLUSHING:
                 self.fail(MoveFailed("a client has flushed it meanwhile", is_temporary=True))
-            elif name in WITHOUT_KEYS or name in DELETING:
+            elif name in WITHOUT_KEYS or (name in DELETING and self._has_expiry):
                 continue
             elif keys := keys_in(self._slots, self._host.keys_of(effect) or ()):
-                self.fail(MoveFailed(f"a client has changed the arriving key {quoted(keys[0])}"))
+                self.fail(
+                    MoveFailed(f"a client or an eviction has changed the arriving key {quoted(keys[0])}")
+                )
 
     def resume(self) -> None:
         """Answer the pieces that are committed, and execute the next ones."""
@@ -112,7 +114,7 @@ class Pieces:
 
     def _is_finished(self, running: _Running) -> bool:
         _, piece, call = running
-        if not call.is_answered or (piece.is_last and self._settling is not None):
+        if not call.is_answered:
             return False
         if (piece.writes or piece.is_last) and self._host.offsets()[0] < call.end:
             self._host.await_commit(call.end)
@@ -140,16 +142,19 @@ class Pieces:
             if self._running:
                 return False
             raise MoveFailed("the keys do not fit below its maxmemory: raise that, or move fewer slots")
+        if self.is_sealed != piece.is_last:
+            self.is_sealed = piece.is_last
+            host.on_route_changed()
+            if piece.is_last:
+                self._settling = host.settle(frozenset(), self._on_settled)
+        if piece.is_last and (self._settling is not None or host.has_unfenced_commands()):
+            return False  # the piece must follow every flush that was let through before the seal
         self._check_keys(piece.writes)
+        self._has_expiry = self._has_expiry or any(map(_sets_expiry, piece.writes))
         host.expect_work(piece.memory_bytes)
         writes = [(b"MULTI",), PIECE_MARKER, *piece.writes, (b"EXEC",)] if piece.writes else []
         self._running.append(_Running(self._next, piece, self._engine.send([*writes, *piece.reads, _INFO])))
         del self._waiting[self._next]
-        if self.is_sealed != piece.is_last:
-            self.is_sealed = piece.is_last
-            host.on_route_changed()
-        if piece.is_last:
-            self._settling = host.settle(frozenset(), self._on_settled)
         return True
 
     def _check_keys(self, writes: Sequence[Command]) -> None:
@@ -201,3 +206,10 @@ class Pieces:
         except RdbError:
             return False
         return last_ms is not None and last_ms <= self._host.wall_ms()
+
+
+def _sets_expiry(command: Command) -> bool:
+    """Return whether a command of a piece gives a key or a field an expiry time."""
+    if command[0] == b"RESTORE":
+        return command[2] != b"0" or has_expiring_fields(command[3])
+    return command[0].endswith(b"PEXPIREAT")
