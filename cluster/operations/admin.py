@@ -131,13 +131,7 @@ class Admin(ABC):
         The caller must repeat the request until the change has committed. Pass `can_serve=True` once the new
         nodes have caught up and may become voters. Raises Unreachable if `node` does not answer.
         """
-        request = admin_pb2.ChangeMembersRequest(
-            comes=members_of(change.comes).encode() if change.comes else b"",
-            goes=change.goes,
-            can_serve=can_serve,
-            expected_voters=sorted(change.expected_voters),
-            allow_unsafe_placement=change.allow_unsafe_placement,
-        )
+        request = change_members_request(change, can_serve=can_serve)
         reply: admin_pb2.ChangeMembersReply = self.call(node, "ChangeMembers", request, timeout_s)
         return reply
 
@@ -182,6 +176,16 @@ class Admin(ABC):
     def slots(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.SlotsReply]:
         """Return the slot ownership and the state of slot moves from each of `nodes` that answers."""
         return self._call_all(nodes, "Slots", admin_pb2.SlotsRequest(), timeout_s)
+
+
+def change_members_request(change: Change, *, can_serve: bool) -> admin_pb2.ChangeMembersRequest:
+    return admin_pb2.ChangeMembersRequest(
+        comes=members_of(change.comes).encode() if change.comes else b"",
+        goes=change.goes,
+        can_serve=can_serve,
+        expected_voters=sorted(change.expected_voters),
+        allow_unsafe_placement=change.allow_unsafe_placement,
+    )
 
 
 def ask(topology: Topology, admin: Admin, nodes: Sequence[NodeId]) -> dict[NodeId, NodeStatus]:

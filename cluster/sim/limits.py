@@ -97,6 +97,14 @@ JOB_LIMITS: Final[dict[str, tuple[int, ...]]] = {
     "shard.snapshot.store.VALIDATION_STEP_BYTES": (100, 1_000),
     "wal.group_commit.GROUP_BYTES_MAX": (500, 4_000),
 }
+# The waits that most runs with random operators shorten, so that more commands fit into them
+OPERATOR_LIMITS: Final[dict[str, tuple[int, ...]]] = {
+    "node.admin.CHANGE_TIMEOUT_S": (1,),
+    "node.bootstrap.WITNESS_TIMEOUT_US": (100_000,),
+    "node.history.UPLOAD_PAUSE_US": (400_000,),
+    "shard.sequencer.PAUSE_US": (100_000,),
+    "shard.sequencer.RESEND_US": (50_000,),
+}
 # Replay files keep the former names of these constants.
 _MOVED: Final = {
     "shard.publications._PIECE_BYTES": "shard.stream._PARSE_PIECE_BYTES",

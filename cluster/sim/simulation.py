@@ -501,8 +501,8 @@ class Simulation(OperatedCluster):
         """Check the users and functions. If the run loses a shard, check them and the slots again after
         that."""
         self._await_no_difference(operators.describe_differences)
-        if self.config.loses_a_shard and len(self.shards) > 1:
-            if failure := operators.lose_a_shard():
+        for shard in operators.choose_losses():
+            if failure := operators.lose_shard(shard):
                 self._fail_liveness(failure)
             self._await_replicas()
             self._await_no_difference(lambda: ", ".join(self.owners.left_behind(self.machines_in_order)))

@@ -3,31 +3,33 @@
 30. **Nothing in use is deleted**: a deleted node has left its shard's committed members, or its shard is
     removed. A removed shard has no slots and can get none, because the log of every owner has closed it.
 31. **One identity**: a node starts only after a log has committed its id, and an id always names the same
-    node. A log keeps its history id.
+    node. A log keeps its history id, and has the first owners of slots with which the cluster began.
 32. **A command keeps the shard alive**: new voters are an odd number, have an engine, and survive a zone's
     loss. No change and no stop relies on dead members, and healthy voters do not leave while dead ones stay.
 33. **Only the requested change**: voters change only from the state for which a request was planned, and
     learners become voters only with the goal for which they joined.
-34. **Versions of users are unique**: all logs have the same users under one version.
-35. **Emptiness never replaces data**: a shard that has lost all its disks forms only once that is accepted.
+35. **Emptiness never replaces data**: a shard that has lost all its disks forms only once that loss is
+    accepted, which needs the other shards.
 
+shared_state.py has the rules for users and functions.
 sim/operators/random_operators.py checks the exit codes, and that repeating a command finishes it.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final
 
 from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.node import Node
 from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.raft.messages import Entry, EntryKind, Membership
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.shard import acl
-from azimuth.cluster.shard.routing.members import GONE_VERSION, decode_nodes
+from azimuth.cluster.shard.routing.member_change import Change
+from azimuth.cluster.shard.routing.members import GONE_VERSION, decode_nodes, number_of
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.invariants.member_requests import LeaderView, survives_a_zone
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
-from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.types import NodeId, ShardId
 
 DEAD_TIMEOUTS: Final = 2  # election timeouts without a message, after which a leader must know of a death
@@ -35,13 +37,12 @@ DEAD_TIMEOUTS: Final = 2  # election timeouts without a message, after which a l
 
 class OperationCheck:
     def __init__(self, sim: SimCluster) -> None:
-        self.users: dict[int, acl.Access] = {}  # by version
-        self.unaccepted_losses: set[ShardId] = set()
+        self.unaccepted_losses: dict[ShardId, int] = {}  # with their times
+        self.requests: list[tuple[NodeId, str, object]] = []  # that may be repeated, with receiver and method
         self._sim = sim
         self._identities = {node.id: _identity(node) for node in sim.topology.nodes}
-        self._history_ids = defaultdict[tuple[ShardId, bool], set[int]](set)  # before and after a loss
         self._records = defaultdict[ShardId, SlotRecord](SlotRecord)
-        self._requested: dict[ShardId, list[admin_pb2.ChangeMembersRequest]] = defaultdict(list)
+        self._closed_at_offer: dict[ShardId, frozenset[ShardId]] = {}  # when its last incoming move began
         if sim.safety is not None:
             sim.safety.on_proposed.add(self._on_proposed)
             sim.safety.on_committed.add(self._on_committed)
@@ -58,14 +59,35 @@ class OperationCheck:
 
     # -- the steps of commands --
 
-    def on_request(self, target: SimProcess, request: object) -> None:
-        if isinstance(request, admin_pb2.ChangeMembersRequest):
-            self._requested[target.spec.shard].append(request)
-        elif isinstance(request, admin_pb2.IntroduceRequest) and request.version == GONE_VERSION:
+    def on_request(self, target: SimProcess, method: str, request: object, began_us: int) -> None:
+        """Record and check a changing `request` of a command that began at `began_us`."""
+        is_repeatable = method in ("ChangeMembers", "ChangeShards", "AcceptLoss")
+        if is_repeatable and (target.id, method, request) not in self.requests:
+            self.requests.append((target.id, method, request))
+        if isinstance(request, admin_pb2.IntroduceRequest) and request.version == GONE_VERSION:
             self._sim.remove_shard(ShardId(request.shard))
             self._check_stays_empty(ShardId(request.shard))
-        elif isinstance(request, admin_pb2.AcceptLossRequest):
-            self.unaccepted_losses.discard(target.spec.shard)
+        elif method == "AcceptLoss" and began_us >= self.unaccepted_losses.get(target.spec.shard, 1 << 62):
+            del self.unaccepted_losses[target.spec.shard]
+            for shard in self._sim.topology.shards:
+                assert len(self._down_since((it.id for it in shard.nodes), began_us)) < len(shard.nodes), (
+                    f"a loss is accepted while shard {shard.id} is down (35)"
+                )
+
+    async def handle(self, node: Node, handler: Callable[[Any], Awaitable[Any]], request: object) -> object:
+        """Pass `request` to the `handler` of `node`, check what the node has done, and return its reply."""
+        if isinstance(request, admin_pb2.ChangeMembersRequest) and self._sim.config.commands:
+            before = LeaderView(node)
+            reply = await handler(request)
+            _check_member_request(node, before, request, reply)
+            return reply
+        closed = node.moves.record.closed
+        reply = await handler(request)
+        if isinstance(request, admin_pb2.MoveSlotsRequest):
+            assert not (reply.accepted and request.to_shard in closed), (
+                f"a move to the closed shard {request.to_shard} begins (30)"
+            )
+        return reply
 
     def _check_stays_empty(self, shard: ShardId) -> None:
         owners = self._sim.owners
@@ -114,9 +136,7 @@ class OperationCheck:
         assert new <= sim.machines.keys(), f"{what}, of which one has never run (32)"
         specs = [sim.machines[node].spec for node in new]
         assert len(new) % 2 and not all(it.journal_only for it in specs), f"{what} (32)"
-        assert 2 * max(Counter(it.az for it in specs).values()) < len(new), (
-            f"{what}, which need one zone (32)"
-        )
+        assert survives_a_zone(specs), f"{what}, which need one zone (32)"
         dead = self._down_since(
             old, sim.world.now - DEAD_TIMEOUTS * sim.config.raft.election_timeout_max_ms * 1000
         )
@@ -131,9 +151,6 @@ class OperationCheck:
 
     def _check_was_requested(self, shard: ShardId, joint: Membership) -> None:
         old, new = joint.outgoing, joint.voters
-        assert any(
-            old == {*(it.expected_voters or old)} and old - new <= {*it.goes} for it in self._requested[shard]
-        ), f"shard {shard} applies a request that was planned for other voters (33)"
         if (goal := self._sim.goals.get(shard)) is not None:
             wanted = old.union(it.id for it in goal.comes).difference(it.id for it in goal.goes)
             assert new == wanted, f"shard {shard} changes its voters, although {goal.description} (33)"
@@ -145,19 +162,15 @@ class OperationCheck:
             self._check_slot_record(shard, decode_record(entry.payload))
             for closed in self.record_of(shard).closed & self._sim.removed:
                 self._check_stays_empty(closed)
-        elif entry.kind is EntryKind.RECORD:
-            nodes = (it.node for it in self._sim.members_of(shard))
-            ids = self._history_ids[shard, self._sim.owners.log_of(shard).lost is None]
-            ids |= {it.inner.history.record.history_id for it in nodes if isinstance(it, AzimuthNode)} - {0}
-            assert len(ids) <= 1, f"the history id of shard {shard} has changed (31)"
-        elif entry.kind is EntryKind.CONTROL:
-            users = acl.decode(entry.payload)
-            assert self.users.setdefault(users.version, users) == users, (
-                f"two users of version {users.version} (34)"
-            )
 
     def _check_slot_record(self, shard: ShardId, record: SlotRecord) -> None:
         before, self._records[shard] = self._records[shard], record
+        owners = {(it.id, slots) for it in self._sim.first_topology.shards for slots in it.slots}
+        assert not record.first_owners or {*record.first_owners} == owners, (
+            f"shard {shard} takes the first owners of slots from another cluster.toml (31)"
+        )
+        if record.incoming is not None and before.incoming is None:
+            self._closed_at_offer[shard] = record.closed
         if record.reservation is not None:
             self._record_identities(record.reservation.members)
             is_new = record.reservation.shard not in before.reserved_ids
@@ -170,7 +183,7 @@ class OperationCheck:
             ):  # it gives them
                 to, is_lost = change.since.shard, self._sim.owners.log_of(change.since.shard).lost is not None
                 assert to not in before.closed, f"shard {shard} gives slots to {to}, which it has closed (30)"
-                assert is_lost or before.closed <= self.record_of(to).closed, (
+                assert is_lost or before.closed <= self._closed_at_offer[to], (
                     f"shard {to} gets slots that it could pass on to a closed shard (30)"
                 )
 
@@ -178,6 +191,24 @@ class OperationCheck:
         for node in decode_nodes(members).nodes:
             known = self._identities.setdefault(node.id, _identity(node))
             assert known == _identity(node), f"two nodes have the id {node.id} (31)"
+
+
+def _check_member_request(
+    node: Node,
+    before: LeaderView,
+    request: admin_pb2.ChangeMembersRequest,
+    reply: admin_pb2.ChangeMembersReply,
+) -> None:
+    """Check the step that `node` has taken for `request`, which it received in the state `before`."""
+    goes, expected = [*map(NodeId, request.goes)], frozenset(map(NodeId, request.expected_voters))
+    change = Change(decode_nodes(request.comes).nodes, goes, expected, request.allow_unsafe_placement)
+    is_granted = reply.accepted and not reply.reason
+    assert not (is_granted and before.reuses_id(change)), "two nodes get the same id (31)"
+    if node.raft.membership != before.membership:
+        broken = before.broken_rules(change)
+        assert not broken, f"shard {node.shard.id} acts on a request that {broken[0]}"
+    for gone in goes if is_granted and not reply.waits_for else ():
+        assert number_of(gone) <= before.members.numbers_used, f"{gone} is removed, and can still join (31)"
 
 
 def _identity(node: NodeSpec) -> tuple[object, ...]:

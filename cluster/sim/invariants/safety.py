@@ -60,6 +60,7 @@ from dataclasses import dataclass, field
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.front.session.host import Route
+from azimuth.cluster.node import Node
 from azimuth.cluster.node.data_directory.files import WAL_NAME
 from azimuth.cluster.raft import RaftNode, Role, invariants
 from azimuth.cluster.raft.membership import decode_membership
@@ -188,6 +189,7 @@ class Safety(Watcher):
         self._disks: dict[NodeId, _Disk] = defaultdict(_Disk)
         self.on_proposed = Subscribers[[ShardId, Entry]]()  # for each new entry without effects
         self.on_committed = Subscribers[[ShardId, Entry]]()
+        self.on_node_created = Subscribers[[SimProcess, Node]]()
         self._replaced_logs: dict[SimFile, _Disk] = {}
         self.shards: dict[ShardId, _Shard] = {}
         for shard in sim.topology.shards:
@@ -620,6 +622,10 @@ class Safety(Watcher):
     def _raft(self, process: SimProcess) -> RaftNode:
         node: RaftNode = process.node.raft  # type: ignore[union-attr]  # only Azimuth nodes are watched
         return node
+
+    def on_created(self, process: SimProcess) -> None:
+        if isinstance(process.node, AzimuthNode):
+            self.on_node_created.notify(process, process.node.inner)
 
     def observer(self, process: SimProcess) -> Callable[[], None]:
         """Return a callback that checks the Raft invariants of `process` after every simulation event.

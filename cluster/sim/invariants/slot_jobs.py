@@ -147,7 +147,11 @@ class _NodeJobs:
     def _on_report(self, owned: Callable[[], list[str]]) -> list[str]:
         ranges = owned()
         reported = slot_mask(map(parse_slot_range, ranges))
-        self._require(lambda it: not reported & ~it.owned, "reports slots that its log does not own")
+        # Only cluster.toml can tell the slots of a log that does not have their first owners yet.
+        is_misled = self._sim.config.node_files == "edited" and not self._node.moves.record.first_owners
+        self._require(
+            lambda it: is_misled or not reported & ~it.owned, "reports slots that its log does not own"
+        )
         return ranges
 
     def _on_decision(self, give: Callable[..., bool], slots: frozenset[Slot], to: ShardId) -> bool:

@@ -24,7 +24,10 @@ ZoneCheckName = Literal["expiry", "other_writer", "permission"]  # likewise
 CheckName = Literal[
     ForwarderCheck, CacheCheckName, "outage", "record", "listed", "abandoned_late", ZoneCheckName
 ]
-Interruption = Literal["none", "kill", "pause", "lost_replies", "late_request", "overtaken"]
+Interruption = Literal[
+    "none", "kill", "pause", "lost_replies", "late_request", "overtaken", "abandoned", "raced"
+]
+NodeFiles = Literal["current", "outdated", "edited"]
 FinalOperation = Literal["move", "failover"]
 
 
@@ -95,7 +98,7 @@ class ReferenceLoad:
 class LoweredLimit:
     """A limit of the product that has a lower value in a run."""
 
-    name: str  # in `LIMITS` or `JOB_LIMITS` of sim/limits.py
+    name: str  # in one of the tables of sim/limits.py
     value: int
 
 
@@ -191,6 +194,10 @@ class SimConfig:
     starts_empty: bool = False  # likewise, without faults and with history records; new shards need this
     commands: tuple[PlannedCommand, ...] = ()  # of the random operators (sim/operators/random_operators.py)
     loses_a_shard: bool = False  # after the clients' last reads, and those operators accept the loss
+    node_files: NodeFiles = "current"  # the nodes' cluster.toml; an edited one gives each shard other slots
+    upgrading_nodes: tuple[int, ...] = ()  # the numbers of the first nodes that run 0.6.0 until they restart
+    short_lease_percent: float = 0.0  # share of node starts with a shorter lease
+    archive_answer_us: int = 0  # a node without a log waits this long for an empty archive
     spare_azs: tuple[Az, ...] = ()  # AZs in which the faults may replace a member of each shard, in order
     victim: int = 0  # index of the only AZ whose disks may be corrupted or lost
     final_operations: tuple[FinalOperation, ...] = ()  # after the healing (sim/final_operations.py)

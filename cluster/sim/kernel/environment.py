@@ -26,6 +26,8 @@ _INVARIANT_FILES = (
     "safety.py",
     "quorums.py",
     "operations.py",
+    "shared_state.py",
+    "lease_changes.py",
     "acknowledgements.py",
     "slot_owners.py",
     "slot_jobs.py",

@@ -32,6 +32,7 @@ from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.recovery import VOTERS_MIN
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.routing.gossip import Gossip, MembersRecord
+from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
 from azimuth.cluster.shard.stream import StreamDiverged
 from azimuth.cluster.sim.kernel.clock import NodeClock, WallClock
@@ -146,6 +147,12 @@ class Machine:
         """Return whether the disk has the marker `recovering` or no log. Only faults and checkers may read
         this."""
         return self.data.exists(RECOVERING_NAME) or not has_log(self.data)
+
+    @property
+    def runs_previous_release(self) -> bool:
+        """Whether the node's last process has only the features of release 0.6.0."""
+        is_chosen = self.incarnations <= 1 and number_of(self.id) in self.sim.config.upgrading_nodes
+        return is_chosen and self.sim.first_topology.find(self.id) is not None
 
     def log_paths(self) -> list[str]:
         """Return the names on the disk of the WAL's segments, oldest first."""
@@ -315,6 +322,7 @@ class SimProcess:
 
     def _start_node(self) -> None:
         self.node = self.machine.subject.make_node(self)
+        self.watcher.on_created(self)
         self._observe = self.watcher.observer(self)
         self.node.start()
         self.after(self.rng.randrange(self._tick_us), self._tick)
@@ -668,6 +676,7 @@ class Watcher:
 
     def on_recovered(self, process: SimProcess) -> None: ...
     def on_opened(self, process: SimProcess) -> None: ...
+    def on_created(self, process: SimProcess) -> None: ...
     def on_recovery_finished(self, process: SimProcess) -> None: ...
     def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None: ...
     def on_fork_written(self, process: SimProcess, data: bytes) -> None: ...

@@ -4,7 +4,7 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
-from azimuth.cluster.shard.routing.slots import ranges_of
+from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.workloads.slots import tag_slot
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
@@ -12,11 +12,11 @@ from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 # Each seed draws from one or two of these groups, so that related commands meet often.
 GROUPS: Final = {
     "slots": ("slots move",) * 6 + ("slots rebalance", "failover"),
-    "shards": ("shard add", "shard remove", "shard remove", "shard remove", "slots move", "slots move"),
+    "shards": ("shard remove", "shard remove", "slots move", "slots move", "slots move", "shard add"),
     "members": ("node replace", "replica add", "replica remove") * 2 + ("node sync",),
-    "restarts": ("az drain", "az undrain", "upgrade", "failover"),
+    "restarts": ("az drain", "az drain", "az undrain", "upgrade", "failover"),
     "shared state": ("user create", "function load") * 2
-    + ("user delete", "function delete", "shard accept-loss"),
+    + ("user delete", "function delete", "shard accept-loss", "node replace", "slots move"),
 }
 COMMANDS: Final = tuple(sorted({name for group in GROUPS.values() for name in group}))
 KINDS: Final = (*COMMANDS, "repeat", "undo")
@@ -48,7 +48,7 @@ class Choices:
             lines = self._choose_new(kind, rng)
         elif self._lines:
             recent = rng.choice([self._lines[-1], *self._lines[-2:]])
-            lines = [recent if kind == "repeat" else self._undo(recent, rng)]
+            lines = [recent if kind == "repeat" else self.undo(recent, rng)]
         else:
             return []
         for words in (line.split() for line in lines if line.startswith("slots move")):
@@ -56,28 +56,36 @@ class Choices:
         self._lines += lines
         return [line for line in lines if line != "shard add" or len(self._sim.shards) < SHARDS_MAX]
 
-    def choose_rival(self, line: str, rng: random.Random) -> str:
-        """Return a command line that concerns the same shard or slots as the suspended `line`."""
+    def choose_rival(self, line: str, rng: random.Random) -> list[str]:
+        """Return a command line that concerns the same shard or slots as `line`, after any that prepare
+        it."""
         sim = self._sim
         match line.split():
             case ["node", "replace", name, *_] | ["replica", _, name, *_] if name[:4] in sim.shards:
                 shard, verb = ShardId(name[:4]), rng.choice(("add", "remove", "remove"))
-                rivals = [f"replica {verb} {shard} --az {az}" for az in rng.sample(sim.config.azs, 2)]
-                rivals += [f"replica {verb} {shard}", f"node replace {rng.choice(sim.members_of(shard)).id}"]
-            case ["shard", "remove", name]:
-                rivals = [f"slots move {self._choose_slots(rng)} --to {it}" for it in (name, *sim.shards)]
-            case ["slots", "move", slots, _, name]:
-                rivals = [
-                    f"shard remove {it}"
-                    for it in (name, *sim.shards[1:])
-                    if not sim.owners.slot_count(ShardId(it))
+                rivals = [f"replica {verb} {shard} --az {az}" for az in rng.sample(sim.config.azs, 1)]
+                rivals += [
+                    f"replica add {shard}",
+                    f"replica remove {shard}",
+                    f"node replace {rng.choice(sim.members_of(shard)).id}",
                 ]
+            case ["shard", "remove", name]:
+                if len(sim.shards) < SHARDS_MAX and rng.random() < 0.5:
+                    used = max(int(it[:4]) for it in (*sim.shards, *sim.removed))
+                    return ["shard add", f"slots move {self._choose_slots(rng)} --to {used + 1:04}"]
+                rivals = [f"slots move {self._choose_slots(rng)} --to {it}" for it in (name, *sim.shards[1:])]
+            case ["slots", "move", slots, *_]:
+                rivals = [f"shard remove {it}" for it in sim.shards[1:] if not sim.owners.slot_count(it)] * 4
                 rivals += [f"slots move {slots} --to {rng.choice(sim.shards)}"]
-            case [("user" | "function") as group, verb, _]:
-                rivals = [f"{group} {verb} name{rng.randrange(5)}"]
+            case ["az", "drain", name]:
+                rivals = [f"az drain {az}" for az in sim.config.azs if az != name]
+            case ["user", *_]:
+                rivals = [f"user create name{rng.randrange(10)}"]
+            case ["function", verb, _]:
+                rivals = [f"function {verb} name{rng.randrange(5)}"]
             case _:
                 rivals = [line]
-        return rng.choice([*rivals, *rivals, line.removesuffix(" --undo"), self._undo(line, rng)])
+        return [rng.choice([*rivals * 3, line.removesuffix(" --undo"), self.undo(line, rng)])]
 
     def _choose_shard(self, rng: random.Random, among: Sequence[ShardId]) -> ShardId:
         if self._shard not in among or rng.random() < 0.3:
@@ -97,12 +105,23 @@ class Choices:
                 ]
             case ["shard", "remove"]:
                 empty = [it for it in sim.shards[1:] if not sim.owners.slot_count(it)]
+                added = [it for it in sim.shards if it not in sim.tags]
                 if not empty and sim.shards[-1] in sim.tags and rng.random() < 0.6:
                     return ["shard add"]  # that is much cheaper than emptying a shard
-                shard = self._choose_shard(rng, empty or sim.shards[1:])
+                shard = self._choose_shard(rng, [*empty, *added] or sim.shards[1:])
                 ranges = ranges_of(it for it in map(Slot, range(SLOT_COUNT)) if sim.owner(it) == shard)
-                if len(ranges) == 1:
-                    return [f"slots move {ranges[0]} --to {sim.shards[0]}", f"{kind} {shard}"]
+                lines = []
+                if (
+                    not ranges and rng.random() < 0.5
+                ):  # it gets slots first, so that the removal follows a move
+                    ranges = [parse_slot_range(self._choose_slots(rng))]
+                    lines = [f"slots move {ranges[0]} --to {shard}"]
+                if 0 < len(ranges) <= 2:
+                    return [
+                        *lines,
+                        *(f"slots move {it} --to {sim.shards[0]}" for it in ranges),
+                        f"{kind} {shard}",
+                    ]
                 empties = not empty and rng.random() < 0.7
                 return [*[f"slots rebalance --without {shard}"] * empties, f"{kind} {shard}"]
             case ["node", "replace"]:
@@ -128,11 +147,12 @@ class Choices:
         busy = [tag_slot(self._sim, shard) for shard in self._sim.tags]
         slot, width = (
             rng.choice(rng.choice((busy, self._sim.owners.resting.slots[::10] or busy))),
-            rng.choice((0, 2, 400)),
+            rng.choice((0, 0, 2, 400)),
         )
         return f"{max(0, slot - width)}-{min(SLOT_COUNT - 1, slot + width)}"
 
-    def _undo(self, line: str, rng: random.Random) -> str:
+    def undo(self, line: str, rng: random.Random) -> str:
+        """Return a command line that cancels or reverts `line`."""
         match line.removesuffix(" --undo").split():
             case ["slots", "move", slots, *_] if slots in self._sources:
                 return f"slots move {slots} --to {self._sources[slots]}"

@@ -4,13 +4,14 @@ An operation sees only its `Platform`. The goal and the precondition are for the
 state. A command may exit with code 0 only if its goal has held at some time while it ran.
 """
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal
 
 from azimuth import __version__
-from azimuth.cluster.az.topology import REPLICAS_MAX, SlotRange
+from azimuth.cluster.az.topology import REPLICAS_MAX, SlotRange, voters_needed
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import drain, replace_node, replicas, shards
 from azimuth.cluster.operations.accept_loss import accept_loss
@@ -21,6 +22,7 @@ from azimuth.cluster.operations.upgrade import Upgraded, upgrade_nodes
 from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.sim.direct_connection import DirectConnection
+from azimuth.cluster.sim.invariants.shared_state import SharedStateCheck
 from azimuth.cluster.sim.invariants.slot_log import slot_mask
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
@@ -36,7 +38,7 @@ PAUSE_MS: Final = 5_000  # `--pause-ms`; a simulated slot takes as many steps as
 @dataclass(frozen=True, slots=True)
 class Command:
     run: Operation
-    is_reached: Callable[[], bool]  # polled after each change of the logs, so it may keep state
+    is_reached: Callable[[], bool]  # polled at each commit and step, so it may keep state
     is_possible: bool = True  # it must succeed in a healthy cluster without other operations
 
 
@@ -53,10 +55,18 @@ def run_upgrade(platform: SimPlatform, on_progress: Callable[[str], None] = igno
     )
 
 
+def can_place(engines: Counter[str]) -> bool:
+    """Return whether a shard may have these numbers of `engines` in the zones, and survives a zone's loss."""
+    return 0 < engines.total() <= REPLICAS_MAX + 1 and 2 * max(engines.values()) < voters_needed(
+        engines.total()
+    )
+
+
 class Commands:
     """A parser of command lines, such as "shard remove 0002", that are about to run in one directory."""
 
-    def __init__(self, operators: Operators, directory: Directory) -> None:
+    def __init__(self, operators: Operators, directory: Directory, shared: SharedStateCheck) -> None:
+        self._shared = shared
         self._sim, self._check, self._directory = operators.sim, operators.check, directory
 
     def parse(self, line: str) -> Command:
@@ -175,22 +185,19 @@ class Commands:
         if "--undo" in options:
             return Command(lambda it: replicas.undo_each(it, [shard], by, ignore), is_cancelled, False)
         # A repeated command counts from the number that its first attempt has seen.
-        counts = {
-            it[shard] for name, it in self._directory.notes.items() if "replica" in name and shard in it
-        }
+        noted = self._directory.notes.get(f"replica {'add' if by > 0 else 'remove'} {shard}", {})
+        counts = {*noted.values()}
         az = options[1] if options else None
 
         def has_changed() -> bool:
-            counts.add(self._replicas(shard))
+            if not noted:
+                counts.add(self._replicas(shard))
             return self._replicas(shard) - by in counts
 
-        zones = {it.az for it in self._voters() if it.shard == shard and not it.spec.journal_only}
-        is_spread = len(zones) >= min(
-            self._replicas(shard) + 1, len(self._sim.config.azs)
-        )  # unless --az was used
-        is_possible = (
-            is_spread and not az and self._is_added(shard) and 0 <= self._replicas(shard) + by <= REPLICAS_MAX
-        )
+        engines = Counter[str](dict.fromkeys(self._sim.config.azs, 0))
+        engines.update(it.az for it in self._voters() if it.shard == shard and not it.spec.journal_only)
+        engines[engines.most_common()[0 if by < 0 else -1][0]] += by
+        is_possible = not az and self._is_added(shard) and can_place(engines)
         return Command(
             lambda it: [*replicas.change_each(it, [shard], by, az, ignore, None)], has_changed, is_possible
         )
@@ -208,15 +215,29 @@ class Commands:
 
     def _drain(self, az: str, *, is_undo: bool) -> Command:
         zone, began_us = [it for it in self._voters() if it.az == az], self._sim.world.now
-        is_reached = self._for_each(zone, lambda it: it.alive == is_undo or it.down_since_us >= began_us)
         if is_undo:
+            is_reached = self._for_each(zone, lambda it: it.alive or it.down_since_us >= began_us)
             return Command(lambda it: drain.undrain(it, az, ignore, reconnect_s=0), is_reached)
         elsewhere = {it.shard for it in self._voters() if it.az != az and not it.spec.journal_only}
-        return Command(lambda it: drain.drain(it, az, ignore), is_reached, elsewhere == {*self._sim.shards})
+        left = {it.shard for it in zone}
+
+        def has_each_kept_its_majority() -> bool:
+            for shard in sorted(left):
+                voters = [it for it in self._voters() if it.shard == shard]
+                has_stopped = all(not it.alive or it.down_since_us >= began_us for it in voters if it in zone)
+                if has_stopped and 2 * sum(it.alive for it in voters) >= len(voters):
+                    left.remove(shard)
+            return not left
+
+        return Command(
+            lambda it: drain.drain(it, az, ignore),
+            has_each_kept_its_majority,
+            elsewhere == {*self._sim.shards},
+        )
 
     def _change_user(self, verb: str, name: str) -> Command:
         def is_reached() -> bool:
-            users = self._check.users
+            users = self._shared.users
             return (name in users[max(users)].users) == (verb == "create")
 
         fields = {

@@ -10,17 +10,19 @@ from azimuth.cluster.sim.faults.background_work import draw_background_work
 from azimuth.cluster.sim.kernel.config import (
     OPERATORS_MAX,
     Interruption,
+    LoweredLimit,
     PlannedCommand,
     PlannedFault,
     SimConfig,
     WorkloadConfig,
 )
 from azimuth.cluster.sim.kernel.phases import ELECTION_WON, MEMBERSHIP_PHASES, MOVE_PHASES
+from azimuth.cluster.sim.limits import OPERATOR_LIMITS
 from azimuth.cluster.sim.operators.choices import GROUPS
 
 SHARE: Final = 0.4  # of all seeds
 DURATION_US: Final = 5_000_000  # at most; the faults end with the last command
-_GROUP_WEIGHTS: Final = {"slots": 3, "shards": 4, "members": 4, "restarts": 1, "shared state": 2}
+_GROUP_WEIGHTS: Final = {"slots": 2, "shards": 4, "members": 3, "restarts": 1, "shared state": 2}
 _PHASES: Final = {
     "slots": (*MOVE_PHASES, "decision_proposed", "MoveSlots"),
     "shards": ("ChangeShards", "Introduce", "offer", "decision_proposed", "decision_committed"),
@@ -42,9 +44,12 @@ def draw_operators(config: SimConfig) -> SimConfig:
         list(_GROUP_WEIGHTS), list(_GROUP_WEIGHTS.values()), k=rng.choice((1, 1, 1, 2, 2, 3))
     )
     needs_two = "slots" in groups or "shared state" in groups
-    shards = (2 if needs_two else 1) + (rng.random() < 0.3 and not (needs_two and len(set(groups)) > 1))
+    shards = (2 if needs_two else 1) + (
+        rng.random() < (0.6 if groups[0] in ("shards", "shared state") else 0.2)
+    )
     is_small = shards == 1 and "shards" not in groups  # the CPU time of a run grows with its nodes
     kinds = rng.sample(("register", "list", "counter", "chain", "set", "transaction"), 2)
+    is_upgrading = groups[0] in ("members", "restarts") and rng.random() < 0.35
     config = replace(
         config,
         plot=f"operators ({', '.join(dict.fromkeys(groups))})",
@@ -58,7 +63,14 @@ def draw_operators(config: SimConfig) -> SimConfig:
         faults=tuple(_draw_faults(rng, loses_members="members" in groups)),
         users="shared state" in groups,
         starts_empty=True,
-        loses_a_shard=rng.random() < (0.5 if "shared state" in groups else 0.15),
+        loses_a_shard=not is_upgrading and rng.random() < (0.8 if "shared state" in groups else 0.15),
+        node_files=rng.choice(("current", "outdated", "current" if is_upgrading else "edited")),
+        upgrading_nodes=rng.choice(((1,), (2,), (1, 2, 3), (1, 2, 3))) if is_upgrading else (),
+        short_lease_percent=rng.choice((0, 30)),
+        archive_answer_us=rng.choice((0, 0, 0, 0, 400_000)),
+        limits=tuple(
+            LoweredLimit(name, rng.choice(it)) for name, it in OPERATOR_LIMITS.items() if rng.random() < 0.9
+        ),
         snapshot_bytes=rng.choice((4_000, 20_000)),
         segment_bytes=16 << 10,
         delay_max_us=rng.choice((300, 1_000, 4_000)),
@@ -67,20 +79,36 @@ def draw_operators(config: SimConfig) -> SimConfig:
         primaries_return_after_us=rng.choice((0, 0, 1_000_000)),
         victim=rng.randrange(len(config.azs)),
     )
-    return draw_background_work(config, [phase for group in groups for phase in _PHASES[group]])
+    config = draw_background_work(config, [phase for group in groups for phase in _PHASES[group]])
+    # With only the faults of collisions, many more commands get to their last steps.
+    return replace(config, faults=()) if rng.random() < (0.5 if "shards" in groups else 0.2) else config
 
 
 def _draw_commands(rng: random.Random, kinds: Sequence[str]) -> Iterator[PlannedCommand]:
     interruptions: list[Interruption] = ["none", "none", "pause", *rng.sample(get_args(Interruption), 3)]
     is_old = rng.random() < 0.5
-    operators = rng.choice((1, 1, 1, 2, OPERATORS_MAX))  # the others only overtake their commands
-    for _ in range(6 * (OPERATORS_MAX - operators)):
-        interruptions.append("overtaken")
+    operators = rng.choice((1, 1, 1, 1, 2, 2, OPERATORS_MAX))  # the others only overtake their commands
+    for _ in range(OPERATORS_MAX - operators):
+        interruptions += [
+            "overtaken",
+            "overtaken",
+            "overtaken",
+            "raced",
+            "raced",
+            "raced",
+            "raced",
+            "abandoned",
+            "abandoned",
+        ]
+    if "shard add" in kinds:  # the other commands need a shard without slots
+        yield PlannedCommand(0, "shard add", 0)
     for operator in range(operators):
         for number in range(rng.randint(10, 20) // operators):
             is_reaction = bool(number) and rng.random() < 0.3
             kind = rng.choice(("repeat", "undo", "undo") if is_reaction else kinds)
             delay_us = int(rng.choice((0, 0, 30_000, 100_000 * operators)) * rng.random())
+            if operator and not number and "shard add" in kinds:
+                delay_us += 700_000  # until that shard is nearly added
             yield PlannedCommand(
                 operator, kind, rng.getrandbits(32), delay_us, rng.choice(interruptions), is_old
             )

@@ -6,11 +6,11 @@ can start, stop and delete every node, so no file lock protects one from another
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
-from azimuth.cluster.az.topology import NodeSpec, Topology, placement_risk
+from azimuth.cluster.az.topology import NodeSpec, Topology, even_slot_ranges, placement_risk
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.shutdown import leave
 from azimuth.cluster.operations.placement import HostProbe
@@ -86,8 +86,8 @@ class SimPlatform(Platform):
         self.process.step()
         self.files.topology = topology
         for node in self.files.started:
-            if topology.find(node) is not None:
-                self._sim.machines[node].configured = topology
+            if topology.find(node) is not None and self._sim.config.node_files != "outdated":
+                give_file(self._sim.machines[node], topology)
 
     def load_notes(self) -> Notes:
         return self.files.notes
@@ -148,7 +148,7 @@ class SimPlatform(Platform):
             self._check.on_start(spec)
             machine = self._machine_for(spec)
             if is_listed:
-                machine.configured = self.files.topology
+                give_file(machine, self.files.topology)
                 self.files.started.add(spec.id)
             machine.engine_version = max(machine.engine_version, self.files.engine_version)
             self._sim.newest_engine = max(self._sim.newest_engine, machine.engine_version)
@@ -188,6 +188,7 @@ class SimPlatform(Platform):
     def _mark_stopped(self, nodes: Sequence[NodeId]) -> list[SimProcess]:
         """Keep `nodes` from being restarted, and return their processes."""
         self.process.step()
+        self.process.before_change(("stop", *nodes))
         machines = [self._sim.machines[node] for node in nodes if node in self._sim.machines]
         self._check.on_stop(machines, self.process.began_us)
         for machine in machines:
@@ -201,6 +202,15 @@ class SimPlatform(Platform):
             if not self.files.keeps_files:
                 machine.gone = True
                 machine.end(Ending.KILLED)
+
+
+def give_file(machine: Machine, topology: Topology) -> None:
+    """Make `topology` the cluster.toml of `machine`. In a run with edited files, somebody has divided the
+    slots in it evenly among the shards, in reverse order."""
+    if machine.sim.config.node_files == "edited":
+        pairs = zip(topology.shards, reversed(even_slot_ranges(len(topology.shards))), strict=True)
+        topology = replace(topology, shards=tuple(replace(shard, slots=(slots,)) for shard, slots in pairs))
+    machine.configured = topology
 
 
 def _shut_down(process: SimProcess) -> None:

@@ -35,9 +35,10 @@ class CommandProcess(CommandClock):
         self.is_alive = True
         self.error = ""  # why it has ended without success
         self.on_exit = Subscribers[[]]()
+        self.on_step = Subscribers[[]]()
         self.on_change = Subscribers[
             [int]
-        ]()  # with its number, before each new request that changes something
+        ]()  # before each new request that changes something, with its number
         self._changes: list[object] = []
         self._sim = sim
         self._greenlet = greenlet(self._run)
@@ -76,6 +77,7 @@ class CommandProcess(CommandClock):
         interrupted."""
         if not self.is_alive:
             raise GreenletExit
+        self.on_step.notify()
         if self.maybe_interrupt("kill", is_change=is_change):
             self.kill()
         if self.maybe_interrupt("pause", is_change=is_change):

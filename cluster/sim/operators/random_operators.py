@@ -3,27 +3,34 @@
 36. **Exit code 0 means that the goal was reached** (commands.py).
 37. **Repeating a command finishes it**: after the healing, the commands that `status` names finish all
     unfinished operations, dead members can be replaced, and each operator's last failed command succeeds.
-38. **Shared state agrees**: all nodes end with the last members and users, and the acknowledged functions.
+38. **Shared state agrees**: all nodes end with the last members, slots and users, and the acknowledged
+    functions.
 """
 
 import random
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.unfinished import Unfinished
+from azimuth.cluster.sim.faults.basic import Undo, nothing
+from azimuth.cluster.sim.invariants.lease_changes import watch_lease
+from azimuth.cluster.sim.invariants.shared_state import SharedStateCheck
+from azimuth.cluster.sim.invariants.slot_log import slot_mask
 from azimuth.cluster.sim.kernel.config import OPERATORS_MAX, PlannedCommand
-from azimuth.cluster.sim.machine.process import Ending
+from azimuth.cluster.sim.machine.process import Ending, Machine
 from azimuth.cluster.sim.operators.choices import Choices, name_of
-from azimuth.cluster.sim.operators.commands import Command, Commands
+from azimuth.cluster.sim.operators.collisions import Collisions, Run
+from azimuth.cluster.sim.operators.commands import Command, Commands, can_place
 from azimuth.cluster.sim.operators.meetings import meeting_mark
-from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
-from azimuth.cluster.sim.operators.process import CommandProcess
+from azimuth.cluster.sim.operators.platform import Directory, SimPlatform, give_file
+from azimuth.cluster.sim.operators.process import KILLED, CommandProcess
 from azimuth.cluster.sim.operators.runner import Operators
+from azimuth.cluster.sim.operators.stale_requests import StaleRequests
 from azimuth.cluster.sim.preload import Go
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.sim.workloads.history import Violation
@@ -32,22 +39,10 @@ from azimuth.cluster.types import ShardId
 FALSE_SUCCESS: Final = "false_success"
 MEETING_US: Final = 100_000  # a command that starts this soon after another's end has met it
 OUTAGE_US: Final = 300_000
-REQUEST_NUMBERS: Final = (1, 1, 1, 1, 2, 2, 3, 4)  # the changing request before which a command is stopped
-SUSPENDED_S_MAX: Final = 2.0
 GRACE_US: Final = 1_000_000  # for the commands that still run at the healing
 COMMAND_US: Final = 60_000_000
 SETTLE_US: Final = 1_000_000
 ATTEMPTS_MAX: Final = 4
-
-
-@dataclass(slots=True)
-class _Run:
-    line: str
-    command: Command
-    directory: Directory
-    process: CommandProcess
-    was_reached: bool = False
-    ended_us: int = 1 << 62
 
 
 class RandomOperators:
@@ -55,7 +50,11 @@ class RandomOperators:
         sim = self._sim = operators.sim
         self._operators, self._go = operators, go
         self._choices = Choices(sim)
-        self._runs: list[_Run] = []
+        self._collisions = Collisions(sim, self._choices, self._start_rival)
+        self._stale_requests = StaleRequests(operators)
+        self._shared = SharedStateCheck(sim)
+        self._surviving_libraries: set[str] = set()  # unacknowledged, but on a shard that was not lost
+        self._runs: list[Run] = []
         self._directories = {0: operators.directory}
         self._directories |= {it: Directory(f"operator{it}", sim.topology) for it in range(1, OPERATORS_MAX)}
         self._queues: dict[int, deque[PlannedCommand]] = {}  # of the operators that are still working
@@ -64,10 +63,18 @@ class RandomOperators:
         assert sim.safety is not None
         sim.safety.on_committed.add(lambda shard, entry: self._poll_goals())
         sim.on_topology_changed.add(self._poll_goals)
+        if sim.config.short_lease_percent:
+            sim.safety.on_node_created.add(watch_lease)
 
     # -- under faults --
 
     def start(self) -> None:
+        sim, check = self._sim, self._operators.check
+        if sim.config.node_files == "edited":  # until the logs have the owners of slots, the files decide
+            self._go(COMMAND_US, lambda: all(check.record_of(it).first_owners for it in sim.shards))
+            for machine in sim.machines_in_order:
+                give_file(machine, machine.configured)
+        self._stale_requests.start()
         for operator in list(self._queues):
             self._schedule_next(operator)
 
@@ -86,75 +93,51 @@ class RandomOperators:
         if lines is None:
             lines = self._choices.choose(planned.kind, random.Random(planned.pick))
         if lines and planned.operator in self._queues:
-            process = self._start(lines[0], self._directories[planned.operator], planned)
-            go_on = partial(self._continue, planned, lines[1:])
-            # Otherwise one outage would make all remaining commands fail at once.
-            process.on_exit.add(
-                lambda: self._sim.world.after(0 if self._sim.all_serve() else OUTAGE_US, go_on)
-            )
+            run = self._start(lines[0], self._directories[planned.operator], planned)
+            run.process.on_exit.add(partial(self._after, run, planned, lines[1:]))
         else:
             self._schedule_next(planned.operator)
 
-    def _start(
-        self, line: str, directory: Directory, planned: PlannedCommand | None = None
-    ) -> CommandProcess:
+    def _after(self, run: Run, planned: PlannedCommand, lines: list[str]) -> None:
+        """Continue with `lines` after the end of `run`. An abandoned command is repeated or undone first."""
+        if planned.interruption == "abandoned" and run.process.error == KILLED:
+            rng = run.process.rng
+            line, rivals = rng.choice(((run.line, 1), (run.line, 2), (self._choices.undo(run.line, rng), 0)))
+            go_on = partial(self._continue, replace(planned, interruption="none"), [line, *lines])
+            self._collisions.run_rivals(run, rivals, go_on)
+        else:  # Without a delay, one outage would make all remaining commands fail at once.
+            delay_us = 0 if self._sim.all_serve() else OUTAGE_US
+            self._sim.world.after(delay_us, partial(self._continue, planned, lines))
+
+    def _parse(self, line: str, directory: Directory) -> Command:
+        return Commands(self._operators, directory, self._shared).parse(line)
+
+    def _start(self, line: str, directory: Directory, planned: PlannedCommand | None = None) -> Run:
         sim, name = self._sim, name_of(line)
         process = CommandProcess(sim, f"{directory.name} `{line}`", planned)
-        run = _Run(line, Commands(self._operators, directory).parse(line), directory, process)
+        run = Run(line, self._parse(line, directory), directory, process)
         for other in self._runs:
             if sim.world.now < other.ended_us + MEETING_US:
                 sim.trace.marks[meeting_mark(name, name_of(other.line))] += 1
         self._runs.append(run)
         self._poll_goals()
         process.on_exit.add(partial(self._on_exit, run))
-        if planned is not None and planned.interruption == "overtaken":
-            process.on_change.add(partial(self._overtake, run, process.rng.choice(REQUEST_NUMBERS)))
+        process.on_step.add(self._poll_goals)
+        self._collisions.arrange(run)
         self._operators.start(process, name, run.command.run, directory)
-        return process
+        return run
 
-    def _overtake(self, run: _Run, wanted: int, number: int) -> None:
-        """Suspend `run` before its request with the `wanted` number, while other operators act or members
-        die."""
-        if number != wanted:
-            return
-        sim, rng, resume = self._sim, run.process.rng, run.process.waker()
-        sim.trace.event(run.process.name, "command_overtaken", {})
-        if run.line.startswith(("node", "replica")) and rng.random() < 0.25 and not sim.faults_are_permanent:
-            members = sim.members_of(ShardId(run.line.split()[2][:4]))
-            followers = [it for it in members if it.node is not None and not it.node.leads]
-            dead = rng.sample(followers, min(len(followers), max(0, len(members) - 1) // 2))
-            sim.world.after(2 * SETTLE_US, sim.faults.kill(dead, lose_unsynced=False))
-            sim.world.after(SETTLE_US * 2 // 3, resume)
-        else:
-            sim.world.after(0, partial(self._start_rivals, run, rng.choice((1, 1, 2)), resume))
-        run.process.sleep(SUSPENDED_S_MAX)
-
-    def _start_rivals(self, run: _Run, count: int, resume: Callable[[], None]) -> None:
-        """Run `count` commands that compete with the suspended `run`, then `resume` it. A rival may be
-        killed, or let `run` go on, at one of its own requests."""
-        busy, rng = [it.directory for it in self._runs if it.process.is_alive], run.process.rng
+    def _start_rival(self, line: str, run: Run) -> Run | None:
+        busy = [it.directory for it in self._runs if it.process.is_alive or it is run]
         free = [it for it in self._directories.values() if it not in busy]
-        if not (count and free and self._queues):
-            resume()
-            return
-        rival = self._start(self._choices.choose_rival(run.line, rng), rng.choice(free))
-        rival.on_exit.add(partial(self._start_rivals, run, count - 1, resume))
-        draw, wanted = rng.random(), rng.choice(REQUEST_NUMBERS)
-
-        def on_change(number: int) -> None:
-            if draw < 0.25 and number == wanted + 1:
-                rival.kill()
-            elif draw > 0.75 and number == wanted:
-                self._sim.world.after(rng.randrange(20_000), resume)
-
-        rival.on_change.add(on_change)
+        return self._start(line, run.process.rng.choice(free)) if free and self._queues else None
 
     def _poll_goals(self) -> None:
         for run in self._runs:
             if not run.was_reached and run.ended_us > self._sim.world.now:
                 run.was_reached = run.command.is_reached()
 
-    def _on_exit(self, run: _Run) -> None:
+    def _on_exit(self, run: Run) -> None:
         self._poll_goals()
         run.ended_us = self._sim.world.now
         if not run.process.error:
@@ -171,6 +154,9 @@ class RandomOperators:
         self._queues.clear()
         self._go(GRACE_US, lambda: not any(run.process.is_alive for run in self._runs))
         self._operators.kill_all()
+        self._sim.faults.kill(
+            [it for it in self._sim.machines_in_order if it.runs_previous_release], lose_unsynced=False
+        )()
         for directory in self._directories.values():
             # A file whose nodes have all left cannot find the cluster, so the operator copies another.
             if all(
@@ -205,9 +191,13 @@ class RandomOperators:
         self._go(0, lambda: False)
         return process.error and f"{process.name} fails ({process.error})"
 
+    def _run(self, line: str, directory: Directory) -> str:
+        """Run `line` to its end. Returns its failure, or ""."""
+        return self._await(self._start(line, directory).process)
+
     def _repeat(self, line: str, directory: Directory) -> str:
-        is_possible = Commands(self._operators, directory).parse(line).is_possible
-        return self._await(self._start(line, directory)) if is_possible else ""
+        is_possible = self._parse(line, directory).is_possible
+        return self._run(line, directory) if is_possible else ""
 
     def _finish_unfinished(self) -> str:
         sim, failures = self._sim, list[str]()
@@ -220,9 +210,25 @@ class RandomOperators:
                 f"`status` says that {it.description}" for it in done and self._read_status(directory)
             ]
         for machine in [it for it in sim.machines_in_order if it.gone]:
-            failures.append(self._await(self._start(f"node replace {machine.id}", self._directories[0])))
+            failures.append(self._remove_or_replace(machine))
         failures += [f"`status` does not say that {goal.description}" for goal in sim.goals.values()]
         return next(filter(None, failures), "")
+
+    def _remove_or_replace(self, lost: Machine) -> str:
+        """Make a `lost` member leave its shard. Returns the failure, or ""."""
+        others, directory = (
+            [it for it in self._sim.members_of(lost.shard) if it is not lost],
+            self._directories[0],
+        )
+        engines = Counter[str](it.az for it in others if not it.spec.journal_only)
+        is_removable = not lost.spec.journal_only and can_place(engines) and all(it.alive for it in others)
+        if (
+            is_removable
+            and self._sim.config.seed % 2
+            and (failure := self._run(f"replica remove {lost.shard}", directory))
+        ):
+            return failure
+        return "" if lost.id in self._sim.removed else self._run(f"node replace {lost.id}", directory)
 
     def _read_status(self, directory: Directory) -> list[Unfinished]:
         def read(platform: SimPlatform) -> None:
@@ -240,13 +246,22 @@ class RandomOperators:
         if it may depend on a member that is lost for ever, and so is a drain."""
         is_blocked = found.shard is None or any(it.gone for it in self._sim.members_of(found.shard))
         for line in (found.undo if is_blocked and found.undo else found.finish).split(" && "):
-            yield self._await(self._start(line.removeprefix("azimuth "), directory))
+            yield self._run(line.removeprefix("azimuth "), directory)
 
-    def lose_a_shard(self) -> str:
-        """Wipe all disks of a shard, and let each operator accept that beside another command. Returns the
+    def choose_losses(self) -> list[ShardId]:
+        """Return the shards that lose all their disks at the end of the run, one after another."""
+        sim, rng = self._sim, random.Random(f"lost shards {self._sim.config.seed}")
+        shard = rng.choice([sim.shards[0], rng.choice(sim.shards)])
+        return [shard] * rng.choice((1, 1, 2)) if sim.config.loses_a_shard else []
+
+    def lose_shard(self, shard: ShardId) -> str:
+        """Wipe all disks of `shard`, and let each operator accept that beside another command. Returns the
         first failure, or "". The clients must have ended, because their histories allow no loss."""
-        sim, rng = self._sim, random.Random(f"lost shard {self._sim.config.seed}")
-        shard = rng.choice([sim.shards[0], *sim.shards])
+        sim, rng = self._sim, random.Random(f"lost shard {self._sim.config.seed} {self._sim.world.now}")
+        others = [it for it in sim.machines_in_order if it.shard != shard]
+        if not others or shard in sim.removed:
+            return ""
+        reconnect = self._load_library_partly(shard, rng)
         sim.trace.fault(f"shard {shard} loses all its disks")
         for machine in (it for it in sim.machines.values() if it.shard == shard):
             machine.is_stopped = True
@@ -256,32 +271,52 @@ class RandomOperators:
         assert sim.safety is not None
         sim.safety.begin_log(sim.topology.shard(shard))
         sim.owners.accept_loss(shard)
-        self._operators.check.unaccepted_losses.add(shard)
-        self._sim.start_stopped_members()
-        others = [it for it in sim.machines_in_order if it.shard != shard]
-        if rng.random() < 0.4:  # they have the state that the lost shard needs
+        self._operators.check.unaccepted_losses[shard] = sim.world.now
+        self._shared.on_log_lost(shard)
+        reconnect()
+        sim.start_stopped_members()
+        if rng.random() < 0.3:  # they have the state that the lost shard needs
             sim.world.after(rng.randrange(2 * SETTLE_US), sim.faults.kill(others, lose_unsynced=True))
-        self._go(rng.randrange(SETTLE_US), lambda: False)
+        self._go(MEETING_US, lambda: False)
+        self._stale_requests.repeat_acceptances()
+        self._go(rng.randrange(SETTLE_US // 2), lambda: False)
         line, self._runs = f"shard accept-loss {shard}", [it for it in self._runs if "function" in it.line]
         for planned in {it.operator: it for it in sim.config.commands}.values():
             self._queues[planned.operator] = deque([planned])
-            self._continue(planned, [line] if rng.random() < 0.7 else [])
+            self._continue(planned, [line] if not planned.operator or rng.random() < 0.5 else [])
         self._go(2 * SETTLE_US, self.are_idle)
         self._queues.clear()
         self._operators.kill_all()
 
         def accept() -> str:
             return (
-                ""
-                if sim.primary_of(shard) or shard in sim.removed
-                else self._await(self._start(line, self._directories[0]))
+                "" if sim.primary_of(shard) or shard in sim.removed else self._run(line, self._directories[0])
             )
 
         return self._retry(accept) or self.finish()
 
+    def _load_library_partly(self, lost: ShardId, rng: random.Random) -> Undo:
+        """Load a library that one of the shards misses, if a third one will survive the loss of the shard
+        `lost`. Returns the function that reconnects the outdated shard."""
+        sim, name = self._sim, f"partly{self._sim.world.now}"
+        if len(sim.shards) < 3 or lost != sim.shards[0]:
+            return nothing
+        outdated, current = rng.sample(sim.shards[1:], 2)
+        self._run("function load name0", self._directories[0])
+        reconnect = sim.faults.isolate(sim.members_of(outdated))
+        for directory in self._directories.values():  # each sends it to any primary
+            self._start(f"function load {name}", directory)
+        assert sim.safety is not None
+        stream = sim.safety.shards[current].stream
+        if self._go(OUTAGE_US, lambda: name.encode() in stream):
+            self._surviving_libraries.add(name)
+        self._operators.kill_all()
+        del self._runs[-len(self._directories) :]  # a repetition would hide its loss
+        return reconnect
+
     def describe_differences(self) -> str:
-        """Describe a node whose members, users or functions are wrong (invariant 38), or return ""."""
-        users, first = self._operators.check.users, None
+        """Describe a node whose members, slots, users or functions are wrong (invariant 38), or return ""."""
+        users, first = self._shared.users, None
         for machine in self._sim.machines_in_order:
             if not isinstance(node := machine.node, AzimuthNode):
                 continue
@@ -289,6 +324,10 @@ class RandomOperators:
                 return f"{machine.id} lacks the last users (38)"
             if {it.id for it in node.inner.topology.nodes} != {it.id for it in self._sim.topology.nodes}:
                 return f"{machine.id} knows the wrong members (38)"
+            if slot_mask(node.inner.shard_map.slots_of(machine.shard)) != self._sim.owners.slots_of(
+                machine.shard
+            ):
+                return f"{machine.id} is wrong about the slots of its shard (38)"
             if node.engine is not None:
                 names = {name.decode() for name in node.engine.libraries()}
                 first = names if first is None else first
@@ -300,6 +339,7 @@ class RandomOperators:
 
     def _known_libraries(self) -> Iterator[tuple[str, bool]]:
         """Yield each library whose state an acknowledged command determines, and whether it exists."""
+        yield from ((name, True) for name in self._surviving_libraries)
         for run in (it for it in self._runs if it.line.startswith("function")):
             _, verb, name = run.line.split()
             undo = f"function {'delete' if verb == 'load' else 'load'} {name}"

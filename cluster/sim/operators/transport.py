@@ -93,17 +93,22 @@ class SimTransport(Admin):
             target.guarded(lambda: target.run_task(self._answer(target, method, request), on_reply))
 
     async def _answer(self, target: SimProcess, method: str, request: object) -> object:
-        """Return the reply of the node in `target`, or None if the real service would abort the call."""
-        assert target.node is not None
-        if isinstance(target.node, AzimuthNode):
-            target.node.inner.refresh()
-            handler = getattr(target.node.admin, method, None)
-        else:
-            handler = getattr(SubjectAdmin(target, target.node), method, None)
         if method in CHANGES:
             self._sim.phases.reach(method, target.spec.shard, target.id)
-            self._check.on_request(target, request)
-        try:
-            return None if handler is None else await handler(request)
-        except ConfigError:
-            return None
+            self._check.on_request(target, method, request, self._process.began_us)
+        return await answer(self._check, target, method, request)
+
+
+async def answer(check: OperationCheck, target: SimProcess, method: str, request: object) -> object:
+    """Return the reply of the node in `target`, or None if the real service would abort the call."""
+    assert target.node is not None
+    if isinstance(target.node, AzimuthNode):
+        target.node.inner.refresh()
+        if (handler := getattr(target.node.admin, method, None)) is not None:
+            handler = partial(check.handle, target.node.inner, handler)
+    else:
+        handler = getattr(SubjectAdmin(target, target.node), method, None)
+    try:
+        return None if handler is None else await handler(request)
+    except ConfigError:
+        return None

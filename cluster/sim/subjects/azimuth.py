@@ -11,8 +11,9 @@ from azimuth.cluster.errors import NotLeader, ReplyError
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.node import Node, NodeSettings, legacy
-from azimuth.cluster.node.features import ALL_FEATURES
+from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.host import CLOCK_SKEW_MS_MAX
+from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
@@ -33,6 +34,7 @@ from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
 if TYPE_CHECKING:
     from azimuth.cluster.sim.native.data_loop import DataLoop
 
+_FEATURES_OF_0_6 = ALL_FEATURES - {Feature.FIRST_SLOTS, Feature.HISTORY, Feature.OPERATIONS}
 _SETTLED = frozenset({Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL})
 
 
@@ -48,6 +50,14 @@ def _runs_old_release(process: SimProcess) -> bool:
     config = process.sim.config
     rng = random.Random(f"release {config.seed} {process.id} {process.machine.incarnations}")
     return rng.random() * 100 < config.old_release_percent
+
+
+def _draw_raft_config(process: SimProcess) -> RaftConfig:
+    """Return the Raft settings of `process`. Each start draws again whether its file has a shorter lease."""
+    config, raft = process.sim.config, process.sim.raft_config(process.spec)
+    if config.short_lease_percent and process.rng.random() * 100 < config.short_lease_percent:
+        return replace(raft, lease_ms=raft.heartbeat_ms + raft.tick_ms + 10)
+    return raft
 
 
 class _Timer:
@@ -95,11 +105,12 @@ class AzimuthNode:
             self.forks = SimForks(process, serving_engine)
             setup = replace(setup, forks=self.forks)
         self.data_loop = make_data_loop(process, command_bytes_max) if has_data_loop else None
+        features = _FEATURES_OF_0_6 if process.machine.runs_previous_release else ALL_FEATURES
         self.inner = Node(
             node_id=process.id,
             topology=process.machine.configured,
             settings=NodeSettings(
-                raft=process.sim.raft_config(spec),
+                raft=_draw_raft_config(process),
                 use_lease=config.read_mode == "lease",
                 unavailable_wait_us=config.unavailable_wait_us,
                 primaries_return_after_us=config.primaries_return_after_us,
@@ -108,7 +119,7 @@ class AzimuthNode:
                 command_bytes_max=command_bytes_max,
                 node_token=process.id.encode().hex().encode(),
                 incarnation=process.rng.getrandbits(52) + 1 if config.starts_empty else 0,
-                features=legacy.FEATURES_OF_0_3 if self.is_old else ALL_FEATURES,
+                features=legacy.FEATURES_OF_0_3 if self.is_old else features,
             ),
             storage=process.wal,
             make_engine=None if spec.journal_only else make_engine,
@@ -134,6 +145,13 @@ class AzimuthNode:
         self._receive: Callable[[NodeId, Any], None] = self._deliver
         if self.data_loop is not None:
             self._use_data_loop(process, self.data_loop)
+        self.awaits_archive = bool(config.archive_answer_us) and self.inner.bootstrap.maybe_await_archive()
+        if self.awaits_archive:
+            process.after(config.archive_answer_us, self._on_archive_answer)
+
+    def _on_archive_answer(self) -> None:
+        self.awaits_archive = False
+        self.inner.bootstrap.on_archive_answer(has_data=False)
 
     def _quiesce_between_ticks(self, process: SimProcess) -> None:
         """Replace the simulator's periodic Raft tick with the production timer (`Ticks`), which pauses while

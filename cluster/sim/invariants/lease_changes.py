@@ -1,0 +1,35 @@
+"""Checks a leader's lease while its members restart with other timeouts (invariant 7)."""
+
+from collections.abc import Callable
+
+from azimuth.cluster.node import Node
+from azimuth.cluster.node.features import Handshake
+from azimuth.cluster.sim.invariants.interception import intercept
+from azimuth.cluster.sim.machine.process import SimProcess
+from azimuth.cluster.types import NodeId
+
+
+def watch_lease(process: SimProcess, node: Node) -> None:
+    """Check that a handshake never extends the lease of `node`, and that no member has announced a shorter
+    lease than `node` holds."""
+    announced_us: dict[NodeId, int] = {}
+
+    def check_length() -> None:
+        left_us = node.raft.lease_until_us() - process.now_us()
+        for peer in node.raft.peers if left_us > 0 else ():
+            assert left_us <= announced_us.get(peer, left_us), f"the lease is longer than {peer} allows (7)"
+
+    def on_handshake(receive: Callable[..., None], peer: NodeId, handshake: Handshake) -> None:
+        before_us = max(node.raft.lease_until_us(), process.now_us())
+        receive(peer, handshake)
+        assert node.raft.lease_until_us() <= before_us, f"the handshake of {peer} extends the lease (7)"
+        if handshake.timing is not None:
+            announced_us[peer] = handshake.timing.lease_ms * 1000
+        check_length()
+
+    def on_tick(tick: Callable[..., object], *arguments: object) -> object:
+        check_length()
+        return tick(*arguments)
+
+    intercept(node, "on_handshake", on_handshake)
+    intercept(node, "on_tick", on_tick)
