@@ -35,7 +35,7 @@ def run(*kinds, **changes):
 def test_shard_is_added_gets_slots_returns_them_and_is_removed_deterministically():
     first, second = (run("shard add", "slots move", "undo", "shard remove") for _ in range(2))
     assert first.violations == [] and first.trace_hash == second.trace_hash
-    assert (first.marks["succeeded:slots move"], first.marks["succeeded:shard remove"]) == (2, 1)
+    assert (first.marks["succeeded:slots move"], first.marks["succeeded:shard remove"]) == (4, 1)
     missing = never_met(first.marks)["operations"]
     assert ("shard add", "slots move") not in missing and ("failover", "slots move") in missing
 
@@ -56,6 +56,22 @@ def refuse(*arguments):
 def test_wrong_command_breaks_an_invariant(monkeypatch, command, invariant):
     monkeypatch.setattr(replace_node, "replace_node", command)
     assert f"({invariant})" in run("node replace").violations[0].text
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("guard", "result", "changes", "text"),
+    [
+        ("shard.routing.member_change._check_placement", None, {}, "acts on a request"),
+        ("shard.routing.member_change._check_id", None, {}, "same id"),
+        ("node.context.NodeContext.may_write_new_format", True, {"upgrading_nodes": (2,)}, "cannot read"),
+        ("node.history.HistoryLog.maybe_store", True, {"shards": 2}, "sends functions"),
+        ("node.shard_changes.check_has_no_slots", None, {"shards": 2}, "closed with slots"),
+    ],
+)
+def test_missing_guard_of_a_node_breaks_an_invariant(monkeypatch, guard, result, changes, text):
+    monkeypatch.setattr(f"azimuth.cluster.{guard}", lambda *arguments, **options: result)
+    assert text in run("function load", *["node replace"] * 5, **changes).violations[0].text
 
 
 def test_killed_command_releases_its_lock_and_changes_nothing_more():

@@ -97,6 +97,8 @@ class Choices:
         match kind.split():
             case ["slots", _] | ["shard", "remove"] if len(sim.shards) == 1:
                 return ["shard add"]
+            case ["shard", "add"] if not all(map(sim.owners.slot_count, sim.shards)) and rng.random() < 0.7:
+                return self._choose_new("shard remove", rng)  # further nodes would only cost CPU time
             case ["slots", "move"]:
                 slots = self._choose_slots(rng)
                 owner = sim.owner(Slot(int(slots.partition("-")[0])))

@@ -27,7 +27,7 @@ SUSPENDED_S_MAX: Final = 3.0
 FAILURE_US: Final = 1_400_000  # long enough for a leader to notice, and for a request to time out
 SLOW_COMMIT_US: Final = 120_000
 _RACE_CHANCES: Final = {
-    EntryKind.SLOTS: 0.2,
+    EntryKind.SLOTS: 0.3,
     EntryKind.MEMBERSHIP: 0.5,
     EntryKind.CONTROL: 1.0,
     EntryKind.RECORD: 0.5,
@@ -128,7 +128,7 @@ class Collisions:
         if entry.kind is EntryKind.RECORD and draw < 0.5:
             sim.world.after(0, partial(self._upload_to_others, shard))
             return nothing
-        if entry.kind is EntryKind.SLOTS and draw < 0.7:
+        if entry.kind is EntryKind.SLOTS and draw < 0.85:
             sim.trace.fault(f"isolate shard {shard}")
             return self._end_after(FAILURE_US, sim.faults.isolate(members))
         duration_us = FAILURE_US if entry.kind is EntryKind.CONTROL else SLOW_COMMIT_US

@@ -49,6 +49,8 @@ def draw_operators(config: SimConfig) -> SimConfig:
     )
     is_small = shards == 1 and "shards" not in groups  # the CPU time of a run grows with its nodes
     kinds = rng.sample(("register", "list", "counter", "chain", "set", "transaction"), 2)
+    # Without other faults and interruptions, many more commands get to their last steps.
+    has_only_collisions = rng.random() < (0.6 if "shards" in groups else 0.25)
     is_upgrading = groups[0] in ("members", "restarts") and rng.random() < 0.35
     config = replace(
         config,
@@ -56,10 +58,12 @@ def draw_operators(config: SimConfig) -> SimConfig:
         shards=shards,
         replicas=rng.choice((1, 2, 3, 3, 4) if "members" in groups and is_small else (1, 1, 2)),
         read_mode=rng.choice(("lease", "lease", "quorum")),
-        raft=RaftConfig(tick_ms=20),
+        raft=RaftConfig(tick_ms=20, election_timeout_max_ms=rng.choice((300, 500))),
         workloads=tuple(WorkloadConfig(kind, 1, 10.0, 2) for kind in kinds),
         duration_us=DURATION_US,
-        commands=tuple(_draw_commands(rng, [kind for group in groups for kind in GROUPS[group]])),
+        commands=tuple(
+            _draw_commands(rng, [kind for group in groups for kind in GROUPS[group]], has_only_collisions)
+        ),
         faults=tuple(_draw_faults(rng, loses_members="members" in groups)),
         users="shared state" in groups,
         starts_empty=True,
@@ -80,14 +84,17 @@ def draw_operators(config: SimConfig) -> SimConfig:
         victim=rng.randrange(len(config.azs)),
     )
     config = draw_background_work(config, [phase for group in groups for phase in _PHASES[group]])
-    # With only the faults of collisions, many more commands get to their last steps.
-    return replace(config, faults=()) if rng.random() < (0.5 if "shards" in groups else 0.2) else config
+    return replace(config, faults=()) if has_only_collisions else config
 
 
-def _draw_commands(rng: random.Random, kinds: Sequence[str]) -> Iterator[PlannedCommand]:
+def _draw_commands(
+    rng: random.Random, kinds: Sequence[str], has_only_collisions: bool
+) -> Iterator[PlannedCommand]:
     interruptions: list[Interruption] = ["none", "none", "pause", *rng.sample(get_args(Interruption), 3)]
     is_old = rng.random() < 0.5
-    operators = rng.choice((1, 1, 1, 1, 2, 2, OPERATORS_MAX))  # the others only overtake their commands
+    operators = 1 if has_only_collisions else rng.choice((1, 2, OPERATORS_MAX))  # the others are only rivals
+    if has_only_collisions:
+        interruptions = ["overtaken"] * 4
     for _ in range(OPERATORS_MAX - operators):
         interruptions += [
             "overtaken",

@@ -81,7 +81,8 @@ class StaleRequests:
             self._send(
                 leader, "ChangeMembers", change_members_request(Change((), [planned]), can_serve=False)
             )
-        if owned := sim.owners.slots_of(shard) & sim.owners.log_of(shard).last.owned:
+        owned = sim.owners.slots_of(shard) & sim.owners.log_of(shard).last.owned
+        if owned and node.moves.record.first_owners:
             for closed in sorted(node.moves.record.closed):
                 slots = [str(highest_slot(owned))]
                 self._send(leader, "MoveSlots", admin_pb2.MoveSlotsRequest(slots=slots, to_shard=closed))
