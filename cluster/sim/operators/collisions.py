@@ -45,6 +45,7 @@ class Run:
     was_reached: bool = False
     ended_us: int = 1 << 62
     collisions: int = 0
+    collides_late: bool = False  # only between reaching its goal and its end
 
 
 class Collisions:
@@ -60,7 +61,8 @@ class Collisions:
     def arrange(self, run: Run) -> None:
         """Prepare the collision that the interruption of `run` names, if any."""
         process = run.process
-        if process.interruption == "overtaken":
+        run.collides_late = run.line.startswith("slots") and process.rng.random() < 0.4
+        if process.interruption == "overtaken" and not run.collides_late:
             process.on_change.add(lambda number: self._overtake(run))
         elif process.interruption == "abandoned":
             wanted = process.rng.choice(REQUEST_NUMBERS)
@@ -80,7 +82,7 @@ class Collisions:
             return
         process, wanted = rival.process, rng.choice(REQUEST_NUMBERS) + 1
         process.on_exit.add(partial(self.run_rivals, run, count, on_done, lines[1:]))
-        if len(lines) == 1 and rng.random() < 0.25:
+        if len(lines) == 1 and rng.random() < 0.15:
             process.on_change.add(lambda number: process.kill() if number == wanted else None)
 
     def _overtake(self, run: Run) -> None:
@@ -114,7 +116,8 @@ class Collisions:
     def _on_proposed(self, shard: ShardId, entry: Entry) -> None:
         self._raced = [it for it in self._raced if it.process.is_alive and not it.collisions]
         for run in () if self._sim.faults_are_permanent else self._raced:
-            if run.was_reached or run.process.rng.random() < _RACE_CHANCES.get(entry.kind, 0):
+            chance = 0 if run.collides_late else _RACE_CHANCES.get(entry.kind, 0)
+            if run.was_reached or run.process.rng.random() < chance:
                 run.collisions += 1
                 self._sim.trace.event(
                     run.process.name, "command_raced", {"shard": shard, "entry": entry.kind.name}

@@ -77,6 +77,7 @@ class StaleRequests:
             if len(view.broken_rules(change)) == 1:
                 self._send(leader, "ChangeMembers", change_members_request(change, can_serve=False))
         if rng.random() < 0.01:
+            sim.trace.fault(f"the next node of shard {shard} is cancelled")
             planned = NodeId(f"{shard}-{view.members.numbers_used + 1:03}")
             self._send(
                 leader, "ChangeMembers", change_members_request(Change((), [planned]), can_serve=False)
