@@ -157,7 +157,7 @@ class Topology:
         return tuple(node for node in self._nodes.values() if node.az in azs)
 
     def shard_of_slot(self, slot: Slot) -> ShardSpec:
-        """Return the shard that owns `slot` in the configuration, ignoring later slot migrations. Raises
+        """Return the shard that owns `slot` in the configuration, ignoring later slot moves. Raises
         IndexError outside 0 … 16383."""
         return self._owners[slot]
 

@@ -27,7 +27,7 @@
 | `shard_memory` | the automatic `maxmemory` of the shard's members |
 | `snapshot_copies` | requests for another member's snapshot |
 | `users` | logins |
-| `shard_host` | the node's services for functions and slot migration |
+| `shard_host` | the node's services for functions and slot moves |
 | `context` | state shared by all of these |
 | `host` | the node's interface to its shell |
 """

@@ -296,7 +296,7 @@ def _check_databases(platform: Platform, admin: Admin) -> None:
     """Raise ConfigError if any node has keys outside database 0.
 
     Such keys remain from plain mode, in which the cluster acts as a standalone Redis. Cluster clients cannot
-    reach them, and a slot migration would leave them behind.
+    reach them, and a slot move would leave them behind.
     """
     for node, report in sorted(admin.engine_reports(platform.node_ids()).items()):
         others = {name: text for name, text in parse_info(report.info).items() if name != "db0"}

@@ -1,5 +1,5 @@
 """The Admin service of a node (proto/admin.proto): status, consistency checks, isolation, planned failover,
-snapshots and restores, users, settings, membership and slot migration.
+snapshots and restores, users, settings, membership and slot moves.
 
 The requests of operations are answered in cluster/node/admin.py. In a cluster with TLS, callers need one of
 the cluster's certificates.

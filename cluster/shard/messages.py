@@ -1,4 +1,4 @@
-"""The messages between nodes: Raft, gossip, users, members, functions, snapshot transfer and slot migration.
+"""The messages between nodes: Raft, gossip, users, members, functions, snapshot transfer and slot moves.
 
 Followers pull snapshots. The leader repeats a `SnapshotOffer` while it cannot serve a follower from its log.
 The follower requests each chunk with `SnapshotFetch` and receives a `SnapshotChunk`. So the sender keeps no

@@ -102,7 +102,7 @@ AREAS = {
         ("cluster/shard/slot_moves/*.py",),
         (
             "tests/node/test_slot_move_faults.py",
-            "tests/node/test_slot_migration.py",
+            "tests/node/test_slot_moves.py",
             "tests/node/test_large_key_migration.py",
             *_regressions(slots),
         ),

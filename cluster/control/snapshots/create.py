@@ -150,7 +150,7 @@ def _last_import_id(config: ClusterConfig, admin: AsksNodes) -> str:
 def check_whole(found: SnapshotSet) -> None:
     """Raise SnapshotInvalid unless a new snapshot contains every slot exactly once.
 
-    Shards are captured one after another, so a concurrent slot migration can cause a slot to be duplicated or
+    Shards are captured one after another, so a concurrent slot move can cause a slot to be duplicated or
     missed.
     """
     try:

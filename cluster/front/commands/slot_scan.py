@@ -2,7 +2,7 @@
 
 The engine's cluster mode is off, so it does not index keys by slot. They are found with SCAN, in steps, on
 the session's dedicated lane. That takes about a second per million keys, during which other clients are
-served. As in Valkey, another shard's slot has no keys here, even if a migration has briefly left some behind.
+served. As in Valkey, another shard's slot has no keys here, even if a slot move has left some behind.
 The result is not atomic: keys may be added or removed during the scan.
 """
 

@@ -313,7 +313,7 @@ class NativePath:
         self.core.own(*(bits.to_bytes(SLOT_COUNT // 8, "little") for bits in (served, owned)))
 
     def lose_watches(self, slots: frozenset[Slot]) -> None:
-        """Make the next EXEC fail for each client that watches a key in `slots`, which are being migrated."""
+        """Make the next EXEC fail for each client that watches a key in `slots`, which are being moved."""
         for client, keys in self.core.watched_keys().items():
             if any(key_slot(key) in slots for key in keys):
                 self.core.lose_watch(client)

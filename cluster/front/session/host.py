@@ -318,7 +318,7 @@ class EngineHost(SessionHost, Protocol):
     @property
     def blocks_writes_to_any_key(self) -> bool:
         """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being
-        migrated."""
+        moved."""
         ...
 
     @property

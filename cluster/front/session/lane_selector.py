@@ -450,7 +450,7 @@ class LaneSelector:
         return table.lookup(command.args).slot(command.args) in slots
 
     def lane_to_drain(self, slots: frozenset[Slot]) -> ClientLane | None:
-        """Return the dedicated lane if it must be drained before `slots` are migrated. Returns None if it has
+        """Return the dedicated lane if it must be drained before `slots` are moved. Returns None if it has
         no commands in flight, or if the client is only blocked on keys in other slots."""
         blocks_elsewhere = self._replies.blocked_in is not None and not self.blocks_in(slots)
         return self.dedicated if self.awaits_primary and not blocks_elsewhere else None

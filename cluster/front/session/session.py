@@ -782,7 +782,7 @@ class Session:
     @contained
     def on_slots_migrated(self, slots: frozenset[Slot]) -> None:
         """End the client's subscriptions to shard channels in `slots`, and invalidate its client-side cache.
-        The slots have migrated to another shard, so this engine will send no more messages about them."""
+        The slots have moved to another shard, so this engine will send no more messages about them."""
         self.subscriber.on_slots_migrated(slots)
         self.tracking.invalidate_all()
 

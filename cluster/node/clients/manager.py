@@ -620,7 +620,7 @@ class Clients(Part):
             raise write_refused(self.write_refusal)
         may_run = not self._holds_back(write=write) and context.users.lanes_open  # a redirect never waits
         if context.installing or (moving and (readonly or replica.serving is Serving.PRIMARY)):
-            return Route.WAIT  # the data is being replaced, or the slot is migrating
+            return Route.WAIT  # the data is being replaced, or the slot is moving
         if replica.serving is Serving.PRIMARY:
             serves = replica.draining_to is None or self.is_unblocking
             return Route.PRIMARY if serves and may_run else Route.WAIT
@@ -905,7 +905,7 @@ class Clients(Part):
         return shared or any(session.lanes.awaits_primary for session in self.sessions.values())
 
     def unblock_for_failover(self, slots: frozenset[Slot] | None = None) -> None:
-        """Interrupt blocking commands such as BLPOP before a planned failover or a slot migration. Otherwise
+        """Interrupt blocking commands such as BLPOP before a planned failover or a slot move. Otherwise
         their outcome would be unknown to the client. With `slots`, only the clients blocked on those slots
         are interrupted."""
         self.sessionless.open_those_with_state()

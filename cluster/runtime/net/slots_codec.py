@@ -1,4 +1,4 @@
-"""Convert slot migration messages to protobuf and back. codec.py handles all other messages.
+"""Convert slot move messages to protobuf and back. codec.py handles all other messages.
 
 Decoding does not trust the peer: input that no correct peer of this version sends raises ValueError.
 """
@@ -77,7 +77,7 @@ def _request(request: MoveRequest) -> pb.MoveRequest:
 
 
 def decode(message: pb.Message) -> SlotMessage:
-    """Decode a message whose body is about slot migration. Raises ValueError if it is invalid."""
+    """Decode a message whose body is about slot moves. Raises ValueError if it is invalid."""
     match message.WhichOneof("body"):
         case "move_request":
             request = message.move_request

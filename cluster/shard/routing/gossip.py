@@ -36,7 +36,7 @@ class Gossip:
       back.
     * `members`: `(shard, version)` of each member list that has ever changed. A receiver with a newer list
       sends it back. A receiver with an older list requests the update by replying with its own Gossip.
-    * `slots_digest`: a checksum of the owners of migrated slots (slot_ownership.py). A receiver with a
+    * `slots_digest`: a checksum of the owners of moved slots (slot_ownership.py). A receiver with a
       different checksum sends back the owners that it knows.
     * `loading`: whether the sender's engine is loading data.
     * `silent`: the unresponsive nodes of the shard that the sender leads (health.py).

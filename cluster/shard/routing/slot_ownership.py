@@ -197,7 +197,7 @@ def decode_ownership(data: bytes) -> Ownership:
 
 @dataclass(frozen=True, slots=True)
 class Incoming:
-    """A slot migration into this shard whose outcome is not known yet."""
+    """A slot move into this shard whose outcome is not known yet."""
 
     move: MoveId
     slots: frozenset[Slot]
@@ -272,8 +272,8 @@ class SlotRecord:
 
 
 def decode_record(data: bytes) -> SlotRecord:
-    """Decode a shard's slot ownership and migration state from its Raft log format. Raises ValueError if the
-    data is malformed or has another format version."""
+    """Decode a shard's slot ownership and the state of its moves from its Raft log format. Raises ValueError
+    if the data is malformed or has another format version."""
     try:
         format_version, version, ownership, incoming, leftovers, *more = msgpack.unpackb(data)
         if format_version != (FORMAT_VERSION if more else 1):

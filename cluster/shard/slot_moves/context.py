@@ -67,7 +67,7 @@ class KeySnapshot(Protocol):
 
 
 class Settling(Protocol):
-    """A handle with which a slot migration waits for in-flight client commands to finish and commit."""
+    """A handle with which a slot move waits for in-flight client commands to finish and commit."""
 
     def look(self) -> None:
         """Check whether the awaited in-flight commands have finished and committed. Call this on every
@@ -80,7 +80,7 @@ class SlotsHost(OpensLanes, Protocol):
     def orphans(self) -> frozenset[Slot]:
         """The slots that were initially assigned to shards that have since been removed from the cluster.
 
-        All of these slots have been migrated to other shards.
+        All of these slots have been moved to other shards.
         """
         ...
 
@@ -112,7 +112,7 @@ class SlotsHost(OpensLanes, Protocol):
         ...
 
     def send_slots(self, to: NodeId, message: SlotMessage) -> None:
-        """Send a migration message to a node. Delivery is not guaranteed."""
+        """Send a slot move message to a node. Delivery is not guaranteed."""
         ...
 
     def broadcast(self, news: SlotUpdate) -> None: ...
@@ -135,8 +135,8 @@ class SlotsHost(OpensLanes, Protocol):
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None: ...
 
     def propose_slots(self, record: bytes) -> None:
-        """Propose a Raft entry that stores the shard's slot ownership and migration state. `record` is the
-        encoded state. Raises NotLeader if this node is not the leader."""
+        """Propose a Raft entry that stores the shard's slot ownership and the state of its moves. `record` is
+        the encoded state. Raises NotLeader if this node is not the leader."""
         ...
 
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
@@ -159,7 +159,7 @@ class SlotsHost(OpensLanes, Protocol):
         ...
 
     def on_slots_given(self, slots: frozenset[Slot]) -> None:
-        """Notify the node that its shard no longer owns `slots`, because their migration to another shard has
+        """Notify the node that its shard no longer owns `slots`, because their move to another shard has
         committed."""
         ...
 
@@ -232,8 +232,8 @@ class SlotLedger:
         return old and f"the upgrade must finish first: upgrade {old}, or replace what cannot start"
 
     def change(self, **fields: Any) -> bool:
-        """Propose a Raft entry that updates the shard's slot ownership and migration state. The keyword
-        arguments are the `SlotRecord` fields to change.
+        """Propose a Raft entry that updates the shard's slot ownership and the state of its moves. The
+        keyword arguments are the `SlotRecord` fields to change.
 
         Returns False if the node is not the serving primary or an earlier change is uncommitted. The caller
         should then retry later.

@@ -110,7 +110,7 @@ class SlotMoves(SlotLedger):
         return owner == self.own
 
     def on_committed(self, *, leads: bool) -> None:
-        """Advance the slot migrations after a Raft entry about slot ownership has committed.
+        """Advance the slot moves after a Raft entry about slot ownership has committed.
 
         `leads` is whether this node is the Raft leader, which also broadcasts the new slot owners. Before
         this call, the caller must apply the entry with `learn` and process all other entries of the same
@@ -220,7 +220,7 @@ class SlotMoves(SlotLedger):
 
     @property
     def busy(self) -> bool:
-        """Whether slot migration has unfinished work: a move is in progress, commands for some slots must
+        """Whether slot moves have unfinished work: a move is in progress, commands for some slots must
         wait, or keys of slots that the shard does not own remain to be deleted."""
         record = self.record
         return bool(self.export or record.incoming or record.leftovers or self.held)
@@ -289,9 +289,9 @@ class SlotMoves(SlotLedger):
         self.update_held()
 
     def forget(self, *, is_primary: bool) -> None:
-        """Abort this node's slot migration work after its engine has stopped serving or become disconnected.
+        """Abort this node's slot move work after its engine has stopped serving or become disconnected.
 
-        An outgoing migration is not aborted if this node is still primary and has already proposed the
+        An outgoing move is not aborted if this node is still primary and has already proposed the
         ownership change to Raft, because that change may still commit.
         """
         self._sweeping = None
@@ -337,10 +337,10 @@ class SlotMoves(SlotLedger):
             self.host.send_slots(sender, SlotUpdate(self.shard_map.ownership.encode()))
 
     def _on_question(self, sender: NodeId, move: MoveId) -> None:
-        """Answer the target shard's question whether the slot migration `move` has ended.
+        """Answer the target shard's question whether the slot move `move` has ended.
 
         Sends `MoveOver` if it has ended, and nothing otherwise. This node answers only if it is primary, and
-        has applied an entry of a term that is at least the migration's. Before that, a former primary could
+        has applied an entry of a term that is at least the move's. Before that, a former primary could
         be elected again and commit its decision, after the target has deleted its copy.
         """
         term = self.host.served_term()
@@ -378,7 +378,7 @@ class SlotMoves(SlotLedger):
     # -- leftovers -------------------------------------------------------------------------------------
 
     def _sweep(self, slots: frozenset[Slot]) -> None:
-        """Delete the keys that a slot migration left behind in `slots`, which this shard does not own.
+        """Delete the keys that a slot move left behind in `slots`, which this shard does not own.
 
         The finished cleanup is recorded in the Raft log. One SCAN pass is enough, because clients cannot
         create new keys in slots that the shard does not own.

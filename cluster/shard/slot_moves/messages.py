@@ -38,7 +38,7 @@ class MovePiece:
 
 @dataclass(frozen=True, slots=True)
 class MoveGiven:
-    """A slot migration message that tells the target shard that it now owns the slots. The source shard sends
+    """A slot move message that tells the target shard that it now owns the slots. The source shard sends
     it after committing the ownership change. The target replies after committing the change too."""
 
     ownership: bytes  # all moved slots, encoded
@@ -46,7 +46,7 @@ class MoveGiven:
 
 @dataclass(frozen=True, slots=True)
 class MoveOver:
-    """A message that tells the target shard that a slot migration has ended. Slots that have not been
+    """A message that tells the target shard that a slot move has ended. Slots that have not been
     transferred stay with the source shard."""
 
     ownership: bytes
@@ -73,7 +73,7 @@ class MoveAnswer:
 
 @dataclass(frozen=True, slots=True)
 class MoveQuestion:
-    """A message in which the target shard of a slot migration asks the source shard whether the migration has
+    """A message in which the target shard of a slot move asks the source shard whether the move has
     ended. It is sent when the source has been silent for a while."""
 
     move: MoveId
@@ -81,7 +81,7 @@ class MoveQuestion:
 
 @dataclass(frozen=True, slots=True)
 class SlotUpdate:
-    """A message that announces the owners of all migrated slots, as far as the sender knows them. It contains
+    """A message that announces the owners of all moved slots, as far as the sender knows them. It contains
     only committed ownership changes."""
 
     ownership: bytes

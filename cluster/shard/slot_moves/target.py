@@ -43,7 +43,7 @@ def being_removed(shard: ShardId) -> str:
 
 
 class Import:
-    """The state of an incoming slot migration, kept in memory on the target shard's primary. It is not
+    """The state of an incoming slot move, kept in memory on the target shard's primary. It is not
     replicated, so a new primary starts without it."""
 
     def __init__(
@@ -108,7 +108,7 @@ class Import:
                 self._on_over(request, request.body)
 
     def on_record(self) -> None:
-        """Retry the pending slot migration request from the source shard, if there is one. Call this after a
+        """Retry the pending slot move request from the source shard, if there is one. Call this after a
         change to this shard's slot state has committed, because the request may have been waiting for that
         change."""
         if self._ledger.record.incoming is None and not self._ledger.is_changing and self._host.served_term():

@@ -627,7 +627,7 @@ class ShardSnapshots:
     def adopt(self, manifest: Snapshot) -> Snapshot:
         """Adapt the manifest of an uploaded RDB file to this shard, for a restore.
 
-        Returns a copy with the shard's identity, users, members and slot migration state. Raises ValueError
+        Returns a copy with the shard's identity, users, members and slot move state. Raises ValueError
         if the file's slots differ from the shard's, or if the file does not fit on the disk.
         """
         origin = self.origin

@@ -240,7 +240,7 @@ def _draw_replacements(rng: random.Random, duration_us: int) -> tuple[PlannedFau
 
 
 def _draw_moves(rng: random.Random, shards: int, duration_us: int) -> tuple[PlannedFault, ...]:
-    """Randomly plan slot migrations for a simulation run. Some of them temporarily empty a shard.
+    """Randomly plan slot moves for a simulation run. Some of them temporarily empty a shard.
 
     Only half of the runs with several shards get any.
     """

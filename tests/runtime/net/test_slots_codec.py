@@ -1,4 +1,4 @@
-"""Test protobuf round trips of slot migration messages, and the rejection of invalid input."""
+"""Test protobuf round trips of slot move messages, and the rejection of invalid input."""
 
 import pytest
 

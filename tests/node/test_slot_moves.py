@@ -1,4 +1,4 @@
-"""Clients, scripts, user changes and failovers during slot migration. Whole nodes on virtual time."""
+"""Clients, scripts, user changes and failovers during slot moves. Whole nodes on virtual time."""
 
 from collections.abc import Iterator, Sequence
 
@@ -35,7 +35,7 @@ def is_in_doubt(reply: object) -> bool:
 
 
 def test_a_key_that_was_deleted_does_not_come_back_with_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A script keeps the engine busy just when the source tries to delete the migrated keys."""
+    """A script keeps the engine busy just when the source tries to delete the moved keys."""
     world = with_shards()
     first, second = world.primary("0001"), world.primary("0002")
     key = key_of(world, FIRST)
@@ -61,7 +61,7 @@ def test_a_key_that_was_deleted_does_not_come_back_with_its_slot(monkeypatch: py
 
 
 @pytest.mark.parametrize("after_us", [6_000, 12_000])
-def test_migration_completes_when_the_first_user_is_configured(after_us: int) -> None:
+def test_move_completes_when_the_first_user_is_configured(after_us: int) -> None:
     """That closes the clients' engine connections, but must not close the node's own."""
     world = with_shards()
     first, second = world.primary("0001").node, world.primary("0002").node
@@ -77,7 +77,7 @@ def test_migration_completes_when_the_first_user_is_configured(after_us: int) ->
     world.run_until(lambda: not first.moves.busy and not second.moves.busy, 30 * SECOND)
 
 
-def test_planned_failover_does_not_wait_for_the_deletion_of_migrated_keys(
+def test_planned_failover_does_not_wait_for_the_deletion_of_moved_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The deletion takes time in proportion to the number of keys, here 3 s."""
@@ -100,7 +100,7 @@ def test_planned_failover_does_not_wait_for_the_deletion_of_migrated_keys(
 
 
 @pytest.mark.parametrize("phase", [Phase.COPY, Phase.HOLD, Phase.DECIDE, Phase.END, Phase.OVER])
-def test_script_writes_an_undeclared_key_during_its_migration(undeclared_write: None, phase: Phase) -> None:
+def test_script_writes_an_undeclared_key_during_its_move(undeclared_write: None, phase: Phase) -> None:
     """Either the write survives, or the client that ran the script gets INDOUBT."""
     world = with_shards()
     first, second = world.primary("0001"), world.primary("0002")
@@ -121,7 +121,7 @@ def test_script_writes_an_undeclared_key_during_its_migration(undeclared_write: 
     assert is_in_doubt(reply) or world.client(owner).call("GET", moving) == b"by script"
 
 
-def test_script_writes_a_key_that_is_being_migrated_to_its_shard(undeclared_write: None) -> None:
+def test_script_writes_a_key_that_is_being_moved_to_its_shard(undeclared_write: None) -> None:
     world = with_shards()
     first, second = world.primary("0001"), world.primary("0002")
     moving, named = key_of(world, FIRST), key_of(world, SECOND_SHARD, "n")
@@ -173,8 +173,8 @@ def test_stray_write_is_detected_when_another_lane_reports_the_boundary_after_th
     assert foreign.encode() not in left
 
 
-def test_first_shard_does_not_claim_slots_that_a_removed_shard_has_migrated() -> None:
-    """0003 migrates a slot to 0002 and is removed, while 0001 learns only of the removal."""
+def test_first_shard_does_not_claim_slots_that_a_removed_shard_has_moved() -> None:
+    """0003 moves a slot to 0002 and is removed, while 0001 learns only of the removal."""
     world = with_shards(3)
     first, second, third = (world.primary(shard.id) for shard in world.topology.shards)
     key = key_of(world, THIRD)
@@ -239,7 +239,7 @@ def xread(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def test_xread_with_dollar_does_not_silently_miss_entries(xread: None) -> None:
-    """A migration that later fails unblocks the command. If the node resent it, `$` would be a later ID."""
+    """A move that later fails unblocks the command. If the node resent it, `$` would be a later ID."""
     world = with_shards()
     first = world.primary("0001")
     stream = key_of(world, FIRST)
