@@ -122,6 +122,7 @@ def bench(
     simulator      P7   virtual seconds per CPU second
     idle           P8   CPU and memory of an idle node, with 1, 3 and 9 shards
     startup        P9   time of `azimuth up` for 3 shards × 3 zones
+    resharding          time and slowest write of a slot move; throughput of other slots meanwhile
     recovery       P10  restart and catch-up of a node with --data-mb of data; GET during a snapshot
     encryption     P11  SET with and without encryption at rest
     tls            P12  SET with and without TLS

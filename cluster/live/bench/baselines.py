@@ -7,6 +7,7 @@
   primary and at one of the two replicas (P1's peer).
 * `redis_cluster`: one shard of three nodes with default settings. With `WAIT 1 0` after a write, the write is
   in the memory of two nodes and on no disk.
+* `sharded_valkey`: two shards of three nodes with `appendfsync always` (the peer for slot moves).
 * `twemproxy`: that proxy in front of several servers with `appendfsync always` (the peer of a router).
 
 Their data is on the same file system as Azimuth's, so both sides fsync to the same disk. Like Azimuth's
@@ -27,6 +28,7 @@ from typing import NamedTuple
 
 import redis
 
+from azimuth.cluster.az.topology import even_slot_ranges
 from azimuth.cluster.control.local.processes import end_children, uninterrupted
 from azimuth.cluster.live.bench.targets import Side, wait_until
 from azimuth.cluster.runtime.valkey.modules import ModuleFile
@@ -38,6 +40,7 @@ SYNCING = "Valkey alone, appendfsync always"
 SYNC_OPTIONS = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
 REPLICAS_CAUGHT_UP = "the peer's replicas to catch up"
 CLUSTER = "Redis Cluster, 3 nodes, WAIT 1, on no disk"
+SHARDED = "Valkey Cluster, 2 shards of 3 nodes, appendfsync always"
 TWEMPROXY = "twemproxy, without TLS, login or replicas"
 
 
@@ -150,6 +153,35 @@ def redis_cluster(binary: Path) -> Iterator[Side]:
             wait_until(partial(_follows, server.port, primary_id), REPLICAS_CAUGHT_UP)
         wait_until(lambda: _is_confirmed(first.port, "WAIT 2 1000"), REPLICAS_CAUGHT_UP)
         yield _side(CLUSTER, servers, "WAIT 1 0")
+
+
+@contextmanager
+def sharded_valkey(binary: Path) -> Iterator[list[list[int]]]:
+    """Start a Valkey cluster of two shards, and yield the three ports of each, with its primary's first."""
+    options = ("--cluster-enabled", "yes", "--cluster-allow-replica-migration", "no")
+    with _valkeys(binary, 6, *SYNC_OPTIONS, *options, "--repl-diskless-sync-delay", "0") as servers:
+        for number, server in enumerate(servers):
+            with client(server.port) as node:
+                node.execute_command("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
+                for other in servers[:number]:
+                    node.execute_command("CLUSTER", "MEET", "127.0.0.1", other.port, other.bus)
+        shards = [[server.port for server in servers[first::2]] for first in (0, 1)]
+        for (port, *replicas), slots in zip(shards, even_slot_ranges(2), strict=True):
+            with client(port) as primary:
+                primary.execute_command("CLUSTER", "ADDSLOTSRANGE", *slots)
+                primary_id = primary.execute_command("CLUSTER", "MYID")
+            for replica in replicas:
+                wait_until(partial(_follows, replica, primary_id), REPLICAS_CAUGHT_UP)
+        wait_until(lambda: all(_is_ready(server.port) for server in servers), "the peer's cluster to form")
+        yield shards
+
+
+def _is_ready(port: int) -> bool:
+    """Return whether the cluster node at `port` serves, and as a replica, has its primary's data."""
+    with suppress(redis.RedisError), client(port) as node:
+        is_linked = node.info("replication").get("master_link_status", "up") == "up"
+        return bool(is_linked and node.execute_command("CLUSTER INFO")["cluster_state"] == "ok")
+    return False
 
 
 def has_twemproxy() -> bool:

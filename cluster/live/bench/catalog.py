@@ -34,6 +34,7 @@ from azimuth.cluster.live.bench.migration import measure_following
 from azimuth.cluster.live.bench.modules import check_modules, measure_json_set, measure_knn
 from azimuth.cluster.live.bench.quiet_client import NEIGHBOURS, measure_quiet_client
 from azimuth.cluster.live.bench.recovery import p10_recovery
+from azimuth.cluster.live.bench.resharding import measure_resharding
 from azimuth.cluster.live.bench.results import NAMES, Comparison, Result
 from azimuth.cluster.live.bench.routing import DEPLOYMENTS, ROUTED_WORK, measure_routing
 from azimuth.cluster.live.bench.run import CURVE_CONNECTIONS, BenchSettings, Estimate, Run, Say
@@ -118,6 +119,9 @@ MEASURES: dict[str, Measure] = {
     "tls": Measure(p12_set_with_tls, _rounds(2)),
     "archiving": Measure(measure_archiving, _rounds(2)),
     "following": Measure(measure_following, _rounds(2)),
+    "resharding": Measure(
+        measure_resharding, lambda settings: 6 * settings.rounds * (12 + 3 * settings.seconds)
+    ),
     "many-writers": Measure(measure_many_writers, _rounds(3)),
     "large-get": Measure(measure_large_get, _rounds(2)),
     "connections": Measure(measure_connections, lambda settings: 8 + 16 * settings.rounds),
