@@ -151,6 +151,7 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "sim run": Policy(OFFLINE, is_audited=False),
     "sim shrink": Policy(OFFLINE, is_audited=False),
     "sim sweep": Policy(OFFLINE, is_audited=False),
+    "slots cancel": Policy(WORKS),
     "slots list": Policy(WORKS, is_audited=False),
     "slots move": Policy(WORKS),
     "slots rebalance": Policy(WORKS),

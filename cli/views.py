@@ -13,6 +13,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.migration.report import ENDED, summary
 from azimuth.cluster.control.modules import module_captions
 from azimuth.cluster.errors import counted
+from azimuth.cluster.operations.progress import CopyProgress
 
 STATE_STYLES = {"paused": "yellow", "silent": "yellow", "dead": "red"}
 VERDICT_STYLES = {"ok": "bold green", "degraded": "bold yellow", "down": "bold red"}
@@ -40,6 +41,9 @@ def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType
     if migration := overview.get("replication"):
         refusal = "" if migration["state"] in ("none", *ENDED) else "writes are refused; "
         lines.append(Text(refusal + summary(migration), style="yellow"))
+    for move in overview.get("moves", ()):
+        copy = CopyProgress(*(move[name] for name in CopyProgress._fields))
+        lines.append(Text(f"moving slots from shard {move['from']} to {move['to']}: {copy}", style="yellow"))
     for operation in overview.get("unfinished", ()):
         undo = f"\n  to cancel: {operation['undo']}" if operation["undo"] else ""
         text = f"unfinished: {operation['description']}\n  to finish: {operation['finish']}{undo}"

@@ -16,9 +16,8 @@ from azimuth.cluster.control.snapshots.known_stores import open_for_reading, ope
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.progress import size_text as size_text
 from azimuth.cluster.runtime.config import SnapshotSettings
-
-MB = 1e6
 
 store_option = click.option(
     "--store",
@@ -101,10 +100,6 @@ def vars_of(value: Any) -> dict[str, Any]:
     from dataclasses import asdict
 
     return {name: round(each, 3) if isinstance(each, float) else each for name, each in asdict(value).items()}
-
-
-def size_text(size: int) -> str:
-    return f"{size / MB:,.1f} MB" if size >= MB / 10 else f"{size:,} bytes"
 
 
 @contextmanager

@@ -6,6 +6,7 @@ the requests. They are coroutines that await only the shell's `sleep`, so they n
 
 import json
 import math
+import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -19,6 +20,7 @@ from azimuth.cluster.node.node import Node
 from azimuth.cluster.node.setting_names import FEATURES_PREFIX, UNFINISHED_PREFIX
 from azimuth.cluster.node.settings import SettingsConflict
 from azimuth.cluster.node.shard_changes import check_introduction, take_step
+from azimuth.cluster.node.slot_sizes import measure_sizes
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard import acl as users
 from azimuth.cluster.shard.replica_host import Serving
@@ -26,7 +28,7 @@ from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import decode_nodes, members_of
 from azimuth.cluster.shard.routing.slot_ownership import ShardStep, checked_shard_id
-from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
 from azimuth.cluster.shard.settings import Changes, SettingsRecord
 from azimuth.cluster.shard.slot_moves.manager import HOLD_US_MAX
 from azimuth.cluster.types import NodeId, ShardId, Slot
@@ -40,6 +42,7 @@ class NodeAdmin:
     def __init__(self, node: Node, layout: LayoutStore, sleep: Sleep) -> None:
         self._node, self._layout, self._sleep = node, layout, sleep
         self._is_changing_users = False
+        self._cancelled_us = 0  # see operations/cancel_moves.py
 
     async def _wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
         """Poll `condition`, and return whether it became true within `timeout_s`."""
@@ -86,6 +89,7 @@ class NodeAdmin:
                 for name, value in node.cluster_settings.values.items()
                 if name.startswith(UNFINISHED_PREFIX)
             },
+            move=_running_move(node),
             tells_slots=True,
             slots=[str(slots) for slots in node.shard_map.slots_of(node.shard.id)],
             voters=sorted(node.raft.membership.voters),
@@ -127,6 +131,8 @@ class NodeAdmin:
         return admin_pb2.TransferReply(accepted=True, reason=f"handing over to {to}")
 
     async def MoveSlots(self, request: admin_pb2.MoveSlotsRequest) -> admin_pb2.MoveSlotsReply:
+        if request.HasField("cancelled_us") and self._cancelled_us not in (0, request.cancelled_us):
+            return admin_pb2.MoveSlotsReply(reason="the move was cancelled")
         try:
             slots = [
                 Slot(slot)
@@ -135,7 +141,7 @@ class NodeAdmin:
                 for slot in range(first, last + 1)
             ]
             hold_us = min(request.hold_ms * 1000, HOLD_US_MAX)
-            export = self._node.moves.start(slots, ShardId(request.to_shard), hold_us)
+            export = self._node.moves.start(slots, ShardId(request.to_shard), hold_us, request.bytes_per_s)
         except (AzimuthError, ValueError) as error:
             return admin_pb2.MoveSlotsReply(reason=str(error))
         return admin_pb2.MoveSlotsReply(accepted=True, number=export.move.number)
@@ -152,7 +158,26 @@ class NodeAdmin:
             refused=last is not None and last.gave_up,
             incoming_from=node.moves.incoming.source,
             record=node.moves.record.encode(),
+            move=_running_move(node),
+            was_cancelled=last is not None and last.was_cancelled,
+            cancelled_us=self._cancelled_us,
+            cleanup_steps=node.moves.cleanup_steps,
+            disk_room_bytes=sys.maxsize if node.snapshots is None else node.snapshots.room_bytes(),
         )
+
+    async def SlotSizes(self, request: admin_pb2.SlotSizesRequest) -> admin_pb2.SlotSizesReply:
+        try:
+            return await measure_sizes(self._node, request.cursor, self._wait_until)
+        except AzimuthError as error:
+            return admin_pb2.SlotSizesReply(error=str(error))
+
+    async def CancelMoves(self, request: admin_pb2.CancelMovesRequest) -> admin_pb2.CancelMovesReply:
+        node, export = self._node, self._node.moves.export
+        if not request.number:
+            self._cancelled_us = max(node.host.now_us(), self._cancelled_us + 1)
+        if export is None or export.trouble or request.number not in (0, export.move.number):
+            return admin_pb2.CancelMovesReply()
+        return admin_pb2.CancelMovesReply(move=_running_move(node), is_too_late=not export.cancel())
 
     async def ChangeMembers(self, request: admin_pb2.ChangeMembersRequest) -> admin_pb2.ChangeMembersReply:
         try:
@@ -280,6 +305,21 @@ def settings_reply(
         record=SettingsRecord(public).encode(),
         accepts_changes=node.cluster_settings.accepts_changes,
         members=[members_of(shard.nodes).encode() for shard in node.topology.shards],
+    )
+
+
+def _running_move(node: Node) -> admin_pb2.RunningMove | None:
+    """Describe the node's outgoing move, or return None if there is none or it is being aborted."""
+    if (export := node.moves.export) is None or export.trouble:
+        return None
+    copied_bytes = export.progress.copied_bytes
+    return admin_pb2.RunningMove(
+        slots=map(str, ranges_of(export.slots)),
+        to_shard=export.to,
+        phase=export.phase.value,
+        copied_bytes=copied_bytes,
+        total_bytes=max(copied_bytes, export.progress.total_bytes),
+        bytes_per_s=copied_bytes * 1_000_000 // max(1, node.host.now_us() - export.started_us),
     )
 
 

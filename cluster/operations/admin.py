@@ -18,7 +18,7 @@ from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import members_of
-from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.types import NodeId
 
 CALL_ROUND_TRIPS = 5  # TCP, TLS and HTTP/2 handshakes, the call, and the node's own check of its majority
 
@@ -166,12 +166,22 @@ class Admin(ABC):
         return not self.call(node, "AcceptLoss", request, timeout_s).has_restarted
 
     def move_slots(
-        self, node: NodeId, slots: Sequence[str], to: ShardId, hold_ms: int = 0, timeout_s: float = 5.0
+        self, node: NodeId, request: admin_pb2.MoveSlotsRequest, timeout_s: float = 5.0
     ) -> admin_pb2.MoveSlotsReply:
-        """Ask the primary `node` to start moving `slots` to shard `to`. Raises Unreachable."""
-        request = admin_pb2.MoveSlotsRequest(slots=slots, to_shard=to, hold_ms=hold_ms)
+        """Ask the primary `node` to start moving slots to another shard. Raises Unreachable."""
         reply: admin_pb2.MoveSlotsReply = self.call(node, "MoveSlots", request, timeout_s)
         return reply
+
+    def cancel_moves(
+        self, nodes: Sequence[NodeId], number: int = 0
+    ) -> dict[NodeId, admin_pb2.CancelMovesReply]:
+        """Cancel the move with `number`, or with 0 all moves, and return the replies of `nodes`."""
+        return self._call_all(nodes, "CancelMoves", admin_pb2.CancelMovesRequest(number=number), 3.0)
+
+    def slot_sizes(self, cursors: Mapping[NodeId, bytes]) -> dict[NodeId, admin_pb2.SlotSizesReply]:
+        """Return the memory of each primary that answers, and the sizes of the keys after its cursor."""
+        requests = {node: admin_pb2.SlotSizesRequest(cursor=cursor) for node, cursor in cursors.items()}
+        return self.call_each(requests, "SlotSizes", 5.0)
 
     def slots(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.SlotsReply]:
         """Return the slot ownership and the state of slot moves from each of `nodes` that answers."""

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.raft.roles import Role
-from azimuth.cluster.runtime.pb.admin_pb2 import ReplicationStatus, StatusReply
+from azimuth.cluster.runtime.pb.admin_pb2 import ReplicationStatus, RunningMove, StatusReply
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 _GRAY_FAILURES: Final = ("slow_disk", "slow_engine", "slow_links", "clock_skew_ms")
@@ -113,6 +113,7 @@ class NodeStatus:
 
     # What it knows of the cluster
     slots: tuple[str, ...] | None  # of its shard, such as "0-5460"
+    move: RunningMove | None  # of slots from this primary to another shard
     awaits_slots: bool  # it leads a new log that has not learned yet which slots it owns
     lacks_slots: bool  # it is a primary, and slots were moved to its shard but not to its log
     reserved_shard: ShardId | None  # the shard that is being added; only the first shard reports it
@@ -202,6 +203,7 @@ class NodeStatus:
             archive_enabled="archive_failures" in counters,
             archive_history_lost=bool(counters.get("archive_history_lost")),
             slots=tuple(reply.slots) if reply.tells_slots else None,
+            move=reply.move if reply.HasField("move") else None,
             awaits_slots=reply.shard_changes.awaits_slots,
             lacks_slots=reply.shard_changes.lacks_slots,
             reserved_shard=ShardId(reply.shard_changes.reserved) or None,

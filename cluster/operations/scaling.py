@@ -8,7 +8,7 @@ from azimuth.cluster.az.replicas import check_plan, plan_replicas
 from azimuth.cluster.az.topology import REPLICAS_MAX, Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.change_members import save_members
-from azimuth.cluster.operations.move_slots import Reporting, rebalance_slots
+from azimuth.cluster.operations.move_slots import Report, rebalance_slots
 from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.replicas import change_replicas, read_after_failover, undo_each
@@ -17,11 +17,9 @@ from azimuth.cluster.operations.shard_steps import shards_being_removed
 from azimuth.cluster.operations.shards import add_shard, is_half_added, remove_shard
 
 
-def scale_shards(
-    platform: Platform, count: int, hold_ms: int, on_progress: Progress, reporting: Reporting | None = None
-) -> None:
+def scale_shards(platform: Platform, count: int, on_progress: Progress, report: Report | None = None) -> None:
     """Add shards, or remove the newest ones, until there are `count`, and balance the slots over them.
-    `hold_ms` and `reporting` are as for `rebalance_slots`. Raises AzimuthError."""
+    `report` receives the progress of the moves. Raises AzimuthError."""
     with platform.admin() as admin:
         closed = shards_being_removed(platform.topology, admin.statuses(platform.node_ids()).values())
     for shard in closed:  # an earlier removal was interrupted, and these shards can never take slots again
@@ -29,7 +27,7 @@ def scale_shards(
     while len(platform.topology.shards) < count or is_half_added(platform):
         add_shard(platform, on_progress)
     surplus = [shard.id for shard in platform.topology.shards[count:]]
-    rebalance_slots(platform, surplus, hold_ms, reporting)
+    rebalance_slots(platform, surplus, 0, report)
     for shard in reversed(surplus):
         remove_shard(platform, shard, on_progress)
 

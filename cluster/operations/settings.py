@@ -233,8 +233,8 @@ def record_unfinished(platform: Platform, name: str, value: str | None) -> None:
 
 
 @contextmanager
-def recorded_rebalance(platform: Platform, without: Iterable[str]) -> Iterator[None]:
-    """List a rebalance that empties the shards `without` as unfinished, until the block has succeeded."""
-    record_unfinished(platform, REBALANCE, " ".join(without))
+def recorded_rebalance(platform: Platform, goal: Iterable[str]) -> Iterator[None]:
+    """List a rebalance as unfinished until the block has succeeded. `goal` has the words of its setting."""
+    record_unfinished(platform, REBALANCE, " ".join(goal))
     yield
     record_unfinished(platform, REBALANCE, None)

@@ -1,6 +1,6 @@
 """Set operations on slot ranges, whose cost does not depend on the number of slots."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from azimuth.cluster.az.topology import SlotRange
@@ -12,6 +12,11 @@ ALL_SLOTS: Final = SlotRange(Slot(0), Slot(SLOT_COUNT - 1))
 def count_slots(ranges: Iterable[SlotRange]) -> int:
     """Return the number of slots in `ranges`, which must not overlap."""
     return sum(last - first + 1 for first, last in ranges)
+
+
+def each_slot(ranges: Iterable[SlotRange]) -> Iterator[Slot]:
+    """Yield the slots of `ranges` one by one."""
+    return (Slot(slot) for first, last in ranges for slot in range(first, last + 1))
 
 
 def complement_ranges(ranges: Iterable[SlotRange]) -> list[SlotRange]:
@@ -27,6 +32,11 @@ def complement_ranges(ranges: Iterable[SlotRange]) -> list[SlotRange]:
 def subtract_ranges(ranges: Iterable[SlotRange], removed: Iterable[SlotRange]) -> list[SlotRange]:
     """Return the slots that are in `ranges` but not in `removed`, as the fewest ranges in ascending order."""
     return complement_ranges([*complement_ranges(ranges), *removed])
+
+
+def intersect_ranges(ranges: Iterable[SlotRange], others: Iterable[SlotRange]) -> list[SlotRange]:
+    """Return the slots that are in both `ranges` and `others`, as the fewest ranges in ascending order."""
+    return subtract_ranges(ranges, complement_ranges(others))
 
 
 def split_ranges(ranges: Sequence[SlotRange], count: int) -> tuple[list[SlotRange], list[SlotRange]]:

@@ -11,6 +11,7 @@ from azimuth.cluster.types import ShardId
 UPGRADE: Final = "upgrade"  # in state.json, with the nodes that are to be restarted
 ROTATION: Final = "keys rotate"  # in state.json, with the key provider that an unfinished rotation replaces
 REBALANCE: Final = UNFINISHED_PREFIX + "rebalance"  # a setting, with the shards that get no slots
+BY_SIZE: Final = "by-size"  # follows those shards if the rebalance evens out the memory
 DRAIN: Final = UNFINISHED_PREFIX + "drain."  # followed by a zone, the name of a setting with an empty value
 
 
@@ -41,10 +42,11 @@ def unfinished_in_settings(values: Mapping[str, str], shards: Collection[str]) -
     found = []
     if WRITE_STOP in values:
         found.append(Unfinished(None, "the cluster is being deleted", "azimuth down --wipe", "azimuth up"))
-    emptied = values.get(REBALANCE, "").split()
+    emptied = values.get(REBALANCE, "").removesuffix(BY_SIZE).split()
     options = "".join(f" --without {shard}" for shard in emptied if shard in shards)
     if REBALANCE in values and (options or not emptied):
-        found.append(Unfinished(None, "the slots are being rebalanced", f"azimuth slots rebalance{options}"))
+        finish = f"azimuth slots rebalance{options}" + " --by size" * values[REBALANCE].endswith(BY_SIZE)
+        found.append(Unfinished(None, "the slots are being rebalanced", finish, "azimuth slots cancel"))
     for az in sorted(name.removeprefix(DRAIN) for name in values if name.startswith(DRAIN)):
         finish, undo = f"azimuth az drain {az}", f"azimuth az undrain {az}"
         found.append(Unfinished(None, f"{az} is being drained", finish, undo))

@@ -342,7 +342,21 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def Slots(self, request: admin_pb2.SlotsRequest, context: Context) -> admin_pb2.SlotsReply:
         await self._admit(context)
-        return await self._node_admin.Slots(request)
+        reply = await self._node_admin.Slots(request)
+        reply.disk_id = self._process.data.stat().st_dev
+        return reply
+
+    async def SlotSizes(
+        self, request: admin_pb2.SlotSizesRequest, context: Context
+    ) -> admin_pb2.SlotSizesReply:
+        await self._admit(context)
+        return await self._node_admin.SlotSizes(request)
+
+    async def CancelMoves(
+        self, request: admin_pb2.CancelMovesRequest, context: Context
+    ) -> admin_pb2.CancelMovesReply:
+        await self._admit(context)
+        return await self._node_admin.CancelMoves(request)
 
     async def Access(self, request: admin_pb2.AccessRequest, context: Context) -> admin_pb2.AccessReply:
         await self._admit(context)

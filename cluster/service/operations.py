@@ -5,8 +5,8 @@ Docstrings name a job's arguments, the keys of `Task.arguments`.
 """
 
 import shutil
+import time
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -34,7 +34,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.drain import drain, undrain
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.move_slots import (
-    Planned,
+    MoveProgress,
     Report,
     move_slots,
     rebalance_slots,
@@ -48,7 +48,7 @@ from azimuth.cluster.service.access import apply_acl
 from azimuth.cluster.service.registry import Registry
 from azimuth.cluster.types import ShardId, Slot
 
-HOLD_MS: Final = 500  # the same as in `azimuth slots rebalance`
+MOVE_EVENT_INTERVAL_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +72,19 @@ class Task:
         if message:
             self.registry.records.add_event("cluster", self.target, message)
 
-    def reporting_move(self, move: Planned, before: int, total: int) -> AbstractContextManager[Report]:
-        """Report one move of a rebalance of `total` slots, of which `before` have moved earlier."""
-        return nullcontext(lambda done, _: self.report("moving slots", before + done, total))
+    def move_reporter(self) -> Report:
+        """Return a callback that reports the progress of slot moves. It also logs events, because the API's
+        description of a cluster has only a percentage."""
+        next_event_s = 0.0
+
+        def report(progress: MoveProgress) -> None:
+            nonlocal next_event_s
+            self.on_progress(text := str(progress.as_part()))
+            if progress.copy.remaining_s and time.monotonic() >= next_event_s:
+                next_event_s = time.monotonic() + MOVE_EVENT_INTERVAL_S
+                self.registry.records.add_event("cluster", self.target, f"Resharding is {text}")
+
+        return report
 
 
 class Work(NamedTuple):
@@ -241,13 +251,13 @@ def failover(task: Task) -> None:
 def shards(task: Task) -> None:
     """Add or remove shards until their number equals the task argument `count`, and balance the slots over
     them."""
-    scale_shards(task.launcher(), task.arguments["count"], HOLD_MS, task.on_progress, task.reporting_move)
+    scale_shards(task.launcher(), task.arguments["count"], task.on_progress, task.move_reporter())
 
 
 def balance(task: Task) -> None:
     """Balance the slots over all shards, except those listed in the task argument `without`."""
     without = [ShardId(shard) for shard in task.arguments.get("without", ())]
-    rebalance_slots(task.launcher(), without, HOLD_MS, task.reporting_move)
+    rebalance_slots(task.launcher(), without, report=task.move_reporter())
 
 
 def move(task: Task) -> None:
@@ -256,14 +266,7 @@ def move(task: Task) -> None:
     launcher = task.launcher()
     wanted = [SlotRange(Slot(task.arguments["first"]), Slot(task.arguments["last"]))]
     with launcher.admin() as admin:
-        move_slots(
-            launcher,
-            admin,
-            wanted,
-            ShardId(task.arguments["to"]),
-            HOLD_MS,
-            lambda done, total: task.report("moving slots", done, total),
-        )
+        move_slots(launcher, admin, wanted, ShardId(task.arguments["to"]), report=task.move_reporter())
 
 
 def replicas(task: Task) -> None:

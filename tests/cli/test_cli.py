@@ -43,7 +43,7 @@ def test_no_released_command_was_removed() -> None:
     people = {f"user {name}" for name in ("create", "update", "delete", "list")}
     lists = {f"acl {name}" for name in ("create", "update", "delete", "apply", "list")}
     shards = {"shard", "shard add", "shard remove", "example", "example list", "example run"}
-    slots = {"slots", "slots list", "slots move", "slots rebalance"}
+    slots = {"slots", "slots cancel", "slots list", "slots move", "slots rebalance"}
     parameters = {"parameters", "parameters list", "parameters set"}
     top = "up down status failover events logs metrics compile demo bench az node scenario sim chaos snapshot"
     ours = zone | one | files | simulator | snapshots | people | lists | slots | shards | parameters

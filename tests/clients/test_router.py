@@ -71,7 +71,7 @@ def move_slots_of(cluster: RunningCluster, keys: list[str], number: int) -> None
     kinds = "count", "jobs", "batch0", "batch1"
     slots = [key_slot(f"{kind}:{key}".encode()) for kind in kinds for key in keys[number % 2 :: 2]]
     target = shards[number % len(shards)].id
-    assert move_slots(cluster.launcher, cluster.admin, ranges_of(slots), target, 1000, lambda *_: None) > 0
+    assert move_slots(cluster.launcher, cluster.admin, ranges_of(slots), target) > 0
 
 
 @pytest.mark.parametrize("plain", [True, False], ids=["plain", "sharded"])

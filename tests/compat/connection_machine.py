@@ -180,7 +180,7 @@ class Servers:
         return shards[pick % len(shards)].id
 
     def _move(self, slots, to: ShardId) -> None:
-        move_slots(self.cluster.launcher, self.cluster.admin, ranges_of(slots), to, 5000, lambda *_: None)
+        move_slots(self.cluster.launcher, self.cluster.admin, ranges_of(slots), to)
 
     def _move_tags(self, tags: Sequence[str], to: ShardId) -> None:
         self._move([key_slot(tag.encode()) for tag in tags], to)

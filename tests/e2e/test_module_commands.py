@@ -286,7 +286,7 @@ def test_values_survive_moves_snapshots_and_restores_and_changes_are_found(make_
     with cluster.client() as client:
         fill(client)
     slots = ("0-999", str(key_slot(b"b")))
-    azimuth(cluster, "slots", "move", *slots, "--to", "0002", "--pause-ms", "20000")
+    azimuth(cluster, "slots", "move", *slots, "--to", "0002")
     with cluster.client() as client:
         assert_filled(client)
     azimuth(cluster, "snapshot", "create", "all", *store)

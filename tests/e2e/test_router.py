@@ -93,9 +93,7 @@ def test_client_without_retries_sees_no_error_when_the_primarys_zone_is_killed(
         wait_until(lambda: "primary_lost" in router.program.output, "the router notices")
         write()
         if not plain:
-            move_slots(
-                cluster.launcher, cluster.admin, ranges_of([key_slot(b"b")]), "0002", 1000, lambda *_: None
-            )
+            move_slots(cluster.launcher, cluster.admin, ranges_of([key_slot(b"b")]), "0002")
             write()
         assert (client.dbsize(), set(client.scan_iter(count=1))) == (4, {b"a", b"b", b"c", b"d"})
         assert client.info("keyspace")["db0"]["keys"] == 4

@@ -208,8 +208,8 @@ def test_moving_slots_cause_neither_duplicates_nor_gaps(make_cluster):
     with closing(Connection(cluster.address(cluster.primary()))) as connection, in_background(search):
         azimuth(cluster, "shard", "add")
         before = len(answered)
-        azimuth(cluster, "slots", "rebalance", "--pause-ms", "20000")
-        azimuth(cluster, "slots", "move", "0-2999", "--to", "0002", "--pause-ms", "20000")
+        azimuth(cluster, "slots", "rebalance")
+        azimuth(cluster, "slots", "move", "0-2999", "--to", "0002")
         assert len(answered) > before + 10
     assert_restored(cluster, count)
     assert count > 2 * DELETED_AT_ONCE and ask(cluster, "FT.DROPINDEX alias DD") == b"OK"

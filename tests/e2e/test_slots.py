@@ -1,5 +1,7 @@
 """Tests of slot moves between real shards, during which a stock client sees nothing but redirections."""
 
+import signal
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -13,11 +15,11 @@ from click.testing import CliRunner
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.operations import find_primary
+from azimuth.cluster.operations import slot_sizes
 from azimuth.cluster.operations.move_slots import read_owners
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId
-from tests.support.programs import azimuth_json
+from tests.support.programs import AZIMUTH, azimuth_json, run_azimuth
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -146,10 +148,52 @@ def test_slots_of_nodes_that_a_supervisor_started_move(make_cluster: MakeCluster
 def test_no_client_waits_for_a_shard_that_cannot_take_slots(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(find_primary, "FIND_S", 1e6)  # any wait for the shard would never end
+    monkeypatch.setattr(slot_sizes, "PRIMARY_TIMEOUT_S", 1e6)  # any wait for the shard would never end
     cluster = make_cluster(shards=2, replicas=1)
     cluster.launcher.kill([NodeId("0002-001"), NodeId("0002-002")])
     argv = ["slots", "move", "0-9", "--to", "0002", "--dir", str(cluster.launcher.directory)]
     done = CliRunner().invoke(cli, argv)
     assert isinstance(done.exception, AzimuthError), done.output
     assert "shard 0002 has no serving primary" in str(done.exception)
+
+
+def test_operator_measures_limits_cancels_and_balances_by_size(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(shards=2, replicas=0)
+    with cluster.client() as client:
+        for number in range(1200):
+            client.set(f"{{{'bc'[number % 2]}}}{number}", "x" * 10_000)
+    first, second = azimuth_json(cluster, "slots", "list")["shards"]
+    assert (first["keys"], second["keys"]) == (1200, 0) and 12e6 < first["bytes"] < 16e6
+    assert {it["slot"] for it in first["largest_slots"]} == {key_slot(b"b"), key_slot(b"c")}
+
+    slow = [
+        "slots",
+        "rebalance",
+        "--by",
+        "size",
+        "--max-rate",
+        "10kb",
+        "--dir",
+        str(cluster.launcher.directory),
+    ]
+    for code, message in (130, "the move has stopped"), (1, "the move was cancelled"):
+        with subprocess.Popen([*AZIMUTH, *slow], stderr=subprocess.PIPE, text=True) as command:
+            try:
+                wait_until(lambda: any(it["copied_bytes"] for it in cluster.overview()["moves"]), "it copies")
+                if code == 130:
+                    assert "moving slots from shard 0001 to 0002: " in run_azimuth(cluster, "status").stdout
+                    command.send_signal(signal.SIGINT)
+                else:
+                    assert azimuth_json(cluster, "slots", "cancel")["moves"][0]["cancelled"]
+                assert message in command.communicate(timeout=DEADLINE_S)[1] and command.returncode == code
+            finally:
+                command.kill()
+        assert not cluster.overview()["moves"]
+    assert not cluster.overview()["unfinished"] and counts(cluster) == {"0001": 8192, "0002": 8192}
+
+    azimuth_json(cluster, "slots", "rebalance", "--by", "size")
+    azimuth_json(cluster, "parameters", "set", "maxmemory", "12mb")
+    assert (
+        "do not fit into shard 0001" in run_azimuth(cluster, "slots", "rebalance", "--without", "0002").stderr
+    )
+    assert [it["keys"] for it in azimuth_json(cluster, "slots", "list")["shards"]] == [600, 600]

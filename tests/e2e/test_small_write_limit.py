@@ -15,7 +15,7 @@ def test_key_beyond_the_limit_moves_and_a_stream_beyond_it_is_read_in_parts() ->
     with small_budget_cluster(plain=False) as cluster, cluster.client() as client:
         for number in range(20):  # in slot 3300; random bytes, because DUMP compresses
             client.append("{b}value", random.Random(number).randbytes(MB))
-        azimuth_json(cluster, "slots", "move", "3300", "--to", "0002", "--pause-ms", "30000")
+        azimuth_json(cluster, "slots", "move", "3300", "--to", "0002")
         with cluster.node_client(cluster.primary("0002")) as target:
             assert target.strlen("{b}value") == 20 * MB
             target.eval("for _ = 1, 1400 do redis.call('xadd', KEYS[1], '*', 'f', 1) end", 1, "{b}stream")

@@ -114,7 +114,7 @@ def test_cluster_with_moved_slots_a_removed_shard_and_an_interrupted_command_upg
             load.wait_for_progress()
             run(AZIMUTH, "upgrade")
             assert run(AZIMUTH, "shard", "add")["shard"] == "0003"
-            run(AZIMUTH, "slots", "move", "7000-9000", "--to", "0003", "--pause-ms", "10000")
+            run(AZIMUTH, "slots", "move", "7000-9000", "--to", "0003")
             load.wait_for_progress()
         assert run_azimuth(directory, "down").returncode == 0
         run(AZIMUTH, "up")

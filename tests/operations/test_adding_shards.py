@@ -7,6 +7,7 @@ import pytest
 
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import move_slots, shards
+from azimuth.cluster.runtime.pb.admin_pb2 import SlotsReply
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.shard.routing.slots import ranges_of
 from tests.support.sleep_clock import SleepClock
@@ -34,7 +35,7 @@ def test_addition_fails_with_the_reason_why_the_functions_do_not_arrive(monkeypa
 
 def test_slots_do_not_move_to_a_shard_whose_addition_is_unfinished():
     admin = admin_with(shard_changes={"reserved": "0002"})
-    admin.slots = lambda nodes: {"0001-001": SimpleNamespace(record=b"", ownership=b"\x90")}
+    admin.slots = lambda nodes: {"0001-001": SlotsReply(ownership=b"\x90")}
     launcher = SimpleNamespace(
         topology=TOPOLOGY, config=SimpleNamespace(durability="sync"), node_ids=list, clock=admin.clock
     )

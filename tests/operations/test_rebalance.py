@@ -14,6 +14,7 @@ from azimuth.cluster.operations.slot_ranges import split_ranges, subtract_ranges
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import SLOT_COUNT
+from tests.support.sleep_clock import SleepClock
 from tests.support.topologies import make_topology
 
 BOUNDS = st.integers(0, 12) | st.just(SLOT_COUNT - 1)
@@ -40,16 +41,17 @@ def empty_second_shard(monkeypatch, other_targets):
     """Empty shard 0002. After each move, another command moves slot 0 to the next of `other_targets`."""
     owners = ShardMap(make_topology(shards=2))
 
-    def move(platform, admin, ranges, to, *_):
+    def move(mover, ranges, to, *_):
         owners.learn_slots(owners.ownership.given(sorted(slots_in(ranges)), to))
         if other_targets:
             owners.learn_slots(owners.ownership.given([0], other_targets.pop()))
 
-    monkeypatch.setattr(move_slots, "move_slots", move)
-    monkeypatch.setattr(move_slots, "read_owners", lambda *_: owners)
+    monkeypatch.setattr(move_slots.SlotMover, "move", move)
+    monkeypatch.setattr(move_slots.SlotMover, "check", Mock())
+    monkeypatch.setattr(move_slots.SlotMover, "read_owners", lambda *_: owners)
     monkeypatch.setattr(move_slots, "recorded_rebalance", lambda *_: nullcontext())
     monkeypatch.setattr(move_slots, "_confirm_owners", Mock())
-    return move_slots.rebalance_slots(Mock(admin=nullcontext), ["0002"], 0)
+    return move_slots.rebalance_slots(Mock(admin=nullcontext, clock=SleepClock()), ["0002"], 0)
 
 
 def test_slot_that_arrives_during_a_rebalance_is_moved_too(monkeypatch):

@@ -21,5 +21,5 @@ def test_shard_that_a_failed_job_has_closed_is_replaced_before_slots_move(monkey
     monkeypatch.setattr(scaling, "remove_shard", lambda _, shard, __: record(f"remove {shard}", 1))
     monkeypatch.setattr(scaling, "add_shard", lambda *_: record("add", 2))
     monkeypatch.setattr(scaling, "rebalance_slots", lambda *_: steps.append("rebalance"))
-    scaling.scale_shards(launcher, 2, 0, print)
+    scaling.scale_shards(launcher, 2, print)
     assert steps == ["remove 0002", "add", "rebalance"]

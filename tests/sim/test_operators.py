@@ -7,6 +7,7 @@ import pytest
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import replace_node
+from azimuth.cluster.operations.cancel_moves import cancel_moves
 from azimuth.cluster.operations.shards import add_shard, remove_shard
 from azimuth.cluster.runtime.net.codec import decode_message, encode_message
 from azimuth.cluster.shard.routing.slot_ownership import Awaited
@@ -15,6 +16,7 @@ from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.kernel.config import PlannedCommand, PlannedFault, SimConfig
 from azimuth.cluster.sim.kernel.network import Network
 from azimuth.cluster.sim.operators.choices import COMMANDS
+from azimuth.cluster.sim.operators.commands import run_move
 from azimuth.cluster.sim.operators.meetings import never_met
 from azimuth.cluster.sim.operators.platform import Directory
 from azimuth.cluster.sim.operators.runner import ignore
@@ -120,6 +122,23 @@ def test_move_does_not_succeed_because_an_outdated_node_says_that_the_slot_is_in
     assert not first_error(sim.planned.move([SlotRange(0, 0)], "0002"), sim)
     sim.faults.kill(others, lose_unsynced=False)
     assert "no primary to confirm" in first_error(sim.planned.move([SlotRange(0, 0)], "0001"), sim)
+
+
+@pytest.mark.ci
+def test_cancellation_ends_a_command_that_is_suspended_before_its_request():
+    def move(platform):
+        platform.process.on_change.add(lambda number: platform.clock.sleep(1))
+        run_move([SlotRange(0, 0)], "0002", 0, platform)
+
+    sim = booted(shards=2)
+    sim.go(SECOND)
+    job = sim.operators.run("slots move", move)
+    sim.go(SECOND // 2)
+    assert not first_error(sim.operators.run("slots cancel", cancel_moves), sim)
+    assert "was cancelled" in first_error(job, sim)
+    moves = sim.primary_of("0001").node.inner.moves
+    assert (moves.export, moves.last) == (None, None)
+    assert sim.go(30 * SECOND, lambda: job.is_done)  # a new command is not affected
 
 
 @pytest.mark.ci

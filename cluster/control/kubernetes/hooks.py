@@ -18,8 +18,8 @@ Either may be killed at any point, and may be followed by a Job with other value
 
 import secrets
 import socket
+import time
 from collections.abc import Callable, Collection, Iterable
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -40,11 +40,11 @@ from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.cancel_moves import MoveCancelled
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.modules import await_modules
 from azimuth.cluster.operations.move_slots import (
-    Planned,
-    Report,
+    MoveProgress,
     rebalance_slots,
 )
 from azimuth.cluster.operations.shard_steps import UpgradeUnfinished, nodes_without_steps
@@ -53,6 +53,7 @@ from azimuth.cluster.operations.users import change_access, read_access
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, render
 from azimuth.cluster.types import ShardId
 
+MOVE_LOG_INTERVAL_S: Final = 10.0
 ATTEMPTS_MAX: Final = 3  # of an operation that a failover can interrupt
 # An upgrade looks for these in the live resource. An uninstall looks in the chart, so it still deletes it.
 KEEP_ANNOTATIONS: Final = {
@@ -325,10 +326,13 @@ class Hooks:
 
     def _rebalance(self, without: Collection[ShardId] = ()) -> None:
         """Spread the slots evenly over all shards except those in `without`."""
+        next_line_s: dict[str, float] = {}  # by activity
 
-        def log_move(move: Planned, before: int, total: int) -> AbstractContextManager[Report]:
-            self._log(f"moving {move.count:,} slots from shard {move.source} to {move.to}")
-            return nullcontext(lambda done, total: None)
+        def log_move(progress: MoveProgress) -> None:
+            activity = progress.activity.partition("(")[0]
+            if time.monotonic() >= next_line_s.get(activity, 0):
+                next_line_s[activity] = time.monotonic() + MOVE_LOG_INTERVAL_S
+                self._log(progress.as_part())
 
         rebalance_slots(self._stored.launcher(), without, self._release.value("hooks.slotPauseMs"), log_move)
 
@@ -340,7 +344,7 @@ class Hooks:
                 operation()
                 return
             except AzimuthError as error:
-                if not attempts_left:
+                if not attempts_left or isinstance(error, MoveCancelled):
                     raise
                 self._log(f"retrying after: {error}")
 

@@ -4,6 +4,7 @@ The result has the form of `azimuth status --json`:
 
     {"name", "cluster_id", "verdict": "ok" | "degraded" | "down", "reason", "stopped", "isolated": [az],
      "unfinished": [{"shard", "description", "finish": command, "undo": command or null}],
+     "moves": [{"from", "to", "slots", "phase", "copied_bytes", "total_bytes", "bytes_per_s", "remaining_s"}],
      "shards": [
         {"id", "slots": ["0-5460"], "term", "primary": node id or null, "problem": text or null, "nodes": [
             {"id", "az", "address", "alive", "state", "role", "term", "leader", "commit_offset",
@@ -59,11 +60,13 @@ from azimuth.cluster.operations.cluster_status import primary_of
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.founders import formation_problem
 from azimuth.cluster.operations.node_status import SERVING_ROLES, NodeStatus, ServingState
+from azimuth.cluster.operations.progress import CopyProgress
 from azimuth.cluster.operations.settings import effective_topology
 from azimuth.cluster.operations.shard_members import ShardMembers, reported_members
 from azimuth.cluster.operations.slot_ranges import complement_ranges
 from azimuth.cluster.runtime.config import check_exposure, check_survives_a_zone
 from azimuth.cluster.runtime.delayed_start import describe_delay
+from azimuth.cluster.runtime.pb.admin_pb2 import RunningMove
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.types import NodeId
 
@@ -152,6 +155,7 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         "half_restored": bool(launcher.half_restored),
         "plain": launcher.config.plain,
         "unfinished": [asdict(operation) for operation in unfinished_operations(launcher, seen.answers)],
+        "moves": [_describe_move(it.shard, it.move) for it in seen.answers.values() if it.move is not None],
         "shards": shards,
     }
     if migration:
@@ -414,3 +418,9 @@ def describe_node(
     if node.journal_only:
         described |= {"address": None, "applied_offset": None, "lag": None}
     return described
+
+
+def _describe_move(source: str, move: RunningMove) -> dict[str, Any]:
+    copy = CopyProgress(move.copied_bytes, move.total_bytes, move.bytes_per_s)
+    names = {"from": source, "to": move.to_shard, "slots": list(move.slots), "phase": move.phase}
+    return {**names, **copy._asdict(), "remaining_s": copy.remaining_s}

@@ -25,6 +25,7 @@ from typing import Any, Final
 
 from azimuth.cluster.node.migration.completeness import why_ended_incomplete, why_incomplete
 from azimuth.cluster.operations.node_status import ACTIVE, NodeStatus
+from azimuth.cluster.operations.progress import duration_text
 from azimuth.cluster.runtime.migration.config import parse_address
 from azimuth.cluster.runtime.migration.server_info import ServerInfo
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -251,10 +252,6 @@ def lag_text(report: Report) -> str:
         return "caught up"
     age = "" if report["lag_ms"] is None else f" and {report['lag_ms'] / 1000:.1f} s"
     return f"{report['lag_bytes']:,} bytes{age} behind"
-
-
-def duration_text(seconds: float) -> str:
-    return f"{seconds / 60:.0f} min" if seconds >= 90 else f"{max(seconds, 1):.0f} s"
 
 
 def are_comparable(sources: Iterable[admin_pb2.SourceProgress], goals: Goals) -> bool:

@@ -21,7 +21,6 @@ SHARDS: Final = 2  # a third is added and removed, and half of the seeds begin w
 REPLICAS: Final = 2
 PASSWORD_FILE: Final = "password"  # in the working directory of the commands
 FUNCTION: Final = "chaos_version"
-PAUSE: Final = "--pause-ms 10000"  # with the default, a busy machine refuses every move
 MOVED_SLOTS: Final = (100, 1_500)
 FAULTS: Final = (0, 1, 1, 2, 2, 3)  # in a step
 FAULT_WITHIN_MS: Final = 6_000
@@ -124,7 +123,7 @@ class Plan:
         slots = range(first := chance.randrange(SLOT_COUNT - count), first + count)
 
         def move(to: ShardId) -> Command:
-            line = f"slots move {first}-{slots[-1]} --to {to} {PAUSE}"
+            line = f"slots move {first}-{slots[-1]} --to {to}"
             command = self._command(line, lambda it: it.check_moved(slots, to), 2, is_remote=True)
             return replace(command, runs_twice=chance.random() < TWICE_SHARE)
 
@@ -135,13 +134,11 @@ class Plan:
         new = ShardId(f"{self._last_shard:04}")
         return [
             self._command(f"shard add --id {new}", lambda it: it.check_added(new), 4),
-            self._command(
-                f"slots rebalance {PAUSE}", lambda it: it.check_balanced([*shards, new]), 8, is_remote=True
-            ),
+            self._command("slots rebalance", lambda it: it.check_balanced([*shards, new]), 8, is_remote=True),
         ]
 
     def _scale_in(self, staying: list[ShardId], gone: ShardId) -> Task:
-        empty, remove = f"slots rebalance --without {gone} {PAUSE}", f"shard remove {gone}"
+        empty, remove = f"slots rebalance --without {gone}", f"shard remove {gone}"
         from_copy = self._command(remove, lambda it: it.check_closed(gone), 1, is_remote=True)
         return [
             self._command(empty, lambda it: it.check_balanced(staying), 8, is_remote=True),

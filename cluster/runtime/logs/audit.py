@@ -33,6 +33,7 @@ READS: Final = frozenset(
         "EngineInfo",
         "Digest",
         "Slots",
+        "SlotSizes",
         "Layout",
         "Events",
         "Logs",

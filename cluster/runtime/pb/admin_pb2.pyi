@@ -11,7 +11,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_platform", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "shard_changes", "tells_slots", "slots", "voters", "learners", "members", "members_committed", "unfinished", "version", "problems", "blocked", "installed_modules", "needed_modules", "loaded_modules", "replication")
+    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_platform", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "shard_changes", "move", "tells_slots", "slots", "voters", "learners", "members", "members_committed", "unfinished", "version", "problems", "blocked", "installed_modules", "needed_modules", "loaded_modules", "replication")
     class CountersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -69,6 +69,7 @@ class StatusReply(_message.Message):
     ENGINE_DEATHS_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     SHARD_CHANGES_FIELD_NUMBER: _ClassVar[int]
+    MOVE_FIELD_NUMBER: _ClassVar[int]
     TELLS_SLOTS_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +106,7 @@ class StatusReply(_message.Message):
     engine_deaths: int
     confirmed: bool
     shard_changes: ShardChanges
+    move: RunningMove
     tells_slots: bool
     slots: _containers.RepeatedScalarFieldContainer[str]
     voters: _containers.RepeatedScalarFieldContainer[str]
@@ -119,7 +121,7 @@ class StatusReply(_message.Message):
     needed_modules: _containers.ScalarMap[str, int]
     loaded_modules: _containers.ScalarMap[str, int]
     replication: ReplicationStatus
-    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_platform: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., shard_changes: _Optional[_Union[ShardChanges, _Mapping]] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., members: _Optional[bytes] = ..., members_committed: _Optional[bool] = ..., unfinished: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., installed_modules: _Optional[_Mapping[str, int]] = ..., needed_modules: _Optional[_Mapping[str, int]] = ..., loaded_modules: _Optional[_Mapping[str, int]] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_platform: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., shard_changes: _Optional[_Union[ShardChanges, _Mapping]] = ..., move: _Optional[_Union[RunningMove, _Mapping]] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., members: _Optional[bytes] = ..., members_committed: _Optional[bool] = ..., unfinished: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., installed_modules: _Optional[_Mapping[str, int]] = ..., needed_modules: _Optional[_Mapping[str, int]] = ..., loaded_modules: _Optional[_Mapping[str, int]] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
 
 class ShardChanges(_message.Message):
     __slots__ = ("reserved", "closed", "awaits_slots", "lacks_slots")
@@ -324,14 +326,18 @@ class ChangeMembersReply(_message.Message):
     def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., waits_for: _Optional[str] = ...) -> None: ...
 
 class MoveSlotsRequest(_message.Message):
-    __slots__ = ("slots", "to_shard", "hold_ms")
+    __slots__ = ("slots", "to_shard", "hold_ms", "bytes_per_s", "cancelled_us")
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     TO_SHARD_FIELD_NUMBER: _ClassVar[int]
     HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_US_FIELD_NUMBER: _ClassVar[int]
     slots: _containers.RepeatedScalarFieldContainer[str]
     to_shard: str
     hold_ms: int
-    def __init__(self, slots: _Optional[_Iterable[str]] = ..., to_shard: _Optional[str] = ..., hold_ms: _Optional[int] = ...) -> None: ...
+    bytes_per_s: int
+    cancelled_us: int
+    def __init__(self, slots: _Optional[_Iterable[str]] = ..., to_shard: _Optional[str] = ..., hold_ms: _Optional[int] = ..., bytes_per_s: _Optional[int] = ..., cancelled_us: _Optional[int] = ...) -> None: ...
 
 class MoveSlotsReply(_message.Message):
     __slots__ = ("accepted", "reason", "number")
@@ -348,7 +354,7 @@ class SlotsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class SlotsReply(_message.Message):
-    __slots__ = ("ownership", "moving", "left", "over", "trouble", "refused", "incoming_from", "record")
+    __slots__ = ("ownership", "moving", "left", "over", "trouble", "refused", "incoming_from", "record", "move", "was_cancelled", "cancelled_us", "cleanup_steps", "disk_room_bytes", "disk_id")
     OWNERSHIP_FIELD_NUMBER: _ClassVar[int]
     MOVING_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
@@ -357,6 +363,12 @@ class SlotsReply(_message.Message):
     REFUSED_FIELD_NUMBER: _ClassVar[int]
     INCOMING_FROM_FIELD_NUMBER: _ClassVar[int]
     RECORD_FIELD_NUMBER: _ClassVar[int]
+    MOVE_FIELD_NUMBER: _ClassVar[int]
+    WAS_CANCELLED_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_US_FIELD_NUMBER: _ClassVar[int]
+    CLEANUP_STEPS_FIELD_NUMBER: _ClassVar[int]
+    DISK_ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_ID_FIELD_NUMBER: _ClassVar[int]
     ownership: bytes
     moving: int
     left: int
@@ -365,7 +377,87 @@ class SlotsReply(_message.Message):
     refused: bool
     incoming_from: str
     record: bytes
-    def __init__(self, ownership: _Optional[bytes] = ..., moving: _Optional[int] = ..., left: _Optional[int] = ..., over: _Optional[int] = ..., trouble: _Optional[str] = ..., refused: _Optional[bool] = ..., incoming_from: _Optional[str] = ..., record: _Optional[bytes] = ...) -> None: ...
+    move: RunningMove
+    was_cancelled: bool
+    cancelled_us: int
+    cleanup_steps: int
+    disk_room_bytes: int
+    disk_id: int
+    def __init__(self, ownership: _Optional[bytes] = ..., moving: _Optional[int] = ..., left: _Optional[int] = ..., over: _Optional[int] = ..., trouble: _Optional[str] = ..., refused: _Optional[bool] = ..., incoming_from: _Optional[str] = ..., record: _Optional[bytes] = ..., move: _Optional[_Union[RunningMove, _Mapping]] = ..., was_cancelled: _Optional[bool] = ..., cancelled_us: _Optional[int] = ..., cleanup_steps: _Optional[int] = ..., disk_room_bytes: _Optional[int] = ..., disk_id: _Optional[int] = ...) -> None: ...
+
+class RunningMove(_message.Message):
+    __slots__ = ("slots", "to_shard", "phase", "copied_bytes", "total_bytes", "bytes_per_s")
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    TO_SHARD_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    BYTES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    slots: _containers.RepeatedScalarFieldContainer[str]
+    to_shard: str
+    phase: str
+    copied_bytes: int
+    total_bytes: int
+    bytes_per_s: int
+    def __init__(self, slots: _Optional[_Iterable[str]] = ..., to_shard: _Optional[str] = ..., phase: _Optional[str] = ..., copied_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., bytes_per_s: _Optional[int] = ...) -> None: ...
+
+class CancelMovesRequest(_message.Message):
+    __slots__ = ("number",)
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    def __init__(self, number: _Optional[int] = ...) -> None: ...
+
+class CancelMovesReply(_message.Message):
+    __slots__ = ("move", "is_too_late")
+    MOVE_FIELD_NUMBER: _ClassVar[int]
+    IS_TOO_LATE_FIELD_NUMBER: _ClassVar[int]
+    move: RunningMove
+    is_too_late: bool
+    def __init__(self, move: _Optional[_Union[RunningMove, _Mapping]] = ..., is_too_late: _Optional[bool] = ...) -> None: ...
+
+class SlotSizesRequest(_message.Message):
+    __slots__ = ("cursor",)
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    cursor: bytes
+    def __init__(self, cursor: _Optional[bytes] = ...) -> None: ...
+
+class SlotSizesReply(_message.Message):
+    __slots__ = ("error", "term", "cursor", "keys_by_slot", "bytes_by_slot", "maxmemory", "used_bytes", "data_bytes", "is_changing", "backlog_room_bytes")
+    class KeysBySlotEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    class BytesBySlotEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    KEYS_BY_SLOT_FIELD_NUMBER: _ClassVar[int]
+    BYTES_BY_SLOT_FIELD_NUMBER: _ClassVar[int]
+    MAXMEMORY_FIELD_NUMBER: _ClassVar[int]
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DATA_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_CHANGING_FIELD_NUMBER: _ClassVar[int]
+    BACKLOG_ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
+    error: str
+    term: int
+    cursor: bytes
+    keys_by_slot: _containers.ScalarMap[int, int]
+    bytes_by_slot: _containers.ScalarMap[int, int]
+    maxmemory: int
+    used_bytes: int
+    data_bytes: int
+    is_changing: bool
+    backlog_room_bytes: int
+    def __init__(self, error: _Optional[str] = ..., term: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_by_slot: _Optional[_Mapping[int, int]] = ..., bytes_by_slot: _Optional[_Mapping[int, int]] = ..., maxmemory: _Optional[int] = ..., used_bytes: _Optional[int] = ..., data_bytes: _Optional[int] = ..., is_changing: _Optional[bool] = ..., backlog_room_bytes: _Optional[int] = ...) -> None: ...
 
 class ChangeShardsRequest(_message.Message):
     __slots__ = ("step", "shard", "expected")

@@ -134,6 +134,16 @@ class AdminStub:
                 request_serializer=admin__pb2.SlotsRequest.SerializeToString,
                 response_deserializer=admin__pb2.SlotsReply.FromString,
                 _registered_method=True)
+        self.SlotSizes = channel.unary_unary(
+                '/azimuth.admin.Admin/SlotSizes',
+                request_serializer=admin__pb2.SlotSizesRequest.SerializeToString,
+                response_deserializer=admin__pb2.SlotSizesReply.FromString,
+                _registered_method=True)
+        self.CancelMoves = channel.unary_unary(
+                '/azimuth.admin.Admin/CancelMoves',
+                request_serializer=admin__pb2.CancelMovesRequest.SerializeToString,
+                response_deserializer=admin__pb2.CancelMovesReply.FromString,
+                _registered_method=True)
         self.Events = channel.unary_unary(
                 '/azimuth.admin.Admin/Events',
                 request_serializer=admin__pb2.EventsRequest.SerializeToString,
@@ -284,6 +294,18 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SlotSizes(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelMoves(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Events(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -416,6 +438,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Slots,
                     request_deserializer=admin__pb2.SlotsRequest.FromString,
                     response_serializer=admin__pb2.SlotsReply.SerializeToString,
+            ),
+            'SlotSizes': grpc.unary_unary_rpc_method_handler(
+                    servicer.SlotSizes,
+                    request_deserializer=admin__pb2.SlotSizesRequest.FromString,
+                    response_serializer=admin__pb2.SlotSizesReply.SerializeToString,
+            ),
+            'CancelMoves': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelMoves,
+                    request_deserializer=admin__pb2.CancelMovesRequest.FromString,
+                    response_serializer=admin__pb2.CancelMovesReply.SerializeToString,
             ),
             'Events': grpc.unary_unary_rpc_method_handler(
                     servicer.Events,

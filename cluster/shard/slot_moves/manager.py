@@ -64,6 +64,7 @@ class SlotMoves(SlotLedger):
             None  # newly owned slots, and the offset that the engine must reach to serve them
         )
         self._sweeping: object = None
+        self.cleanup_steps = 0  # grows while leftovers are deleted
         self.awaits_owners = False  # the log is new, and does not say yet which slots are this shard's
         self._incomplete: frozenset[Slot] = frozenset()  # the held slots that are not leaving
         self._conditions: object = None  # when the host was last notified
@@ -396,6 +397,7 @@ class SlotMoves(SlotLedger):
             if reply[:1] == b"-":
                 self._sweeping = None  # a script keeps the engine busy; retry on the next tick
                 return
+            self.cleanup_steps += 1
             cursor, keys = next(commands_in(reply, 0))
             if found := keys_in(slots, cast("list[bytes]", keys)):
                 self.host.execute((b"UNLINK", *found), lambda deleted: go_on(cursor, deleted[:1] != b"-"))

@@ -450,6 +450,10 @@ class ShardSnapshots:
         # The ratio alone can be too high, because keys may have been deleted before `then` was measured.
         return min(size, now, size * now // then if then else now)
 
+    def room_bytes(self) -> int:
+        """Return the free disk space beyond the log's reserve and the next snapshot of the present data."""
+        return max(0, self._host.free_bytes() - self._policy.full_bytes - self._expected_bytes())
+
     def disk_space(self) -> DiskSpace:
         """Measure the node's disk."""
         policy, free_bytes = self._policy, self._host.free_bytes()

@@ -11,7 +11,7 @@ from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
 # Each seed draws from one or two of these groups, so that related commands meet often.
 GROUPS: Final = {
-    "slots": ("slots move",) * 6 + ("slots rebalance", "failover"),
+    "slots": ("slots move",) * 6 + ("slots rebalance", "slots cancel", "failover"),
     "shards": ("shard remove", "shard remove", "slots move", "slots move", "slots move", "shard add"),
     "members": ("node replace", "replica add", "replica remove") * 2 + ("node sync",),
     "restarts": ("az drain", "az drain", "az undrain", "upgrade", "failover"),
@@ -76,7 +76,7 @@ class Choices:
                 rivals = [f"slots move {self._choose_slots(rng)} --to {it}" for it in (name, *sim.shards[1:])]
             case ["slots", "move", slots, *_]:
                 rivals = [f"shard remove {it}" for it in sim.shards[1:] if not sim.owners.slot_count(it)] * 4
-                rivals += [f"slots move {slots} --to {rng.choice(sim.shards)}"]
+                rivals += [f"slots move {slots} --to {rng.choice(sim.shards)}", "slots cancel"]
             case ["az", "drain", name]:
                 rivals = [f"az drain {az}" for az in sim.config.azs if az != name]
             case ["user", *_]:

@@ -15,6 +15,7 @@ from azimuth.cluster.az.topology import REPLICAS_MAX, SlotRange, voters_needed
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import drain, replace_node, replicas, shards
 from azimuth.cluster.operations.accept_loss import accept_loss
+from azimuth.cluster.operations.cancel_moves import cancel_moves
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.move_slots import move_slots, rebalance_slots
 from azimuth.cluster.operations.topology_refresh import sync_topology
@@ -29,10 +30,10 @@ from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
 from azimuth.cluster.sim.operators.runner import Operation, Operators, ignore
+from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.types import NodeId, ShardId
 
 REPLY_S: Final = 10.0
-PAUSE_MS: Final = 5_000  # `--pause-ms`; a simulated slot takes as many steps as a very large real one
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +76,8 @@ class Commands:
                 return self._move(parse_slot_range(slots), ShardId(to))
             case ["slots", "rebalance", *without]:
                 return self._rebalance([ShardId(it) for it in without[1::2]])
+            case ["slots", "cancel"]:
+                return self._cancel_moves()
             case ["shard", "add", *option]:
                 return self._add_shard(ShardId(option[1]) if option else None)
             case ["shard", "remove", shard]:
@@ -127,7 +130,7 @@ class Commands:
             missing &= ~self._sim.owners.slots_of(to)
             return not missing
 
-        return Command(partial(run_move, [slots], to, PAUSE_MS), has_each_arrived, self._is_added(to))
+        return Command(partial(run_move, [slots], to, 0), has_each_arrived, self._is_added(to))
 
     def _rebalance(self, without: list[ShardId]) -> Command:
         sim = self._sim
@@ -138,7 +141,22 @@ class Commands:
             return max(counts) - min(counts) <= 1 and not any(map(sim.owners.slot_count, without))
 
         is_possible = bool(receivers) and {*without} <= {*sim.shards}
-        return Command(lambda it: rebalance_slots(it, without, PAUSE_MS), is_balanced, is_possible)
+        return Command(lambda it: rebalance_slots(it, without), is_balanced, is_possible)
+
+    def _cancel_moves(self) -> Command:
+        nodes = [(it, it.node) for it in self._voters() if isinstance(it.node, AzimuthNode)]
+        running = [(machine, node, export) for machine, node in nodes if (export := node.inner.moves.export)]
+
+        def is_none_copying() -> bool:
+            return all(
+                machine.node is not node
+                or self._sim.primary_of(machine.shard) is not machine
+                or export.trouble
+                or not (export.left and export.can_stop)
+                for machine, node, export in running
+            )
+
+        return Command(cancel_moves, is_none_copying)
 
     def _add_shard(self, wanted: ShardId | None) -> Command:
         before = {*filter(self._is_added, self._sim.shards)} - {*self._directory.notes.get(shards.ADD, ())}

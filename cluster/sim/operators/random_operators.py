@@ -244,7 +244,10 @@ class RandomOperators:
     def _follow_advice(self, found: Unfinished, directory: Directory) -> Iterator[str]:
         """Run the commands that `status` names for `found`, and yield their failures. A change is cancelled
         if it may depend on a member that is lost for ever, and so is a drain."""
-        is_blocked = found.shard is None or any(it.gone for it in self._sim.members_of(found.shard))
+        members = [] if found.shard is None else self._sim.members_of(found.shard)
+        is_blocked = (found.shard is None and "rebalance" not in found.finish) or any(
+            it.gone for it in members
+        )
         for line in (found.undo if is_blocked and found.undo else found.finish).split(" && "):
             yield self._run(line.removeprefix("azimuth "), directory)
 

@@ -6,14 +6,14 @@ goal, and does nothing if that has been reached.
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.az.topology import SlotRange, Topology
 from azimuth.cluster.operations import progress
 from azimuth.cluster.operations.drain import drain, undrain
-from azimuth.cluster.operations.move_slots import move_slots, read_owners, rebalance_slots
+from azimuth.cluster.operations.move_slots import MoveProgress, move_slots, read_owners, rebalance_slots
 from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.operations.replace_node import replace_node
 from azimuth.cluster.operations.scaling import scale_replicas
@@ -23,7 +23,6 @@ from azimuth.cluster.sim.scenario.effects import Applied, Progress, Undo
 from azimuth.cluster.sim.scenario.schema import Step
 from azimuth.cluster.types import NodeId, ShardId
 
-PAUSE_MS: Final = 500  # the default of `--pause-ms`
 POLL_S: Final = 0.02
 
 
@@ -103,9 +102,9 @@ class _Operation:
     def note_effect(self, has_effect: bool = True) -> None:
         self.has_effect = self.has_effect or has_effect
 
-    def on_slots_moved(self, done: int, total: int) -> None:
-        self.note_effect(done > 0)
-        self._has_slots_to_move |= total > 0
+    def on_slots_moved(self, moves: MoveProgress) -> None:
+        self.note_effect(moves.has_started)
+        self._has_slots_to_move |= moves.total_slots > 0
 
     def interrupt(self) -> None:
         self.interruptions += 1
@@ -248,18 +247,13 @@ def _ignore(text: str) -> None:
     """Discard a progress report."""
 
 
-def _pause_ms(platform: Platform) -> int:
-    """Return how long the clients of a moving slot may wait, which is longer on a slow machine."""
-    return round(PAUSE_MS * platform.clock.slowness())
-
-
 def _rebalance(without: Sequence[ShardId], operation: _Operation, platform: Platform) -> None:
-    rebalance_slots(platform, without, _pause_ms(platform), lambda *_: nullcontext(operation.on_slots_moved))
+    rebalance_slots(platform, without, report=operation.on_slots_moved)
 
 
 def _move(slots: Sequence[SlotRange], to: ShardId, operation: _Operation, platform: Platform) -> None:
     with platform.admin() as admin:
-        move_slots(platform, admin, slots, to, _pause_ms(platform), operation.on_slots_moved)
+        move_slots(platform, admin, slots, to, report=operation.on_slots_moved)
 
 
 def _add_shard(shard: ShardId, earlier: _Operation | None, operation: _Operation, platform: Platform) -> None:

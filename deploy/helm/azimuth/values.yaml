@@ -132,8 +132,8 @@ exporter:
 hooks:
   # How long a Job waits for any one step, such as a pod becoming ready. Helm's --timeout limits the whole Job.
   stepTimeoutSeconds: 900
-  # How long the clients of a slot may wait while it moves. A slot that takes longer fails the upgrade.
-  slotPauseMs: 500
+  # A strict limit for the pause of clients at the end of a slot move. With 0, the nodes choose the pause.
+  slotPauseMs: 0
   resources:
     requests:
       cpu: 100m

@@ -64,8 +64,13 @@ class FakeKubernetes:
         ):
             monkeypatch.setattr(hooks, name, getattr(self, name))
         monkeypatch.setattr(hooks, "read_access", lambda launcher: self.access)
-        monkeypatch.setattr(move_slots, "move_slots", self.move_slots)
-        monkeypatch.setattr(move_slots, "read_owners", self.read_owners)
+        monkeypatch.setattr(move_slots.SlotMover, "check", lambda *_: "")
+        monkeypatch.setattr(
+            move_slots.SlotMover, "move", lambda it, *move: self.move_slots(it._platform, None, *move)
+        )
+        monkeypatch.setattr(
+            move_slots.SlotMover, "read_owners", lambda it: self.read_owners(it._platform, None)
+        )
         monkeypatch.setattr(move_slots, "_confirm_owners", lambda *_: None)
         monkeypatch.setattr(move_slots, "recorded_rebalance", lambda *_: nullcontext())
         monkeypatch.setattr(hooks, "Rollout", lambda *_: SimpleNamespace(run=self.step))

@@ -67,7 +67,7 @@ class KubernetesCluster:
                 },
                 "limits": {"unavailable_wait_ms": int(2000 * factor)},
             },
-            "hooks": {"stepTimeoutSeconds": int(60 * factor), "slotPauseMs": int(500 * factor)},
+            "hooks": {"stepTimeoutSeconds": int(60 * factor)},
         }
 
     def resolve(self, host: Any, *arguments: Any, **options: Any) -> Any:

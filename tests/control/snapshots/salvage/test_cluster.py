@@ -41,7 +41,7 @@ def test_surviving_copy_and_serving_shard_become_a_new_cluster(clusters, tmp_pat
             old.try_until_acked(client, "SET", key, "before the snapshot")
         old.admin.snapshot("0002-002", lambda reply: None)
         moved = [slot for key in KEYS if (slot := key_slot(key.encode())) < 300]
-        move_slots(launcher, old.admin, ranges_of(moved), "0002", 10_000, lambda done, total: None)
+        move_slots(launcher, old.admin, ranges_of(moved), "0002")
         for key in KEYS:
             old.try_until_acked(client, "SET", key, key)
     old.wait_caught_up()
