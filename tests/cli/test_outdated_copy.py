@@ -210,7 +210,7 @@ def test_daily_snapshot_uses_the_master_key_of_the_nodes(nodes, tmp_path, monkey
         raise AzimuthError("not stored")
 
     monkeypatch.setattr(daily, "NICE", 0)
-    monkeypatch.setattr("azimuth.cluster.control.snapshots.create.create_set", create_set)
+    monkeypatch.setattr("azimuth.cluster.control.snapshots.automatic.create_set", create_set)
     daily.main([f"{tmp_path}/cluster.toml", f"{tmp_path}/scratch", "0001-001", "00:00", "1", ""])
     assert used == [f"file:{tmp_path}/new"]
 
