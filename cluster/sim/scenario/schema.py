@@ -446,7 +446,7 @@ CONDITIONS: Final[Mapping[Condition, str]] = {
     "previous_done": "the step above is over: all its repetitions have begun, and its `for_ms` has passed",
     "operations_done": "no `transfer` or operation is still running",
     "operation_running": "the nearest operation above is under way",
-    "slots_moving": "the nearest step above that moves slots has moved some, but not all",
+    "slots_moving": "the nearest step above that moves slots has begun a move, and has not finished",
     "upgrading": "the nearest `upgrade` step above has started on its first node, and has not finished",
     "replicas_changing": "the nearest `replicas` step above has begun, and has not finished",
 }
