@@ -209,6 +209,7 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
         assert "10.0.0.0/16" in run("network list")
         run("network reset")
         change("shard add")
+        run("slots cancel")
         run("slots move", "0-9 --to 0002")
         run("slots rebalance", "--without 0002")
         change("shard remove", "0002")

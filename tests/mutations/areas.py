@@ -103,7 +103,8 @@ AREAS = {
         (
             "tests/node/test_slot_move_faults.py",
             "tests/node/test_slot_moves.py",
-            "tests/node/test_large_key_migration.py",
+            "tests/node/test_large_key_move.py",
+            "tests/node/test_slot_copy.py",
             *_regressions(slots),
         ),
     ),

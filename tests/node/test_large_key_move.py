@@ -1,4 +1,4 @@
-"""Migration of a key whose DUMP arrives from the engine in several reads. Whole nodes on virtual time."""
+"""The move of a key whose DUMP arrives from the engine in several reads. Whole nodes on virtual time."""
 
 import pytest
 
