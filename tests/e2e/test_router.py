@@ -96,7 +96,7 @@ def test_client_without_retries_sees_no_error_when_the_primarys_zone_is_killed(
             move_slots(cluster.launcher, cluster.admin, ranges_of([key_slot(b"b")]), "0002")
             write()
         assert (client.dbsize(), set(client.scan_iter(count=1))) == (4, {b"a", b"b", b"c", b"d"})
-        assert client.info("keyspace")["db0"]["keys"] == 4
+        wait_until(lambda: client.info("keyspace")["db0"]["keys"] == 4, "the leftover key is deleted")
         commands = metric(router, "commands_total")
         with redis.Redis(unix_socket_path=unix_socket, username="app", password="secret") as local:
             assert [local.get("a") for _ in range(50)] == [b"%d" % counts["a"]] * 50
