@@ -197,7 +197,7 @@ def test_slots_move_neither_from_nor_to_a_shard_that_follows():
     world = FollowingWorld(shards=2).follow()
     with pytest.raises(ValueError, match="follows another server"):
         world.primary().node.moves.start([key_slot(LOW.encode())], "0002")
-    world.ask("cancel", "first")
+    assert world.ask("cancel", "first", discard=True) == ""  # an incomplete copy would prevent the move too
     export = world.primary().node.moves.start([key_slot(LOW.encode())], "0002")
     world.run_until(lambda: export.trouble)
     assert "follows another server" in export.trouble
