@@ -88,9 +88,18 @@ class WorkerProcess:
                 self._loop.call_soon_threadsafe(on_done, result)
         self._end_child()
 
+    def _is_outdated(self, used: WorkerConfig) -> bool:
+        """Return whether the key provider or the store's identity differs from those of the child, which was
+        started with `used`. A child is not replaced without need, because it can store a deleted key
+        again."""
+        wanted = self._config()
+        if wanted.store_identity and not used.store_identity:  # the child has adopted the store itself
+            used = used._replace(store_identity=str(self._call(None)))
+        return used != wanted
+
     def _call(self, work: _Work) -> Any:
-        if self._child is not None and work is ShardWriter.resume and self._child[2] != self._config():
-            self._end_child()  # a key rotation has changed the provider, or the store has a new identity
+        if self._child is not None and work is ShardWriter.resume and self._is_outdated(self._child[2]):
+            self._end_child()
         if self._child is None:
             ours, theirs = Pipe()
             with theirs:
@@ -189,7 +198,8 @@ class ProcessArchive:
 
     def problems(self) -> list[str]:
         archiver, shard = self._node.archiver, self._node.shard.id
-        found = [*(self._watch.problems() or [archiver.problem()]), *self._node.bootstrap.problems()]
+        found = [archiver.problem(), *self._node.bootstrap.problems()]
+        found += [problem for problem in self._watch.problems() if problem not in found[0]]
         if lost_ms := self._unaccepted_loss_ms():
             until = datetime.fromtimestamp(lost_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             found.append(

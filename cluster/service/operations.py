@@ -24,7 +24,7 @@ from azimuth.cluster.control.operations.upgrade import upgrade
 from azimuth.cluster.control.snapshots.automatic import ends_earlier_history
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
 from azimuth.cluster.control.snapshots.create import create_set
-from azimuth.cluster.control.snapshots.known_stores import open_for_writing
+from azimuth.cluster.control.snapshots.known_stores import open_for_reading, open_for_writing
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.needed_modules import modules_in
 from azimuth.cluster.control.snapshots.restore.run import restore_set
@@ -139,6 +139,9 @@ def create(task: Task) -> None:
     else:
         registry.prepare(launcher.directory, tls=bool(options.tls))
         store, snapshot = open_repository(str(registry.snapshots)), task.arguments.get("snapshot")
+        if not (store.folders("") or store.list("")):  # the new cluster must not adopt an empty mount point
+            for other in registry.launchers():
+                open_for_reading(other, store.location)
         if snapshot:
             options = like_snapshot(options, load_set(store, snapshot))
         options = replace(options, port=options.port or registry.free_port(options))

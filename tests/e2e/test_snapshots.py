@@ -336,9 +336,7 @@ def test_a_running_cluster_takes_its_daily_snapshot_by_itself(make: Callable[...
     sets = list_sets(store).sets
     assert [each.name for each in sets] == sorted({event["name"] for event in events})
     assert [each.keys for each in verify_set(store, sets[0].name, None, no_report)] == [10]
-    assert [path.name for path in (cluster.launcher.directory / "snapshots").iterdir()] == [
-        each.name for each in sets
-    ]
+    assert store.folders("") == [each.name for each in sets]
 
 
 def test_a_user_gets_a_snapshot_of_what_is_committed_now(cluster: SmallLogs) -> None:

@@ -10,7 +10,7 @@ from azimuth.cluster.control.local import new_cluster
 from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
 from azimuth.cluster.control.snapshots.catalog import list_sets, no_report
 from azimuth.cluster.control.snapshots.create import create_set
-from azimuth.cluster.control.snapshots.store import DirectoryRepository
+from azimuth.cluster.control.snapshots.store import DirectoryRepository, StoreAbsent
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service import operations
 from azimuth.cluster.shard.history import HistoryRecord
@@ -79,3 +79,11 @@ def test_deletion_keeps_the_last_daily_snapshot_of_a_lost_shard(task):
         )
     kept = operations.delete_daily_snapshots(task.registry, launcher.topology.cluster_id)
     assert kept == [each.name for each in list_sets(store).sets] == ["automatic.demo-2026-12-02"]
+
+
+def test_new_cluster_does_not_adopt_the_mount_point_of_the_store(task, tmp_path, monkeypatch):
+    keep_settings_in_memory(monkeypatch)[f"stores.{task.registry.snapshots}"] = "identity"
+    task.registry.launchers.return_value = [task.launcher()]
+    task.registry.cluster().launcher.return_value = operations.Launcher(tmp_path / "new")
+    with pytest.raises(StoreAbsent):
+        operations.create(task)

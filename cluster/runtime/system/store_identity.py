@@ -41,6 +41,6 @@ def describe_absent(location: str) -> str:
     """Return the error message for a store that lacks the identity that a cluster remembers."""
     advice = "check the endpoint" if "://" in location else "mount its volume"
     return (
-        f"the store {location} is missing, or is not the one that the cluster has used: {advice}. If its "
-        f"backups are gone for good, run `azimuth snapshot schedule --forget-store {quote(location)}`"
+        f"the store {location} is missing, or is not the one that the cluster has used: {advice}. If it is "
+        f"gone for good or was replaced, run `azimuth snapshot schedule --forget-store {quote(location)}`"
     )
