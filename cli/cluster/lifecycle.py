@@ -31,6 +31,7 @@ from azimuth.cluster.control.local.status import (
     mixed_platform_warnings,
     shared_host_warnings,
 )
+from azimuth.cluster.control.local.stopped_settings import config_with
 from azimuth.cluster.control.local.up import (
     DEFAULT_AZS,
     DEFAULT_PORT,
@@ -42,10 +43,11 @@ from azimuth.cluster.control.local.up import (
 from azimuth.cluster.control.local.up import (
     up as bring_up,
 )
-from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.errors import counted
+from azimuth.cluster.operations.settings import effective_values
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
+from azimuth.cluster.runtime.settings.stores import remembered_stores
 
 WATCH_INTERVAL_S = 0.5
 
@@ -188,7 +190,8 @@ def down(wipe: bool, directory: Path, as_json: bool) -> None:
     if wipe and not launcher.directory.exists():
         print_json(result) if as_json else click.echo(f"nothing in {directory}")
         return
-    config = effective_config(launcher) if wipe else None  # only the nodes know the current store
+    values = effective_values(launcher) if wipe else None  # only the nodes know the stores
+    config = config_with(launcher.config, values) if wipe else None
     with progress("stopping") as on_progress:
         done = (delete_cluster if wipe else stop_cluster)(launcher, on_progress)
     ended = done.stopped
@@ -204,7 +207,9 @@ def down(wipe: bool, directory: Path, as_json: bool) -> None:
     else:
         from azimuth.cluster.control.local.leftovers import list_kept  # slow to import
 
-        kept = list_kept(launcher.directory if as_json else directory, config)
+        kept = list_kept(
+            launcher.directory if as_json else directory, config, remembered_stores(values or {})
+        )
     if as_json:
         print_json(result | {"stopped": ended, "deleted": wipe, "kept": [each._asdict() for each in kept]})
         return

@@ -5,6 +5,7 @@ Certificates and their private keys are deleted only if Azimuth has made them fo
 """
 
 import os
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -12,6 +13,7 @@ from typing import Final, NamedTuple
 from azimuth.cluster.control.certificates import generated_files
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig
 from azimuth.cluster.runtime.security.master_keys import default_path, key_file
+from azimuth.cluster.runtime.settings.stores import normalized
 
 _BACKUPS: Final = "a backup outlives its cluster"
 _MASTER_KEY: Final = "backups, copies or other clusters may need it; delete it when none does"
@@ -37,9 +39,11 @@ def delete_keys(directory: Path, config: ClusterConfig) -> None:
             config.tls_in(directory).rmdir()
 
 
-def list_kept(directory: Path, config: ClusterConfig) -> list[Kept]:
-    """Return what remains of the deleted cluster that had `directory` and the settings `config`."""
+def list_kept(directory: Path, config: ClusterConfig, remembered: Collection[str]) -> list[Kept]:
+    """Return what remains of the deleted cluster that had `directory`, `config` and the `remembered`
+    stores."""
     stores = _stores(directory, config)
+    stores += sorted(set(remembered) - set(map(normalized, stores)))
     kept = [Kept("snapshots", store, _BACKUPS) for store in stores if "://" in store or os.path.isdir(store)]
     kept += [Kept("master key", str(key), _MASTER_KEY) for key in _key_files(config)]
     if config.tls and (files := _entries(tls := config.tls_in(directory))):
