@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.az.topology import redis_shard_id
 from azimuth.cluster.node.psync import client as client_module
 from azimuth.cluster.node.psync import server
 from azimuth.cluster.shard.acl import Access, User
@@ -34,10 +33,12 @@ def committed(stage: Stage) -> bytes:
 
 def psync(stage: Stage, machine: Machine, offset: int | None = None, *before: tuple[str, ...]) -> Wire:
     """Send `before` and then PSYNC on a new connection. Without `offset`, ask for a full sync."""
+    node = stage.node(machine).inner
+    assert stage.until(lambda: node.history.origin_id() is not None, "the log has its history id")
     wire = stage.wire(machine)
     for words in before:
         wire.send(*words)
-    replication_id = redis_shard_id(stage.sim.topology.cluster_id, SHARD)
+    replication_id = node.psync.info_fields()["master_replid"]
     wire.send("PSYNC", *(("?", "-1") if offset is None else (replication_id, str(offset + 1))))
     return wire
 
