@@ -1,6 +1,7 @@
 """Invariant 29, **no job of a slot move acts without permission** from its shard's committed log.
 
-* A cleanup scans and deletes only while the log lists its slots as leftovers.
+* A cleanup scans and deletes only while the log lists its slots as leftovers. None begins after the
+  primary has proposed a record that no longer lists them.
 * A key is restored only into a slot that is arriving.
 * The end of a move is reported only when no decision of that move can commit any more.
 * A node reports, as in a manifest, only slots that its log owns.
@@ -16,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from azimuth.cluster.shard.routing.members import shard_of
-from azimuth.cluster.shard.routing.slot_ownership import MoveId
+from azimuth.cluster.shard.routing.slot_ownership import MoveId, decode_record
 from azimuth.cluster.shard.routing.slots import key_slot, parse_slot_range
 from azimuth.cluster.shard.slot_moves.engine_link import EngineCall
 from azimuth.cluster.shard.slot_moves.messages import (
@@ -70,7 +71,9 @@ class _NodeJobs:
         self._batches = Counter[str]()  # of the running job of each kind
         self._sent = Counter[MoveId]()  # the number of each move's last request
         self._checked_inputs = 0, 0
+        self._proposed = 0, b""  # the term and the encoding of the last proposed record
         moves = node.inner.moves
+        intercept(moves.host, "propose_slots", self._on_proposal)
         intercept(moves.host, "execute", self._on_execute)
         intercept(moves.host, "send_slots", self._on_send)
         intercept(moves.engine, "send", self._on_copy)
@@ -107,7 +110,15 @@ class _NodeJobs:
         intercept(export, "_enter", on_enter)
         return export
 
+    def _on_proposal(self, propose: Callable[[bytes], None], record: bytes) -> None:
+        propose(record)
+        self._proposed = self._node.raft.term, record
+
     def _on_cleanup(self, begin: Callable[[frozenset[Slot]], None], slots: frozenset[Slot]) -> None:
+        term, record = self._proposed
+        assert term != self._node.raft.term or slots <= decode_record(record).leftovers, (
+            f"{self._id} begins a cleanup whose end it has proposed (29)"
+        )
         self._cleanup_slots, self._batches["cleanup"] = slots, 0
         self._sim.phases.reach("cleanup", self._shard, self._id)
         begin(slots)
