@@ -12,7 +12,7 @@ from azimuth.cluster.rdb.large_values import Command
 from azimuth.cluster.rdb.parser import Refused
 from azimuth.cluster.shard.slot_moves.context import MoveFailed
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
-from azimuth.cluster.shard.snapshot.store import Snapshot
+from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.types import Offset
 
 T = TypeVar("T")

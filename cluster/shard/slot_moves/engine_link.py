@@ -47,7 +47,7 @@ class EngineLink:
         if self._lane is None:
             self._lane, self._reader = self._host.open_lane(self._on_data, self.close), hiredis.Reader()
             self.send([(b"CLIENT", b"NO-TOUCH", b"ON")])  # Redis 7.0 answers with an error
-        data = b"".join(map(hiredis.pack_command, (_ROLE, *commands, _ROLE)))
+        data = b"".join(map(hiredis.pack_command, (_ROLE, *commands, _ROLE)))  # type: ignore[arg-type]
         self._calls.append(call := EngineCall(len(commands), len(data)))
         self._lane.write(data)
         return call

@@ -27,7 +27,7 @@ WORD_BYTES: Final = 40  # roughly what the engine needs for an element, besides 
 _RESEND_BYTES_PER_US: Final = 2  # a large piece takes longer, and each repetition copies it
 
 
-def memory_of(command: Command) -> int:
+def memory_of(command: Sequence[bytes]) -> int:
     """Estimate the engine's memory for the data that `command` writes."""
     return sum(map(len, command)) + WORD_BYTES * len(command)
 
