@@ -65,6 +65,7 @@ class Loading:
             stream_crc32c=0, digest="0" * 40, engine_version=node.replica.engine_version, size=len(data),
             sha256=hashlib.sha256(data).hexdigest(), crc32c=google_crc32c.value(data),
         )  # fmt: skip
+        sim.owners.uploaded_files[manifest.sha256] = data
         pieces = [partial(self._add, data[at : at + size]) for at in range(0, len(data), size)]
         self.steps = [partial(self._begin, node, manifest), *pieces, self._finish]
 

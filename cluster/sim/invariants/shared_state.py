@@ -42,6 +42,9 @@ class SharedStateCheck:
         self._answered: dict[NodeId, set[ShardId]] = {}  # the shards whose state each process has received
         self._last_piece: dict[ShardId, tuple[int, int]] = {}  # its term and time, in an unfinished upload
         self._members: dict[ShardId, frozenset[NodeId]] = {}  # the last proposed ones
+        self._proposed_users = defaultdict[ShardId, dict[tuple[int, int], acl.Access]](
+            dict
+        )  # by term, version
         self._needs_login: set[ShardId] = set()
         sim.safety.on_node_created.add(self._watch)
         sim.safety.on_proposed.add(self._on_proposed)
@@ -49,6 +52,7 @@ class SharedStateCheck:
 
     def on_log_lost(self, shard: ShardId) -> None:
         self.records.pop(shard, None)
+        self._proposed_users.pop(shard, None)
         if self._sim.setup.users:
             self._needs_login.add(shard)
 
@@ -77,6 +81,10 @@ class SharedStateCheck:
         members, record = self._sim.members_of(shard), _history_record(entry)
         if entry.kind is EntryKind.MEMBERSHIP:
             self._members[shard] = decode_membership(entry.payload).members
+        elif entry.kind is EntryKind.CONTROL:
+            users = acl.decode(entry.payload)
+            earlier = self._proposed_users[shard].setdefault((entry.term, users.version), users)
+            assert earlier == users, f"a leader proposes two users of version {users.version} (34)"
         if entry.index == 1 and members and self._sim.owners.log_of(shard).lost is None:
             assert not all(isinstance(it.node, AzimuthNode) and it.node.awaits_archive for it in members), (
                 f"shard {shard} forms before its archive has answered (35)"

@@ -24,6 +24,9 @@ class SlotCopies:
     def on_effects(self, shard: ShardId, effects: bytes) -> None:
         self._shards[shard].add(effects)
 
+    def on_loaded(self, shard: ShardId, file: bytes) -> None:
+        self._shards[shard] = Replayer(file)
+
     def on_log_lost(self, shard: ShardId) -> None:
         self._shards.pop(shard, None)
 

@@ -20,6 +20,7 @@ from azimuth.cluster.shard.routing.slot_ownership import (
     decode_record,
 )
 from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
+from azimuth.cluster.shard.snapshot.manifest import decode_load
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.invariants.resting_keys import RestingKeys
 from azimuth.cluster.sim.invariants.slot_copies import SlotCopies
@@ -43,6 +44,7 @@ class SlotOwners:
         self._logs = {shard.id: SlotLog(shard.id, slot_mask(shard.slots)) for shard in sim.topology.shards}
         self.resting = RestingKeys(self.owner)
         self._copies = SlotCopies()
+        self.uploaded_files: dict[str, bytes] = {}  # by their SHA-256
         self.on_effects = Subscribers[[ShardId, bytes]]()  # committed ones, in runs with resting keys
         self.on_effects.add(self._copies.on_effects)
         self.emptied_shards: set[ShardId] = set()  # those that have owned no slot at some time
@@ -89,6 +91,10 @@ class SlotOwners:
         elif entry.kind is EntryKind.EFFECTS and self.resting.slots:
             self.resting.on_effects(shard, entry.payload[HEADER_BYTES:], log.last.owns)
             self.on_effects.notify(shard, entry.payload[HEADER_BYTES:])
+        if entry.kind is EntryKind.LOAD and (
+            file := self.uploaded_files.get(decode_load(entry.payload)[1].sha256)
+        ):
+            self._copies.on_loaded(shard, file)
         log.on_committed(entry)
 
     def _undo_lost_moves(self, shard: ShardId, log: SlotLog) -> None:

@@ -100,8 +100,8 @@ class Commands:
                 return Command(sync_topology, lambda: True)
             case ["user", verb, name]:
                 return self._change_user(verb, name)
-            case ["function", verb, name]:
-                return self._change_function(verb, name.encode())
+            case ["function", verb, name, *shards]:
+                return self._change_function(verb, name.encode(), [*map(ShardId, shards)] or self._sim.shards)
         raise AssertionError(f"the simulator cannot run `azimuth {line}`")
 
     def _is_added(self, shard: ShardId) -> bool:
@@ -264,13 +264,13 @@ class Commands:
         }
         return Command(lambda it: change_access(it, f"user {verb}", fields), is_reached, not is_reached())
 
-    def _change_function(self, verb: str, name: bytes) -> Command:
-        """Return a client's FUNCTION command to any primary. Its result is compared at the end of the run."""
+    def _change_function(self, verb: str, name: bytes, shards: Sequence[ShardId]) -> Command:
+        """Return a client's FUNCTION command to one of `shards`. The end of the run checks its result."""
         sim, code = self._sim, b"#!lua name=%b\nredis.register_function('%b', function() end)" % (name, name)
         words = [b"LOAD", b"REPLACE", code] if verb == "load" else [b"DELETE", name]
 
         def send(platform: SimPlatform) -> None:
-            primary, replies = sim.primary_of(platform.process.rng.choice(sim.shards)), list[object]()
+            primary, replies = sim.primary_of(platform.process.rng.choice(shards)), list[object]()
             if primary is None or (process := primary.process) is None:
                 raise AzimuthError("the shard has no primary")
             process.guarded(

@@ -307,14 +307,14 @@ class RandomOperators:
         outdated, current = rng.sample(sim.shards[1:], 2)
         self._run("function load name0", self._directories[0])
         reconnect = sim.faults.isolate(sim.members_of(outdated))
-        for directory in self._directories.values():  # each sends it to any primary
-            self._start(f"function load {name}", directory)
+        # Another shard would send the command again after the loss.
+        run = self._start(f"function load {name} {lost}", self._directories[0])
         assert sim.safety is not None
         stream = sim.safety.shards[current].stream
         if self._go(OUTAGE_US, lambda: name.encode() in stream):
             self._surviving_libraries.add(name)
         self._operators.kill_all()
-        del self._runs[-len(self._directories) :]  # a repetition would hide its loss
+        self._runs.remove(run)  # a repetition would hide its loss
         return reconnect
 
     def describe_differences(self) -> str:
