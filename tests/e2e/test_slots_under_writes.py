@@ -64,7 +64,7 @@ def random_writes(rng, number):
         [("HPEXPIREAT", f"@hash:{size}", LATER_MS + number, "FIELDS", 1, field)],
         [("HDEL", f"@hash:{size}", field)],
         [("SETRANGE", f"@string:{size}", number % 100, field)],
-        [("XADD", f"@stream:{size}", f"2-{number}", field, 1)],
+        [("XADD", f"@stream:{size}", "MINID", "~", 1, "LIMIT", 10, f"2-{number}", field, 1)],
         [("XREADGROUP", "GROUP", "group", field, "COUNT", 1, "STREAMS", f"@stream:{size}", ">")],
         [("PEXPIREAT", key, LATER_MS + number)],
         [("PERSIST", key)],

@@ -14,7 +14,7 @@ shards connects to the sources as a replica does, and keeps the keys of its own 
 | `connection` | the data of one link that is not applied yet, and backpressure |
 | `stream_parser` | offsets, transactions, databases and flushes in the stream |
 | `command_filter` | our part of a command, with `scope`, `renewals`, `libraries` and `indexes` |
-| `rewrites`, `emulations` | the engine's equivalents of the commands of Redis 8 |
+| `emulations` | the engine's equivalents of the commands of Redis 8, besides shard/rewrites.py |
 | `data_loss` | whether a new copy may replace the data |
 | `applier` | executing batches on the engine, and keeping failed ones out of the log |
 | `lag` | the source's own offset, for the status and for promotion |

@@ -35,9 +35,9 @@ from azimuth.cluster.node.migration.libraries import Libraries
 from azimuth.cluster.node.migration.link import Links
 from azimuth.cluster.node.migration.record import CHANNEL_PREFIX
 from azimuth.cluster.node.migration.renewals import RENEWING_NAMES, command_to_reindex
-from azimuth.cluster.node.migration.rewrites import REWRITES, Words
 from azimuth.cluster.node.migration.scope import OTHER_SOURCE, OURS, Scope
 from azimuth.cluster.shard.publications import COPY
+from azimuth.cluster.shard.rewrites import REWRITES, Words
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import MARK_PREFIX
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from azimuth.cluster.lua_files import load_lua
-from azimuth.cluster.node.migration.rewrites import Words, stream_options_end
+from azimuth.cluster.shard.rewrites import Words, stream_options_end
 
 _STRATEGIES: Final = (b"keepref", b"delref", b"acked")
 _DELIVERIES_MAX: Final = b"%d" % (2**63 - 1)  # what XNACK FATAL sets
@@ -69,7 +69,7 @@ def _xnack(words: Words) -> list[Words] | None:
 
 
 def _trim(words: Words) -> list[Words] | None:
-    """Emulate XADD or XTRIM with DELREF or ACKED. rewrites.py has removed their other new options."""
+    """Emulate XADD or XTRIM with DELREF or ACKED. shard/rewrites.py has removed their other new options."""
     end = stream_options_end(words)
     options = [word.lower() for word in words[2:end]]
     adds = words[0].lower() == b"xadd"

@@ -28,7 +28,7 @@ from azimuth.cluster.front.search.definitions import (
     deletes_documents,
 )
 from azimuth.cluster.node.migration.errors import CannotFollow, describe
-from azimuth.cluster.node.migration.rewrites import Words
+from azimuth.cluster.shard.rewrites import Words
 
 CHANGING_NAMES: Final = frozenset(name.encode() for name in (*SEARCH_WRITES, *STREAM_NAMES))
 

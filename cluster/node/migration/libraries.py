@@ -10,7 +10,7 @@ from typing import Final
 
 from azimuth.cluster.node.migration.errors import CannotFollow, describe
 from azimuth.cluster.node.migration.link import Links
-from azimuth.cluster.node.migration.rewrites import Words
+from azimuth.cluster.shard.rewrites import Words
 
 _NAME: Final = re.compile(rb"#![^\n]*?\s(?i:name)=[\"']?(\w+)")
 

@@ -8,7 +8,7 @@ precedes each renewal. It writes the document without changing it, on the connec
 from typing import Final
 
 from azimuth.cluster.lua_files import load_lua
-from azimuth.cluster.node.migration.rewrites import Words
+from azimuth.cluster.shard.rewrites import Words
 
 _OF_KEYS: Final = frozenset({"expire", "pexpire", "expireat", "pexpireat", "persist"})
 RENEWING_NAMES: Final = _OF_KEYS | {f"h{name}" for name in _OF_KEYS}

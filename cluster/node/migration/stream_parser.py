@@ -15,9 +15,9 @@ from azimuth.cluster.node.migration.errors import CannotFollow, describe
 from azimuth.cluster.node.migration.indexes import CHANGING_NAMES
 from azimuth.cluster.node.migration.record import Position
 from azimuth.cluster.node.migration.renewals import logged_bytes
-from azimuth.cluster.node.migration.rewrites import Words
 from azimuth.cluster.node.migration.scope import Scope
 from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
+from azimuth.cluster.shard.rewrites import Words
 
 # Leaves space in the log entry for the smaller commands of the same segment.
 TRANSACTION_BYTES_MAX: Final = ENTRY_BYTES_MAX - (4 << 20)

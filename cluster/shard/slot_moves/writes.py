@@ -15,6 +15,7 @@ from typing import Final
 import hiredis
 
 from azimuth.cluster.shard.log_reader import LogPositionGone
+from azimuth.cluster.shard.rewrites import REWRITES
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.slot_moves.context import MoveFailed, SlotsHost, Steps
 from azimuth.cluster.shard.slot_moves.effects import DELETING, FLUSHING, WITHOUT_KEYS
@@ -132,7 +133,8 @@ class Writes:
             fields = effect[at + 2 :: _FIELDS_AFTER_KEYWORD[name]][: int(effect[at + 1])]
             self.dirty_fields.setdefault(key, {}).update(dict.fromkeys(fields))
         elif not self.followed[key]:
-            self.forwarded.append(tuple(effect))
+            rewrite = REWRITES.get(name.lower())
+            self.forwarded.append(tuple(rewrite(effect) if rewrite else effect))
         elif name in _FIELDS_AT_TWO:
             self.dirty_fields.setdefault(key, {}).update(dict.fromkeys(effect[2 :: _FIELDS_AT_TWO[name]]))
         else:
