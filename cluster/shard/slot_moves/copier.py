@@ -26,6 +26,7 @@ SCAN_KEYS: Final = 1_000
 FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from then on
 SNAPSHOT_BYTES: Final = 4 << 20  # a larger key is read from a snapshot
 DIRTY_KEYS_MAX: Final = 50_000  # more are copied before a scan continues
+THROTTLE_LEVEL_MAX: Final = 4
 FIELDS_MAX: Final = 100  # in one read
 ABSENT, NO_EXPIRY = -2, -1  # replies to PEXPIRETIME
 
@@ -75,6 +76,8 @@ class Copier:
         self.largest_bytes = 0  # of the keys that were read with DUMP
         self._host, self._progress, self._bytes_per_s = host, progress, bytes_per_s
         self._allowed_us = host.now_us()  # when the rate limit allows the bytes that have been copied
+        self._scan_level = 0
+        self._backlog_ended_us, self._backlog_us = host.now_us(), 1  # the last call of `copy_backlog`
         self._standing = b"IDLETIME"
         self._snapshot: KeySnapshot | None = None
         self._snapshot_failure = ""
@@ -136,10 +139,25 @@ class Copier:
                 yield from self._copy_batch(batch, follows=False)
                 yield from self._count(sum(size for key, size in batch.items() if key not in self.large))
             if len(self.writes.dirty) > DIRTY_KEYS_MAX:
-                yield from self.copy_again(list(self.writes.dirty), follows=True)
+                yield from self.copy_backlog()
         progress.total_bytes = progress.copied_bytes + sum(self.large.values())
         yield from self._copy_large()
         progress.copied_bytes, self._bytes_per_s = progress.total_bytes, 0
+
+    def copy_backlog(self) -> Steps:
+        """Copy the dirty keys between two steps of a scan. If that takes more than a third of the time, raise
+        the throttle level, because the scan might otherwise never end."""
+        began_us, level = self._host.now_us(), self.scan_throttle_level
+        yield from self.copy_again(list(self.writes.dirty), follows=True)
+        scan_us, self._backlog_ended_us = began_us - self._backlog_ended_us, self._host.now_us()
+        self._backlog_us = max(1, self._backlog_ended_us - began_us)
+        self._scan_level = min(level + (2 * self._backlog_us > scan_us), THROTTLE_LEVEL_MAX)
+
+    @property
+    def scan_throttle_level(self) -> int:
+        """The throttle level that the scans need. It falls while there is no new backlog of dirty keys."""
+        since_us = self._host.now_us() - self._backlog_ended_us
+        return max(0, self._scan_level - since_us // (8 * self._backlog_us))
 
     def _count(self, size: int) -> Steps:
         """Add `size` copied bytes to the progress, and wait for as long as the rate limit demands."""
@@ -293,6 +311,7 @@ class Copier:
         writes.mark_copied(keys)
         writes.followed.update(dict.fromkeys(keys, False))
         yield from self._write((b"UNLINK", key) for key in keys)
+        writes.begin_postponing()
         while (commands := (yield from snapshot.read())) is not None:
             progress.steps += 1
             for command in commands:
@@ -303,7 +322,17 @@ class Copier:
                 allocated = 0 if name == b"UNLINK" else preallocated.pop(command[1], 0)
                 yield from self.target.write([tuple(command)], max(size, allocated))
                 yield from self._count(size)
+            yield from self._parse_committed()
         snapshot.close()
+        yield from writes.end_postponing()
+        yield from self.advance(writes.offset)
+
+    def _parse_committed(self) -> Steps:
+        """Process the log while a snapshot is read, as far as memory allows. Otherwise writes to other slots
+        would throttle the moving ones, and would end the move once the log is compacted."""
+        writes, end = self.writes, self._host.offsets()[0]
+        while writes.offset < end and writes.can_postpone_more and len(writes.dirty) < 4 * DIRTY_KEYS_MAX:
+            yield from writes.parse_next(end)
 
 
 def _check(replies: Sequence[object]) -> None:

@@ -25,7 +25,7 @@ from typing import Final
 
 from azimuth.cluster.shard.routing.slot_ownership import MoveId
 from azimuth.cluster.shard.slot_moves.context import MoveFailed, SlotLedger, Steps
-from azimuth.cluster.shard.slot_moves.copier import DIRTY_KEYS_MAX, Copier, Progress
+from azimuth.cluster.shard.slot_moves.copier import DIRTY_KEYS_MAX, THROTTLE_LEVEL_MAX, Copier, Progress
 from azimuth.cluster.shard.slot_moves.engine_link import EngineLink
 from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveGiven, MoveOffer, MoveOver
 from azimuth.cluster.shard.slot_moves.requests import REQUEST_ROUND_TRIPS, Requests
@@ -42,7 +42,6 @@ PAUSES_MAX: Final = 20
 SHORT_ROUND_US: Final = 30_000  # after such a round, the pause begins
 SHORT_ROUND_COMMANDS: Final = 20  # likewise
 THROTTLE_PERIOD_US: Final = 160_000  # at level n, clients are served for 1 / 2**n of each period
-THROTTLE_LEVEL_MAX: Final = 4
 LAG_BYTES: Final = 32 << 20  # each multiple of unprocessed log raises the level
 
 
@@ -195,7 +194,8 @@ class Export:
         """Hold or release the slots' clients, so that their writes do not outrun the copy."""
         writes, now_us = copy.writes, self._host.now_us()
         lag_level = (self._host.offsets()[0] - writes.offset) // LAG_BYTES
-        level = max(self._throttle_level, lag_level, len(writes.dirty) // (2 * DIRTY_KEYS_MAX))
+        dirty_level = len(writes.dirty) // (2 * DIRTY_KEYS_MAX)
+        level = max(self._throttle_level, copy.scan_throttle_level, lag_level, dirty_level)
         served_us = THROTTLE_PERIOD_US >> min(level, THROTTLE_LEVEL_MAX)
         if not level or self._target.silence_us > HOLD_US << HOLD_DOUBLINGS_MAX:
             self._set_holding(False)

@@ -52,7 +52,7 @@ class Verifier:
                 yield from self._find_extra_keys(keys_in(self._copy.slots, keys))
             if len(self._differences) > DIFFERENCES_MAX or len(self._writes.dirty) > copier.DIRTY_KEYS_MAX:
                 yield from self._examine_differences()
-                yield from self._copy.copy_again(list(self._writes.dirty), follows=True)
+                yield from self._copy.copy_backlog()
         yield from self._examine_differences()
 
     def _clean(self, keys: Sequence[bytes]) -> list[bytes]:

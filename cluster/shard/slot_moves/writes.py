@@ -9,6 +9,7 @@ pause. If it is a hash with expiring fields, the written fields are copied again
 key that is not followed makes its destination dirty.
 """
 
+from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -20,11 +21,13 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.slot_moves.context import MoveFailed, SlotsHost, Steps
 from azimuth.cluster.shard.slot_moves.effects import DELETING, FLUSHING, WITHOUT_KEYS
 from azimuth.cluster.shard.slot_moves.messages import Command
+from azimuth.cluster.shard.slot_moves.requests import memory_of
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.types import Offset, Slot
 
 READ_AHEAD_BYTES: Final = 4 << 20  # the rest stays in the log
 PARSE_BYTES: Final = 128 << 10  # in one turn of the event loop
+POSTPONED_BYTES_MAX: Final = 16 << 20  # the rest stays in the log
 FOLLOWED_MAX: Final = 1_000  # besides the keys from snapshots; each lengthens the last pause a little
 _REPLACING: Final = frozenset(b"SET SETEX PSETEX MSETEX GETEX RESTORE SORT".split())
 _MOVING_ELEMENTS: Final = frozenset({b"LMOVE", b"RPOPLPUSH"})
@@ -63,6 +66,8 @@ class Writes:
         self.offset = self._log.offset
         self._unparsed = bytearray()
         self._reader = hiredis.Reader()
+        self._postponed: deque[list[bytes]] | None = None
+        self._postponed_bytes = 0
 
     def close(self) -> None:
         self._log.close()
@@ -91,6 +96,25 @@ class Writes:
         if len(effects) == PARSE_BYTES:
             yield 0
 
+    def begin_postponing(self) -> None:
+        """Postpone the effects on followed keys, because the target has only a part of some of those keys.
+        All other effects only make keys dirty, so their order does not matter."""
+        self._postponed, self._postponed_bytes = deque(), 0
+
+    @property
+    def can_postpone_more(self) -> bool:
+        return self._postponed_bytes < POSTPONED_BYTES_MAX
+
+    def end_postponing(self) -> Steps:
+        """Process the postponed effects."""
+        postponed, self._postponed, size = self._postponed, None, 0
+        while postponed:
+            effect = postponed.popleft()
+            self._on_effect(effect[0].upper(), effect)
+            if (size := size + memory_of(effect)) >= PARSE_BYTES:
+                size = 0
+                yield 0
+
     def mark_dirty(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             self.dirty[key] = None
@@ -108,6 +132,10 @@ class Writes:
         keys = self._host.keys_of(effect)
         written = effect[1:] if keys is None else keys[:1] if name in _WRITING_FIRST_KEY else keys
         if not (moving := [key for key in written if key_slot(key) in self._slots]):
+            return
+        if self._postponed is not None and not self.followed.keys().isdisjoint(moving):
+            self._postponed.append(effect)
+            self._postponed_bytes += memory_of(effect)
             return
         self.changes += name not in DELETING
         feeds = name in _MOVING_ELEMENTS and (effect[2] in self.ever_large or effect[2] in self.feeding_lists)

@@ -1,0 +1,79 @@
+"""Slot moves that must end although clients keep writing, to the moving slot or to another one."""
+
+from itertools import count
+
+import pytest
+
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.slot_moves import copier, requests, source, writes
+from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
+
+pytestmark = pytest.mark.nightly
+
+
+def test_scans_end_although_a_client_adds_keys_as_fast_as_they_are_copied(monkeypatch):
+    for module in (copier, source):
+        monkeypatch.setattr(module, "DIRTY_KEYS_MAX", 10)
+    monkeypatch.setattr(copier, "SCAN_KEYS", 2)
+    monkeypatch.setattr(requests, "PIECE_COMMANDS", 2)
+    world, numbers = with_shards(), count()
+    client = world.client(world.primary(FIRST))
+
+    def add_keys(number):
+        return client.call("MSET", *(it for _ in range(number) for it in (f"{{b}}{next(numbers)}", 1)))
+
+    add_keys(keys := 40)
+    export = world.primary(FIRST).node.moves.start({key_slot(b"b")}, SECOND_SHARD)
+    while add_keys(4) == b"OK":
+        keys += 4
+        assert keys < 600, f"the move does not get beyond {export.phase}"
+    assert not export.left and world.client(world.primary(SECOND_SHARD)).call("DBSIZE") == keys
+
+
+class SlowSnapshot:
+    """A snapshot of the list [1, 2], whose second element is read only after `is_stalled` is cleared."""
+
+    failure = ""
+
+    def __init__(self, offset):
+        self.is_stalled = True
+        self.unread = [b"1", b"2"]
+        self._offset = offset
+
+    def poll(self):
+        return self._offset
+
+    def read(self):
+        yield None
+        if self.is_stalled and self.unread == [b"2"]:
+            return []
+        return [(b"RPUSH", b"{b}list", self.unread.pop(0))] if self.unread else None
+
+    def close(self):
+        pass
+
+
+@pytest.mark.parametrize(("postponed_bytes_max", "is_throttled"), [(1_000, False), (1, True)])
+def test_other_slots_writes_do_not_throttle_a_slot_during_the_copy_of_a_large_key(
+    postponed_bytes_max, is_throttled, monkeypatch
+):
+    monkeypatch.setattr(copier, "SNAPSHOT_BYTES", 1)
+    monkeypatch.setattr(source, "LAG_BYTES", 1_000)
+    monkeypatch.setattr(writes, "POSTPONED_BYTES_MAX", postponed_bytes_max)
+    world = with_shards()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    client.call("RPUSH", "{b}list", 1, 2)
+    snapshot = SlowSnapshot(moves.host.offsets()[0])
+    monkeypatch.setattr(moves.host, "read_snapshot", lambda keys: snapshot)
+    export = moves.start({key_slot(b"b")}, SECOND_SHARD)
+    world.run_until(lambda: snapshot.unread == [b"2"])
+    client.call("RPUSH", "{b}list", 3)
+    was_held = False
+    for _ in range(20):
+        world.run(SECOND // 50)
+        client.call("SET", "{c}", "x" * 300)
+        was_held |= export.is_holding
+    assert was_held == is_throttled
+    snapshot.is_stalled = False
+    world.run_until(lambda: moves.export is None)
+    assert world.client(world.primary(SECOND_SHARD)).call("LRANGE", "{b}list", 0, -1) == [b"1", b"2", b"3"]
