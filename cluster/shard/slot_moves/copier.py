@@ -27,7 +27,7 @@ FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from 
 SNAPSHOT_BYTES: Final = 4 << 20  # a larger key is read from a snapshot
 DIRTY_KEYS_MAX: Final = 50_000  # more are copied before a scan continues
 THROTTLE_LEVEL_MAX: Final = 4
-FIELDS_MAX: Final = 100  # in one read
+READ_FIELDS_MAX: Final = 100  # in one read
 ABSENT, NO_EXPIRY = -2, -1  # replies to PEXPIRETIME
 
 Sizes = dict[bytes, int]  # keys with their bytes of the engine's memory
@@ -255,8 +255,8 @@ class Copier:
 
     def _copy_fields(self, key: bytes, fields: Sequence[bytes]) -> Steps:
         """Replace `fields` of a followed hash at the target, with their expiry times."""
-        for at in range(0, len(fields), FIELDS_MAX):
-            some = fields[at : at + FIELDS_MAX]
+        for at in range(0, len(fields), READ_FIELDS_MAX):
+            some = fields[at : at + READ_FIELDS_MAX]
             call = yield from self.engine.read(
                 [(b"HMGET", key, *some), (b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(some), *some)]
             )

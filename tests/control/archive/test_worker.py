@@ -25,7 +25,7 @@ def test_worker_deletes_only_old_temporary_files_of_its_shard(tmp_path) -> None:
         (archive / name).parent.mkdir(parents=True, exist_ok=True)
         (archive / name).touch()
         os.utime(archive / name, (time.time() - age_h * 3600,) * 2)
-    received = [(str(tmp_path), CLUSTER, "0001", ""), ShardWriter.resume, EOFError]
+    received = [(str(tmp_path), CLUSTER, "0001", "", ""), ShardWriter.resume, EOFError]
     with pytest.raises(EOFError):
         serve(SimpleNamespace(recv=Mock(side_effect=received), send=Mock()))
     assert [name for name in ages_h if not (archive / name).exists()] == ["0001/000001/.new-00000000000000aa"]
