@@ -8,6 +8,7 @@ import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
+from copy import copy
 from typing import Any, Final, NamedTuple
 
 import hiredis
@@ -122,6 +123,12 @@ class PreloadedKeys:
         return Key(
             name, key_slot(name), packed, (_pack(*read), _pack(b"PEXPIRETIME", name)), value, expiry_ms
         )
+
+    def in_other_cluster(self, primaries: Callable[[], dict[int, Address]]) -> "PreloadedKeys":
+        """Return these keys as they should be in a restored cluster, which has neither users nor TLS."""
+        other = copy(self)
+        other._primaries, other._security = primaries, Security()
+        return other
 
     def load(self) -> None:
         self._write(self._keys)

@@ -92,3 +92,4 @@ def test_operations_during_faults_reach_their_goals_and_keep_200000_keys():
     checks = {check["name"]: check for check in result["expectations"]}
     assert checks["operations"]["met"] and checks["preload"]["met"] and "200,000" in checks["preload"]["what"]
     assert any(command["outcome"] == "done" for command in result["commands"])
+    assert "keys rotate" in result["commands"][-1].values(), "the run ends with a backup"

@@ -6,7 +6,8 @@
 3. `azimuth status` must list no unfinished operation, and all preloaded keys, users and functions are
    compared. Then some keys are changed for the next step.
 
-The run ends at the first step that breaks a rule, because later goals would depend on that step.
+The last step restores a backup (final_restore.py). The run ends at the first step that breaks a rule, because
+later goals would depend on that step.
 """
 
 import json
@@ -31,6 +32,7 @@ from azimuth.cluster.live.chaos import WORKLOADS
 from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster
 from azimuth.cluster.live.harness.result import CommandRun, Record
+from azimuth.cluster.live.operations_chaos.final_restore import FinalRestore, read_functions
 from azimuth.cluster.live.operations_chaos.goals import FIRST_SHARD, ClusterState, NoEvidence
 from azimuth.cluster.live.operations_chaos.plan import PASSWORD_FILE, REPLICAS, SHARDS, Command, Plan, Task
 from azimuth.cluster.live.scenario_run import LiveRun, LiveScene
@@ -197,6 +199,8 @@ class OperationsRun(LiveRun):
                     self._add_event(f"step {count}: {' beside '.join(str(task[0]) for task in tasks)}")
                     _Step(scene, cluster, operator, pool).run(tasks, faults, record)
                     self._compare(operator, plan, chance)
+                count += 1
+                self._restore_backup(_Step(scene, cluster, operator, pool), operator, cluster, record)
             except RuleBroken as error:
                 problem = f"step {count}: {error}"
             finally:
@@ -206,6 +210,18 @@ class OperationsRun(LiveRun):
         record.extra_checks.append(
             Check("operations", what, Verdict.BROKEN if problem else Verdict.HELD, found)
         )
+
+    def _restore_backup(
+        self, step: "_Step", operator: Operator, cluster: LiveCluster, record: Record
+    ) -> None:
+        """Raise RuleBroken unless a backup of the cluster restores to the expected keys and functions."""
+        assert self._preloaded is not None
+        self._set_phase("restoring a backup")
+        backup = FinalRestore(cluster.launcher.directory.parent)
+        step.run([backup.task()], (), record)
+        if problem := backup.describe_differences(self._preloaded, operator.observe(read_functions)):
+            raise RuleBroken(f"the restore of the last snapshot is wrong: {problem}")
+        self._add_event("a snapshot restores all keys and functions with only the newest master key")
 
     def _compare(self, operator: Operator, plan: Plan, chance: random.Random) -> None:
         """Raise RuleBroken unless all keys, users and functions are as expected. Then change some keys."""
