@@ -77,3 +77,14 @@ def test_other_slots_writes_do_not_throttle_a_slot_during_the_copy_of_a_large_ke
     snapshot.is_stalled = False
     world.run_until(lambda: moves.export is None)
     assert world.client(world.primary(SECOND_SHARD)).call("LRANGE", "{b}list", 0, -1) == [b"1", b"2", b"3"]
+
+
+def test_throttled_command_does_not_time_out(monkeypatch):
+    world = with_shards()
+    node, client = world.primary(FIRST).node, world.client(world.primary(FIRST))
+    monkeypatch.setattr(source, "THROTTLE_PERIOD_US", 3 * node.settings.unavailable_wait_us)
+    monkeypatch.setattr(copier.Copier, "scan_throttle_level", 1)
+    client.call("SET", "{b}", "x" * 100)
+    export = node.moves.start({key_slot(b"b")}, SECOND_SHARD, bytes_per_s=1)
+    world.run_until(lambda: export.is_holding)
+    assert client.call("SET", "{b}", 1) == b"OK"

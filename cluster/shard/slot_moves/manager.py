@@ -198,6 +198,11 @@ class SlotMoves(SlotLedger):
         return self.export is not None and self.export.is_pausing
 
     @property
+    def is_throttling(self) -> bool:
+        """Whether commands wait only so that their writes do not outrun a copy. They must not time out."""
+        return self.export is not None and self.export.is_holding and not self.export.is_pausing
+
+    @property
     def blocks_writes_to_any_key(self) -> bool:
         """Whether a slot move currently blocks commands that can change any key, such as FLUSHALL."""
         return self.holds_scripts or self.incoming.blocks_writes_to_any_key
