@@ -1,0 +1,34 @@
+"""Moves the large values that need a second pass over the snapshot (rdb/exact_copy.py) between real nodes."""
+
+import random
+
+import pytest
+
+from azimuth.cluster.shard.routing.slots import key_slot
+from tests.support import modules
+from tests.support.programs import azimuth_json
+
+pytestmark = [pytest.mark.e2e, modules.needs_modules]
+
+CHUNK_BYTES, CHUNKS = 1 << 20, 66
+
+
+def test_trimmed_stream_and_bloom_filter_above_64_mb_move_exactly(make_cluster):
+    cluster, rng = make_cluster(shards=2, replicas=0, modules=(modules.BLOOM,)), random.Random(1)
+    with cluster.client() as client:
+        run = client.execute_command
+        run("BF.RESERVE", "{b}filter", 0.25, 200_000_000, "NONSCALING")
+        for number in range(1, CHUNKS + 1):
+            run("BF.LOADCHUNK", "{b}filter", 1 + number * CHUNK_BYTES, rng.randbytes(CHUNK_BYTES))
+            client.xadd("{b}stream", {"field": rng.randbytes(50_000).hex()})
+        client.xgroup_create("{b}stream", "group", id="0")
+        client.xreadgroup("group", "consumer", {"{b}stream": ">"}, count=5)
+        client.xtrim("{b}stream", CHUNKS - 3, approximate=False)
+
+        def read():
+            groups = client.xinfo_stream("{b}stream", full=True)["groups"]
+            return groups, client.xlen("{b}stream"), run("BF.MEXISTS", "{b}filter", *range(2000))
+
+        before = read()
+        assert azimuth_json(cluster, "slots", "move", str(key_slot(b"b")), "--to", "0002")["moved"] == 1
+        assert read() == before and any(before[2])
