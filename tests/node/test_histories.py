@@ -18,7 +18,7 @@ from azimuth.cluster.shard.archive.layout import ClusterInfo
 from azimuth.cluster.shard.archive.metadata import FixedKey
 from azimuth.cluster.shard.archive.writer import ArchivePolicy, ShardWriter
 from azimuth.cluster.sim.archive.store import MemoryStore
-from tests.node.test_lost_shard import SECOND, FormingWorld
+from tests.node.forming_world import SECOND, FormingWorld
 from tests.support.node_world import text
 
 POLICY = ArchivePolicy(flush_us=SECOND // 2, idle_flush_ms_max=0, retry_us=1, retry_us_max=1)

@@ -112,7 +112,7 @@ def test_move_ends_and_keeps_its_keys_if_a_large_key_can_get_no_snapshot(monkeyp
     monkeypatch.setattr(copier, "SNAPSHOT_BYTES", 2)
     export = move.moves.start(move.slots, SECOND_SHARD)
     move.finish(within_us=SECOND // 2)
-    assert "too large" in export.trouble and export.gave_up and not move.arrived
+    assert "too large" in export.trouble and not move.arrived
 
 
 @pytest.mark.parametrize(

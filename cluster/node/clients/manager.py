@@ -763,7 +763,7 @@ class Clients(Part):
     # -- waiting ---------------------------------------------------------------------------------------
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:
-        has_no_timeout = self.is_paused or self._context.awaits_file or self._context.moves.is_throttling
+        has_no_timeout = self.is_paused or self._context.awaits_file or self._context.moves.has_limited_hold
         if so_far_us is not None and not has_no_timeout:
             return max(so_far_us, self._no_timeout_until_us)
         return max(self.now_us(), self._pause.until_us) + self._context.settings.unavailable_wait_us

@@ -251,7 +251,10 @@ class Copier:
 
     def _too_large(self, key: bytes, size: int) -> MoveFailed:
         why = "a module's value cannot be split" if key in self._whole else self._snapshot_failure
-        return MoveFailed(f"the key {quoted(key)} is too large for one piece ({size >> 20} MB), and {why}")
+        return MoveFailed(
+            f"the key {quoted(key)} is too large for one piece ({size >> 20} MB), and {why}",
+            is_temporary=key not in self._whole,
+        )
 
     def _copy_fields(self, key: bytes, fields: Sequence[bytes]) -> Steps:
         """Replace `fields` of a followed hash at the target, with their expiry times."""

@@ -198,9 +198,9 @@ class SlotMoves(SlotLedger):
         return self.export is not None and self.export.is_pausing
 
     @property
-    def is_throttling(self) -> bool:
-        """Whether commands wait only so that their writes do not outrun a copy. They must not time out."""
-        return self.export is not None and self.export.is_holding and not self.export.is_pausing
+    def has_limited_hold(self) -> bool:
+        """Whether a move holds commands, and will release them after a time. They must not time out."""
+        return self.export is not None and self.export.is_holding and self.export.can_stop
 
     @property
     def blocks_writes_to_any_key(self) -> bool:

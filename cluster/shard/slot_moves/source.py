@@ -42,6 +42,7 @@ PAUSES_MAX: Final = 20
 SHORT_ROUND_US: Final = 30_000  # after such a round, the pause begins
 SHORT_ROUND_COMMANDS: Final = 20  # likewise
 THROTTLE_PERIOD_US: Final = 160_000  # at level n, clients are served for 1 / 2**n of each period
+THROTTLE_HOLD_US_MAX: Final = 2_000_000
 LAG_BYTES: Final = 32 << 20  # each multiple of unprocessed log raises the level
 
 
@@ -196,11 +197,15 @@ class Export:
         lag_level = (self._host.offsets()[0] - writes.offset) // LAG_BYTES
         dirty_level = len(writes.dirty) // (2 * DIRTY_KEYS_MAX)
         level = max(self._throttle_level, copy.scan_throttle_level, lag_level, dirty_level)
-        served_us = THROTTLE_PERIOD_US >> min(level, THROTTLE_LEVEL_MAX)
-        if not level or self._target.silence_us > HOLD_US << HOLD_DOUBLINGS_MAX:
+        level = min(level, THROTTLE_LEVEL_MAX)
+        if not level or self._target.silence_us > THROTTLE_HOLD_US_MAX:
             self._set_holding(False)
+            self._until_us = now_us
         elif now_us >= self._until_us:
-            self._until_us = now_us + (served_us if self.is_holding else THROTTLE_PERIOD_US - served_us)
+            # Ticks are late on a busy node, so clients may have been served for longer than planned.
+            served_us = THROTTLE_PERIOD_US >> level
+            held_us = (served_us + now_us - self._until_us) * (2**level - 1)
+            self._until_us = now_us + (served_us if self.is_holding else min(held_us, THROTTLE_HOLD_US_MAX))
             self._set_holding(not self.is_holding)
 
     def cancel(self) -> bool:

@@ -23,7 +23,7 @@ from azimuth.cluster.shard.archive.layout import ClusterInfo
 from azimuth.cluster.shard.archive.writer import ArchivePolicy, ShardWriter
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
 from tests.control.snapshots.fake_nodes import FakeNodes, keep_settings_in_memory, make_launcher
-from tests.node.test_lost_shard import SECOND, FormingWorld
+from tests.node.forming_world import SECOND, FormingWorld
 from tests.rdb.samples import rdb_file, record, strings
 
 SHARDS = ("0001", "0002")
