@@ -71,7 +71,7 @@ class ForeignSlots(Part):
         context, record = self._context, self._context.moves.record
         slots = record.leftovers
         if record.incoming is not None:
-            slots |= {slot for slot in record.incoming.slots if not self._is_received(slot)}
+            slots |= record.incoming.slots - self._received()
         if slots == self._newest or context.users.engine is None:
             return
         if context.replica.serving is not Serving.REPLICA:
@@ -95,12 +95,11 @@ class ForeignSlots(Part):
         self._context.host.call_soon(self._resume_feed)
         self._poll_later()
 
-    def _is_received(self, slot: Slot) -> bool:
-        since = self._context.moves.record.ownership.since(slot)
-        return since is not None and since.shard == self._context.shard.id
+    def _received(self) -> frozenset[Slot]:
+        return self._context.moves.record.ownership.moved_to(self._context.shard.id)
 
     def _set_listings(self, slots: frozenset[Slot]) -> None:
-        self.in_listings, self.owned = slots, frozenset(filter(self._is_received, slots - self._newest))
+        self.in_listings, self.owned = slots, (slots - self._newest) & self._received()
         self._context.moves.update_held()
         self._context.moves.host.on_route_changed()
 

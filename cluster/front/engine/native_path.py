@@ -37,7 +37,7 @@ from azimuth.cluster.front.engine.native_io import NativeIo
 from azimuth.cluster.front.engine.users import DEFAULT
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
-from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
 from azimuth.cluster.types import SLOT_COUNT, Offset, Slot, Subscribers
 
 HOLDS_SHARED_STATE = True
@@ -307,8 +307,8 @@ class NativePath:
         for first, last in ranges:
             owned |= (1 << last + 1) - (1 << first)
         served = owned
-        for slot in held:
-            served &= ~(1 << slot)
+        for first, last in ranges_of(held):
+            served &= ~((1 << last + 1) - (1 << first))
         self.core.forget_scripts()  # edited scripts take the slots as an argument
         self.core.own(*(bits.to_bytes(SLOT_COUNT // 8, "little") for bits in (served, owned)))
 

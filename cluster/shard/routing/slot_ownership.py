@@ -72,7 +72,7 @@ class Change(NamedTuple):
 
     @property
     def slots(self) -> Iterable[Slot]:
-        return map(Slot, range(self.first, self.last + 1))
+        return cast("Iterable[Slot]", range(self.first, self.last + 1))
 
 
 class Ownership:
@@ -133,11 +133,17 @@ class Ownership:
     def given(self, slots: Iterable[Slot], to: ShardId) -> "Ownership":
         """Return a copy of this ownership map in which shard `to` owns `slots`. The epoch of each of those
         slots is incremented."""
-        runs = []
-        for slot in sorted(slots):
-            since = self.since(slot)
-            runs.append(Run(slot, slot, Since(1 if since is None else since.epoch + 1, to)))
+        wanted = [Run(first, last, Since(1, to)) for first, last in ranges_of(slots)]
+        runs = (
+            Run(first, last, Since(1 if since is None else since.epoch + 1, to))
+            for first, last, is_wanted, since in _compared(wanted, self.runs)
+            if is_wanted
+        )
         return self.merged(Ownership(runs))
+
+    def moved_to(self, shard: ShardId) -> frozenset[Slot]:
+        """Return the slots that have moved, and now belong to `shard`."""
+        return slots_in([(first, last) for first, last, since in self.runs if since.shard == shard])
 
     def without(self, slots: frozenset[Slot]) -> "Ownership":
         """Return a copy of this ownership map that says nothing about `slots`."""
@@ -281,8 +287,8 @@ def decode_record(data: bytes) -> SlotRecord:
         found = None
         if incoming is not None:
             (source, term, number), slots = incoming
-            found = Incoming(MoveId(ShardId(source), Term(term), int(number)), _unpacked(slots))
-        record = SlotRecord(int(version), decode_ownership(ownership), found, _unpacked(leftovers))
+            found = Incoming(MoveId(ShardId(source), Term(term), int(number)), slots_in(slots))
+        record = SlotRecord(int(version), decode_ownership(ownership), found, slots_in(leftovers))
         return _with_new_fields(record, more) if more else record
     except (ValueError, TypeError, ConfigError, msgpack.UnpackException) as error:
         raise ValueError(f"not a record of slots: {error}") from None
@@ -317,7 +323,8 @@ def _packed(slots: Iterable[Slot]) -> list[tuple[int, int]]:
     return [(first, last) for first, last in ranges_of(slots)]
 
 
-def _unpacked(ranges: Sequence[tuple[int, int]]) -> frozenset[Slot]:
+def slots_in(ranges: Sequence[tuple[int, int]]) -> frozenset[Slot]:
+    """Return the slots of `ranges`. Raises ValueError if one is no range of slots."""
     if not all(0 <= first <= last < SLOT_COUNT for first, last in ranges):
         raise ValueError("a slot out of range")
     return cast("frozenset[Slot]", frozenset().union(*(range(first, last + 1) for first, last in ranges)))

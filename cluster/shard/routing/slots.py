@@ -28,6 +28,7 @@ __all__ = [
     "even_slot_ranges",
     "key_slot",
     "key_slots",
+    "keys_in",
     "parse_slot_range",
     "ranges_of",
     "tag_prefix",
@@ -78,7 +79,9 @@ def parse_slot_range(text: str) -> SlotRange:
 
 def ranges_of(slots: Iterable[int]) -> list[SlotRange]:
     """Return the fewest ranges that cover exactly `slots`, in ascending order."""
-    given = set(slots)
+    given = frozenset(slots)
+    if given and (last := max(given)) - (first := min(given)) < len(given):
+        return [SlotRange(Slot(first), Slot(last))]
     firsts = sorted([slot for slot in given if slot - 1 not in given])
     lasts = sorted([slot for slot in given if slot + 1 not in given])
     return [SlotRange(Slot(first), Slot(last)) for first, last in zip(firsts, lasts, strict=True)]

@@ -115,7 +115,7 @@ class Copier:
         """Return the sizes of those of `keys` that exist."""
         if not keys:
             return {}
-        call = yield from self.engine.read([(b"MEMORY", b"USAGE", key) for key in keys])
+        call = yield from self.engine.read_each([(b"MEMORY", b"USAGE")], keys)
         _check(call.replies)
         return {key: size for key, size in zip(keys, call.replies, strict=True) if size is not None}
 
@@ -209,9 +209,7 @@ class Copier:
         memory_bytes, count = sum(map(sizes.__getitem__, keys)), len(keys)
         self.largest_bytes = max(self.largest_bytes, *map(sizes.__getitem__, keys))
         self._host.expect_work(memory_bytes)
-        reads: list[Command] = [(b"OBJECT", standing, key) for key in keys]
-        reads += [(name, key) for name in (b"DUMP", b"PEXPIRETIME") for key in keys]
-        call = yield from self.engine.read(reads)
+        call = yield from self.engine.read_each([(b"OBJECT", standing), (b"DUMP",), (b"PEXPIRETIME",)], keys)
         uses, payloads, times = (call.replies[at : at + count] for at in range(0, 3 * count, count))
         _check(call.replies[count:])
         yield from self.advance(call.begin)

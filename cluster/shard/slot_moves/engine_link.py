@@ -7,6 +7,7 @@ commit, together with the offsets between which the commands ran.
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import hiredis
@@ -18,7 +19,7 @@ from azimuth.cluster.types import Offset
 
 BUSY_RETRY_US: Final = 100_000
 _FEED_BYTES: Final = 16 << 10  # hiredis moves the rest of its buffer after every kilobyte of replies
-_ROLE: Final = (b"ROLE",)
+_ROLE: Final = b"*1\r\n$4\r\nROLE\r\n"
 
 
 @dataclass(slots=True)
@@ -44,18 +45,34 @@ class EngineLink:
 
     def send(self, commands: Sequence[Command]) -> EngineCall:
         """Send `commands` to the engine, and return the object that receives their replies."""
+        return self._write(b"".join(map(hiredis.pack_command, commands)), len(commands))  # type: ignore[arg-type]
+
+    def _write(self, commands: bytes, count: int) -> EngineCall:
         if self._lane is None:
             self._lane, self._reader = self._host.open_lane(self._on_data, self.close), hiredis.Reader()
             self.send([(b"CLIENT", b"NO-TOUCH", b"ON")])  # Redis 7.0 answers with an error
-        data = b"".join(map(hiredis.pack_command, (_ROLE, *commands, _ROLE)))  # type: ignore[arg-type]
-        self._calls.append(call := EngineCall(len(commands), len(data)))
+        data = b"".join((_ROLE, commands, _ROLE))
+        self._calls.append(call := EngineCall(count, len(data)))
         self._lane.write(data)
         return call
 
     def read(self, commands: Sequence[Command]) -> Generator[int | None, None, EngineCall]:
         """Run `commands`, which must only read, and repeat them for as long as the engine is busy."""
+        return self._until_run(partial(self.send, commands))
+
+    def read_each(
+        self, commands: Sequence[Command], keys: Sequence[bytes]
+    ) -> Generator[int | None, None, EngineCall]:
+        """Run one of `commands` after the other for all `keys`, as `read` does. Each key is encoded only
+        once."""
+        encoded = [b"", *_bulks(keys)]
+        heads = (b"*%d\r\n%b" % (len(command) + 1, b"".join(_bulks(command))) for command in commands)
+        data = b"".join(head.join(encoded) for head in heads)
+        return self._until_run(partial(self._write, data, len(commands) * len(keys)))
+
+    def _until_run(self, send: Callable[[], EngineCall]) -> Generator[int | None, None, EngineCall]:
         while True:
-            call = self.send(commands)
+            call = send()
             while not call.is_answered:
                 yield None
             if call.has_run:
@@ -83,6 +100,10 @@ class EngineLink:
                     _complete(calls.popleft())
         if len(calls) < unanswered:
             self._on_answered()
+
+
+def _bulks(words: Sequence[bytes]) -> list[bytes]:
+    return [b"$%d\r\n%b\r\n" % (len(word), word) for word in words]
 
 
 def errors_in(replies: Sequence[object]) -> list[str]:

@@ -21,11 +21,12 @@ from azimuth.cluster.errors import clipped
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
     Awaited,
+    Change,
     MoveId,
     Ownership,
-    Since,
     decode_ownership,
     decode_record,
+    slots_in,
 )
 from azimuth.cluster.shard.routing.slots import keys_in, ranges_of
 from azimuth.cluster.shard.slot_moves.context import SlotLedger, SlotsHost, SlotState
@@ -87,13 +88,8 @@ class SlotMoves(SlotLedger):
         self.record, self.awaits_owners = record, bool(record.awaited)
         self.shard_map.learn_slots(record.ownership)
         new = frozenset(slot for change in news if change.since.shard == self.own for slot in change.slots)
-        given = frozenset(
-            slot
-            for change in news
-            if change.since.shard != self.own
-            for slot in change.slots
-            if self._owned(slot, change.before)
-        )
+        lost = (change for change in news if change.since.shard != self.own)
+        given = frozenset[Slot]().union(*map(self._owned_before, lost))
         if new or is_cleaned:
             self._behind = new | (self._behind[0] if self._behind else frozenset()), None
         self._log.debug(
@@ -104,11 +100,14 @@ class SlotMoves(SlotLedger):
         if given:
             self.host.on_slots_given(given)
 
-    def _owned(self, slot: Slot, since: Since | None) -> bool:
-        """Return whether this shard owns `slot` according to the ownership record `since`. If `since` is
-        None, the slot has never moved, and the initial slot assignment decides."""
-        owner = self.shard_map.topology.shard_of_slot(slot).id if since is None else since.shard
-        return owner == self.own
+    def _owned_before(self, change: Change) -> Iterable[Slot]:
+        """Return the slots of `change` that this shard has owned until then."""
+        if change.before is not None:
+            return change.slots if change.before.shard == self.own else ()
+        first = [
+            slots for shard in self.shard_map.topology.shards if shard.id == self.own for slots in shard.slots
+        ]
+        return slots_in(first).intersection(change.slots)
 
     def on_committed(self, *, leads: bool) -> None:
         """Advance the slot moves after a Raft entry about slot ownership has committed.

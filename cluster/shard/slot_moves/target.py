@@ -17,7 +17,7 @@
 from collections.abc import Callable
 from typing import Final
 
-from azimuth.cluster.shard.routing.slot_ownership import Incoming, Ownership, decode_ownership
+from azimuth.cluster.shard.routing.slot_ownership import Incoming, Ownership, decode_ownership, slots_in
 from azimuth.cluster.shard.slot_moves.context import MoveFailed, SlotLedger
 from azimuth.cluster.shard.slot_moves.engine_link import EngineLink
 from azimuth.cluster.shard.slot_moves.messages import (
@@ -138,7 +138,7 @@ class Import:
             return  # `on_record` repeats the request
         elif self._ledger.missing:
             self._answer("it lacks slots that were moved to it before: see `azimuth status`")
-        elif any(self._ledger.shard_map.owner(slot) == self._ledger.own for slot in offer.slots):
+        elif offer.slots & slots_in(self._ledger.shard_map.slots_of(self._ledger.own)):
             self._answer("it owns some of them already")
         elif record.incoming is None and not record.leftovers & offer.slots:
             incoming = Incoming(request.move, offer.slots)
@@ -169,7 +169,7 @@ class Import:
         if self.pieces is not None:
             self.pieces.fail(MoveFailed("the move is over"))
         if ledger.unclaimed == ledger.missing and not self.running_bytes:  # the cleanup would miss their keys
-            left = {slot for slot in incoming.slots if ledger.shard_map.owner(slot) != ledger.own}
+            left = incoming.slots - slots_in(ledger.shard_map.slots_of(ledger.own))
             ledger.change(incoming=None, leftovers=ledger.record.leftovers | left)
 
     # -- timers --
