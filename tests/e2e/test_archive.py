@@ -11,7 +11,7 @@ import redis
 
 from azimuth.cluster.control.archive.times import parse_time, time_text
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.monitoring.events import read_history
+from tests.e2e.copies import flushes
 from tests.e2e.point_in_time import pass_a_second, restored
 from tests.support import modules
 from tests.support.programs import azimuth, run_azimuth
@@ -23,14 +23,6 @@ MakeCluster = Callable[..., RunningCluster]
 LIBRARY = (
     "#!lua name=lib\nredis.register_function('run', function(keys, args) return redis.call(args[1]) end)"
 )
-
-
-def flushes(cluster: RunningCluster, count: int) -> list:
-    def found() -> list:
-        return [event for event in read_history(cluster.launcher) if event.event == "flushed"]
-
-    wait_until(lambda: len(found()) >= count, f"{count} flushes are logged")
-    return found()
 
 
 def test_flushall_is_undone_after_the_encrypted_cluster_is_gone(

@@ -13,9 +13,8 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.snapshots.restore import shard_link
 from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY
 from tests.control.snapshots.real_clusters import refusal, snapshot_json
+from tests.e2e.copies import flushes, links, url_of
 from tests.e2e.point_in_time import pass_a_second, restored
-from tests.e2e.test_archive import flushes
-from tests.e2e.test_standby import links, url_of
 from tests.support.programs import AZIMUTH, azimuth, azimuth_json, run_azimuth
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster

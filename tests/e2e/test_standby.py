@@ -13,6 +13,7 @@ import redis
 
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import bulk_load
+from tests.e2e.copies import links, url_of
 from tests.support.importing import import_file
 from tests.support.programs import azimuth_json, run_azimuth
 from tests.support.running_cluster import NO_RETRY, REDIS_ERRORS, RunningCluster
@@ -24,18 +25,6 @@ pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 MakeCluster = Callable[..., RunningCluster]
 PASSWORD = "a-password-of-this-test"
 KEYS = 40
-
-
-def url_of(cluster: RunningCluster, scheme: str = "redis://") -> str:
-    return "{}{}:{}".format(scheme, *cluster.address(cluster.primary()))
-
-
-def links(standby: RunningCluster) -> list[dict[str, Any]]:
-    return [
-        link
-        for shard in azimuth_json(standby, "replication", "status")["shards"]
-        for link in shard["sources"]
-    ]
 
 
 def contents(client: Any) -> dict[str, object]:
