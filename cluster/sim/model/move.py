@@ -45,13 +45,12 @@ def _scan(db: Keyspace, argv: Sequence[bytes]) -> Reply:
         raise SYNTAX
     places = _scan_order(tuple(db.data))
     left = places[bisect_left(places, (int(argv[1]), b"")) :]
-    if expired := set(filter(db.is_expired, db.expires)):
-        left = [place for place in left if place[1] not in expired]
     end = left[count][0] if len(left) > count else 0
-    named: list[Reply] = [key for place, key in left[:count] if not end or place < end]
-    if end and not named:  # keys with the same checksum are returned together
-        return [b"%d" % (end + 1), [key for place, key in left if place == end]]
-    return [b"%d" % end, named]
+    keys = [key for place, key in left[:count] if not end or place < end]
+    if end and not keys:  # keys with the same checksum are returned together
+        keys, end = [key for place, key in left if place == end], end + 1
+    # As in Valkey, a primary deletes the expired keys that it visits.
+    return [b"%d" % end, [key for key in keys if db.find(key) is not None]]
 
 
 def _dump(db: Keyspace, argv: Sequence[bytes]) -> Reply:
