@@ -16,12 +16,12 @@ from contextlib import suppress
 from dataclasses import replace
 
 from azimuth.cluster.az.replicas import Goal
-from azimuth.cluster.az.topology import NodeSpec, ShardSpec
+from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.address_claims import nodes_to_withdraw, read_other_nodes
 from azimuth.cluster.operations.admin import Admin, Unreachable, ask
 from azimuth.cluster.operations.cluster_status import describe_states
-from azimuth.cluster.operations.layout import check_upgraded, nodes_with_shared_address
+from azimuth.cluster.operations.layout import check_upgraded, nodes_with_shared_address, read_records
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.placement import (
     Host,
@@ -35,7 +35,13 @@ from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.operations.progress import Part, Progress
 from azimuth.cluster.operations.shard_members import ShardMembers, reported_members
 from azimuth.cluster.shard.routing.member_change import Change, check_expected_voters
-from azimuth.cluster.shard.routing.members import decode_nodes, members_of, newcomer_like, shard_of
+from azimuth.cluster.shard.routing.members import (
+    decode_nodes,
+    is_same_node,
+    members_of,
+    newcomer_like,
+    shard_of,
+)
 from azimuth.cluster.types import NodeId, ShardId
 
 LEADER_S = 5.0  # timeout for an election among nodes that answer
@@ -72,8 +78,24 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
             if members is not None and _has_committed_members(admin, members.leader):
                 if unknown := ", ".join(sorted(members.membership.members - {*nodes})):
                     raise ConfigError(f"cluster.toml lacks {unknown}: run `azimuth node sync` first")
-                return members
+                if members.leader.members:
+                    return members
+                return reported_members(_with_stored_newcomers(admin, members), shard, answers) or members
             waiter.sleep_or_raise(f"a leader of shard {shard}", "it has no majority that is connected")
+
+
+def _with_stored_newcomers(admin: Admin, members: ShardMembers) -> Topology:
+    """Return the topology of `members`, in which a planned node that has lost its id to the node of another
+    command is replaced. A leader of release 0.6.0 or older reports only ids in its status."""
+    topology, shard = members.topology, members.leader.shard
+    nodes = {node.id: node for node in topology.shard(shard).nodes}
+    planned = {node.id for node in nodes.values() if node.joining} & members.membership.members
+    if not planned or (record := read_records(admin, topology).get(shard)) is None:
+        return topology
+    for node in decode_nodes(record.data).nodes:
+        if node.id in planned and not is_same_node(nodes[node.id], node):
+            nodes[node.id] = replace(node, joining=True)
+    return topology.with_nodes(shard, list(nodes.values()))
 
 
 def _check_majority(shard: ShardSpec, answers: Mapping[NodeId, NodeStatus]) -> None:

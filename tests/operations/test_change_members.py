@@ -16,6 +16,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import PolledStatus, describe
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.admin import NodeAdmin
+from azimuth.cluster.operations.change_members import read_members
 from azimuth.cluster.operations.replace_node import replace_node, undo_replacement
 from azimuth.cluster.operations.replicas import change_each, plan_change, undo_each
 from azimuth.cluster.operations.scaling import scale_replicas
@@ -386,3 +387,18 @@ def test_scaling_counts_the_committed_members_and_not_those_in_an_outdated_file(
     assert len(members(world)) == 5
     scale_replicas(second, SHARD, 2, print)
     assert len(members(world)) == 3
+
+
+def test_planned_node_whose_id_another_command_has_taken_is_not_counted_under_an_old_leader(cluster):
+    world, first, second = cluster(is_old=True)
+    first.pause_before_next_request(interrupt)
+    with pytest.raises(Interrupted):
+        first.run("replica remove 0001 --az az-b")
+    second.run(f"node replace {TWO}")
+    node = world.primary().node
+    record = SimpleNamespace(
+        shard=SHARD, version=9, members=node.roster.members(node.raft.membership).encode()
+    )
+    reply = SimpleNamespace(cluster_id=world.topology.cluster_id, records=[record])
+    first.client.layouts = lambda names: {ONE: reply}
+    assert first.node(FOUR).journal_only and read_members(first, SHARD).replicas == 2
