@@ -7,6 +7,7 @@ Docstrings name a job's arguments, the keys of `Task.arguments`.
 import shutil
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -21,7 +22,7 @@ from azimuth.cluster.control.local.leftovers import backups_and_keys_in
 from azimuth.cluster.control.local.new_cluster import remove_unless_written
 from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.control.operations.upgrade import upgrade
-from azimuth.cluster.control.snapshots.automatic import ends_earlier_history
+from azimuth.cluster.control.snapshots.automatic import may_end_earlier_history
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
 from azimuth.cluster.control.snapshots.create import create_set
 from azimuth.cluster.control.snapshots.known_stores import open_for_reading, open_for_writing
@@ -188,9 +189,10 @@ def delete(task: Task) -> None:
     if launcher.exists():
         config = settings.effective_config(launcher)
         final = partial(make_final_snapshot, task) if task.arguments.get("snapshot") else None
+        history_ids = _read_history_ids(launcher)
         task.warn(delete_cluster(launcher, task.on_progress, final).warning)
-        for name in delete_daily_snapshots(task.registry, config.topology.cluster_id):
-            task.warn(f"snapshot {name} was kept, because it is the last one of a lost or removed shard")
+        for name in delete_daily_snapshots(task.registry, config.topology.cluster_id, history_ids):
+            task.warn(f"snapshot {name} was kept, because it may be the last one of a lost or removed shard")
         if kept := backups_and_keys_in(cluster.directory, config):
             task.warn(f"the directory was kept, because it has backups or a master key: {', '.join(kept)}")
         elif task.registry.is_ours(cluster.directory):
@@ -227,13 +229,24 @@ def _own_snapshot(store: SnapshotRepository, name: str, launcher: Launcher) -> S
     return next((each for each in list_sets(store).sets if (each.name, each.cluster_id) == wanted), None)
 
 
-def delete_daily_snapshots(registry: Registry, cluster_id: str) -> list[str]:
+def _read_history_ids(launcher: Launcher) -> dict[str, int]:
+    """Return the history id of each shard whose primary reports one."""
+    if launcher.running() and launcher.config.durability != "async":
+        # Unusable certificates must not prevent a deletion.
+        with suppress(ConfigError), launcher.admin(allow_expired_certificate=True) as admin:
+            statuses = admin.statuses(launcher.node_ids()).values()
+            return {it.shard: it.history_id for it in statuses if it.is_primary and it.history_id}
+    return {}
+
+
+def delete_daily_snapshots(registry: Registry, cluster_id: str, history_ids: Mapping[str, int]) -> list[str]:
     """Delete a cluster's automatic snapshots, as MemoryDB does with a deleted cluster. Returns those that are
-    kept because they end an earlier history. Manual snapshots are kept too."""
+    kept because they may end another history than the shards' `history_ids`. Manual snapshots are kept
+    too."""
     store = open_repository(str(registry.snapshots))
     sets = list_sets(store).sets if registry.snapshots.is_dir() else []
     own = [each for each in sets if each.cluster_id == cluster_id]
-    kept = [each.name for each in own if each.automatic and ends_earlier_history(each, own)]
+    kept = [each.name for each in own if each.automatic and may_end_earlier_history(each, own, history_ids)]
     for each in own:
         if each.automatic and each.name not in kept:
             delete_set(store, each.name)

@@ -15,6 +15,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service import operations
 from azimuth.cluster.shard.history import HistoryRecord
 from tests.control.snapshots.fake_nodes import NOW, FakeNodes, keep_settings_in_memory, make_launcher
+from tests.support.statuses import node_status
 
 
 @pytest.fixture
@@ -66,19 +67,30 @@ def test_deletion_keeps_a_master_key_or_store_in_the_clusters_directory(task, tm
     assert (directory / name).exists() == (name != "other")
 
 
-def test_deletion_keeps_the_last_daily_snapshot_of_a_lost_shard(task):
+@pytest.mark.parametrize(("current_id", "kept_days"), [(2, "2"), (3, "23"), (0, "23"), (None, "23")])
+def test_deletion_keeps_the_last_daily_snapshot_of_a_lost_shard(task, monkeypatch, current_id, kept_days):
     launcher, nodes, store = (
         task.launcher(),
         FakeNodes(task.launcher()),
         DirectoryRepository(task.registry.snapshots),
     )
+    nodes.histories["0001"] = HistoryRecord(9).encode()
     for day, history_id in enumerate((1, 1, 2)):
         nodes.histories["0002"] = HistoryRecord(history_id).encode()
         create_set(
             store, f"automatic.demo-2026-12-0{day + 1}", launcher, nodes, no_report, NOW + timedelta(day)
         )
-    kept = operations.delete_daily_snapshots(task.registry, launcher.topology.cluster_id)
-    assert kept == [each.name for each in list_sets(store).sets] == ["automatic.demo-2026-12-02"]
+    nodes.statuses = lambda _: {
+        shard: node_status(shard=shard, serving="primary", counters={"history_id": history_id})
+        for shard, history_id in (("0001", 9), ("0002", current_id))
+    }
+    running = [] if current_id is None else launcher.node_ids()
+    launcher.admin, launcher.running = lambda **_: nullcontext(nodes), lambda: running
+    task.registry.cluster().directory = launcher.directory
+    keep_settings_in_memory(monkeypatch)
+    monkeypatch.setattr(operations, "delete_cluster", lambda *_: running.clear() or MagicMock())
+    operations.delete(task)
+    assert [each.name[-1] for each in list_sets(store).sets] == list(kept_days)
 
 
 def test_new_cluster_does_not_adopt_the_mount_point_of_the_store(task, tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ one of the cluster's automatic snapshots expires if all of this holds:
    that shard at a later position. So the last snapshot of a shard that was lost or removed stays.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -135,10 +135,14 @@ def why_kept(found: SnapshotSet, sets: Sequence[SnapshotSet]) -> str:
     )
 
 
-def ends_earlier_history(found: SnapshotSet, sets: Sequence[SnapshotSet]) -> bool:
-    """Return whether `found` is the last snapshot of a history that its cluster's newest snapshot lacks.
-    `sets` are all snapshots of that cluster, oldest first."""
-    return found != sets[-1] and bool(_shards_not_superseded(found, sets))
+def may_end_earlier_history(
+    found: SnapshotSet, sets: Sequence[SnapshotSet], current: Mapping[str, int]
+) -> bool:
+    """Return whether `found` is the last snapshot of a history that its cluster is not known to continue.
+    `sets` are all snapshots of that cluster, oldest first. `current` has the shards' known history ids."""
+    shards = _shards_not_superseded(found, sets)
+    saved = {piece.snapshot.shard: _history_of(piece.snapshot).history_id for piece in found.pieces}
+    return any(found != sets[-1] or saved[shard] != current.get(shard) for shard in shards)
 
 
 def _complete_automatic(sets: Sequence[SnapshotSet], cluster_id: str) -> list[SnapshotSet]:
@@ -167,11 +171,15 @@ def _shards_not_superseded(
     ]
 
 
+def _history_of(manifest: Snapshot) -> HistoryRecord:
+    return decode(bytes.fromhex(manifest.history)) if manifest.history else HistoryRecord()
+
+
 def _is_same_history(one: Snapshot, other: Snapshot) -> bool:
     """Return whether two manifests are of the same log. One from before an upgrade has no history id."""
     if one.shard != other.shard:
         return False
-    a, b = (decode(bytes.fromhex(it.history)) if it.history else HistoryRecord() for it in (one, other))
+    a, b = _history_of(one), _history_of(other)
     return a.history_id == b.history_id if a.history_id and b.history_id else a.origin_id == b.origin_id
 
 
