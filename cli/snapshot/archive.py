@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from azimuth.cli.output import print_json
+from azimuth.cli.output import print_json, progress
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
@@ -84,6 +84,9 @@ def print_archives(archives: Sequence["ArchiveSummary"]) -> None:
 
 def maybe_delete_archive(store: SnapshotRepository, name: str, launcher: Launcher, *, as_json: bool) -> bool:
     """Delete the log archive `name`, and return True. Returns False if that is not the name of an archive."""
+    from azimuth.cluster.control.archive.deletion import watch_for_writer
+    from azimuth.cluster.control.archive.store import RepositoryStore
+
     if not name.startswith(ARCHIVE_PREFIX):
         return False
     if name not in store.folders(""):
@@ -95,6 +98,12 @@ def maybe_delete_archive(store: SnapshotRepository, name: str, launcher: Launche
         if settings.applied and snapshots.archive_days and is_here:
             raise ConfigError(
                 f"the cluster is writing {name}: first run `azimuth snapshot schedule --archive-days 0`"
+            )
+    with progress(f"checking {name}") as on_progress:
+        if watch_for_writer(RepositoryStore(store), name.removeprefix(ARCHIVE_PREFIX), on_progress):
+            raise ConfigError(
+                f"a running cluster is writing {name}: first run `azimuth snapshot schedule "
+                "--archive-days 0` with the --dir of that cluster"
             )
     store.delete_prefix(f"{name}/")
     if as_json:

@@ -174,6 +174,10 @@ class Platform(ABC):
         """Name the scheduled backups that are off with `settings`, by default with those in cluster.toml."""
         return []
 
+    def verify_archive(self, shard: ShardId, time_ms: int) -> None:
+        """Read the archived data of `shard` at `time_ms`, and check their checksums. Raises AzimuthError."""
+        return
+
     def forget_shard(self, shard: ShardId) -> None:
         """Delete the records that a removed shard with the id `shard` has left in this directory."""
         self.store_founders(shard, {}, lost=False)

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
 from azimuth.cluster.engine.info import in_databases, parse_info
-from azimuth.cluster.errors import ConfigError, LaunchError, counted
+from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError, counted
 from azimuth.cluster.node.shard_changes import (
     check_has_no_slots,
     finish_or_cancel,
@@ -558,9 +558,9 @@ def _close_and_archive(platform: Platform, admin: Admin, shard: ShardSpec, on_pr
             raise silent  # before the closing, which cannot be undone
         if archives and not was_closed:  # a store that fails must be found before it too
             _owners_without(platform, admin, shard.id)
-            complete_archive(admin, [shard], on_progress)
+            _complete_and_verify(platform, admin, shard, on_progress)
         _close(platform, admin, shard.id, on_progress)
-        if archives and complete_archive(admin, [shard], on_progress) is None:
+        if archives and _complete_and_verify(platform, admin, shard, on_progress) is None:
             raise silent
     except ArchiveIncomplete as error:
         raise ConfigError(
@@ -568,6 +568,24 @@ def _close_and_archive(platform: Platform, admin: Admin, shard: ShardSpec, on_pr
             "`azimuth snapshot schedule --archive-days 0`"
         ) from None
     platform.note_begun(REMOVE, {shard.id: 1})  # earlier releases note 0, without having closed the shard
+
+
+def _complete_and_verify(
+    platform: Platform, admin: Admin, shard: ShardSpec, on_progress: Progress
+) -> int | None:
+    """Complete and verify the archive of `shard`, and return the result of `complete_archive`. Raises
+    ArchiveIncomplete.
+
+    The archive of supervised nodes is not verified, because only they may have access to the store.
+    """
+    time_ms = complete_archive(admin, [shard], on_progress)
+    if time_ms and not platform.supervised(node.id for node in shard.nodes):
+        on_progress("verifying the log archive")
+        try:
+            platform.verify_archive(shard.id, time_ms)
+        except AzimuthError as error:
+            raise ArchiveIncomplete(f"it could not be verified: {error}") from None
+    return time_ms
 
 
 def _close(platform: Platform, admin: Admin, gone: ShardId, on_progress: Progress) -> None:

@@ -219,13 +219,15 @@ def test_archive_is_completed_although_the_request_for_the_layout_times_out(monk
     assert complete.call_count == 2  # before and after the closing
 
 
-def test_shard_can_get_slots_again_if_its_archive_cannot_be_completed(monkeypatch):
+@pytest.mark.parametrize("completion", [shards.ArchiveIncomplete("full"), [1000]])
+def test_shard_can_get_slots_again_if_its_archive_cannot_be_completed_or_verified(monkeypatch, completion):
     world = with_shards()
     launcher, admin = control(world, monkeypatch)
     give_all(world, SECOND_SHARD, FIRST)
     world.run(SECOND)
     admin.archives = True
-    monkeypatch.setattr(shards, "complete_archive", MagicMock(side_effect=shards.ArchiveIncomplete("full")))
+    monkeypatch.setattr(shards, "complete_archive", MagicMock(side_effect=completion))
+    launcher.verify_archive.side_effect = ConfigError("damaged")
     with pytest.raises(ConfigError, match="archive is incomplete"):
         shards.remove_shard(launcher, SECOND_SHARD, print)
     launcher.delete_node.assert_not_called()

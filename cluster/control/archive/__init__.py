@@ -3,7 +3,7 @@
 store.py     adapts a snapshot store to the archive's interface
 keys.py      the archive's key: creating, opening and rewrapping it
 worker.py    the child process through which a primary writes its shard's archive
-complete.py  makes the archive reach the last write, before nodes are stopped
+deletion.py  checks an archive before it or a shard is deleted
 listing.py   finds the archives of a store and their restorable times
 events.py    the texts of `azimuth events`
 times.py     parses and formats the times that users see

@@ -111,6 +111,15 @@ def plan_restore(catalog: Catalog, time_ms: int) -> RestorePlan:
     )
 
 
+def plan_shard_replay(catalog: Catalog, shard: ShardId, time_ms: int) -> Replay:
+    """Plan the replay of one shard up to `time_ms`, without choosing slots. Raises NotRestorable or
+    ArchiveDamaged."""
+    cut = _find_cut(catalog, shard, time_ms) if shard in catalog.shards else None
+    if cut is None or (base := cut.generation.base_for(cut.point.offset)) is None:
+        raise NotRestorable(f"the store lacks a base snapshot or a part of the log of shard {shard}")
+    return Replay(shard, base, cut.point.offset, ())
+
+
 def _find_cut(catalog: Catalog, shard: ShardId, time_ms: int) -> _Cut | None:
     """Return the position of `shard` at `time_ms`, or None if it cannot be restored.
 

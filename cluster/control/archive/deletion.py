@@ -1,0 +1,76 @@
+"""Checks a log archive before a command deletes a shard's nodes, or the archive itself."""
+
+import time
+from functools import partial
+from itertools import chain
+from typing import Final
+
+from azimuth.cluster.control.archive.keys import open_keys
+from azimuth.cluster.control.archive.listing import with_relisting
+from azimuth.cluster.control.archive.store import RepositoryStore
+from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.node.archive.takeover import FLUSHES_OVERDUE
+from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.shard.archive.catalog import Catalog, list_shards
+from azimuth.cluster.shard.archive.objects import ArchiveStore
+from azimuth.cluster.shard.archive.pages import generation_folders, list_end, read_tail
+from azimuth.cluster.shard.archive.plan import NotRestorable, plan_shard_replay
+from azimuth.cluster.shard.archive.replay import ReplayReader
+from azimuth.cluster.shard.archive.writer import ArchivePolicy
+from azimuth.cluster.shard.archive.writer_records import WriterRecords
+from azimuth.cluster.types import ShardId
+
+OVERDUE_MS: Final = FLUSHES_OVERDUE * ArchivePolicy().flush_us // 1000
+POLL_S: Final = 2.0
+
+
+def verify_shard(location: str, config: ClusterConfig, shard: ShardId, time_ms: int) -> None:
+    """Read the base snapshot and the log that lead to `time_ms` in the archive of `shard`, and check their
+    checksums. Raises AzimuthError."""
+    catalog = Catalog(RepositoryStore(open_repository(location)), config.topology.cluster_id)
+    plan = partial(plan_shard_replay, shard=shard, time_ms=time_ms)
+    try:
+        replay = with_relisting(catalog, plan)
+    except NotRestorable:  # a listing can miss a segment that is being replaced
+        catalog.refresh()
+        replay = with_relisting(catalog, plan)
+    keys = open_keys(catalog.store, catalog.cluster_id, config.encryption)
+    reader = ReplayReader(catalog, replay, keys, check_engine(find_engine(config.engine_path)))
+    for _ in chain(reader.base_file(), reader.effects()):
+        pass
+
+
+def watch_for_writer(store: ArchiveStore, cluster_id: str, on_progress: Progress) -> bool:
+    """Wait until a cluster adds to its archive or all next segments are overdue, and return whether it has
+    added anything. A segment that ends before this call may be the last one, so it only extends the wait."""
+    started_ms = now_ms = time.time_ns() // 1_000_000
+    first = _last_writes(store, cluster_id)
+    writes = first | _last_writes(store, cluster_id)  # one listing can miss a segment that is being replaced
+    while not any(time_ms > started_ms for time_ms, _ in writes - first):
+        # The writer's clock may have been far ahead.
+        due_ms = max((min(time_ms, started_ms) + idle_ms for time_ms, idle_ms in writes), default=0)
+        if (left_ms := due_ms + OVERDUE_MS - now_ms) < 0:
+            return False
+        on_progress(f"waiting up to {left_ms // 1000 + 1} s to see whether a cluster writes the archive")
+        time.sleep(POLL_S)
+        now_ms = time.time_ns() // 1_000_000
+        writes |= _last_writes(store, cluster_id)
+    return True
+
+
+def _last_writes(store: ArchiveStore, cluster_id: str) -> set[tuple[int, int]]:
+    """Return the times of the writer records and of each generation's last segment. Each comes with the
+    milliseconds for which an idle shard may defer its next segment."""
+    writes: set[tuple[int, int]] = set()
+    for shard in list_shards(store, cluster_id):
+        if record := WriterRecords(store, cluster_id, shard).read_newest():
+            writes.add((record.time_ms, 0))
+        for folder in generation_folders(store, cluster_id, shard):
+            generation = list_end(store, folder)
+            if (header := read_tail(store, generation)) and (last := header.timeline.last):
+                writes.add((last.time_ms, max(0, header.idle_until_ms - last.time_ms)))
+            else:  # the writer may have just replaced the segment
+                writes.add((generation.max_ms, 0))
+    return writes
