@@ -391,10 +391,9 @@ def test_scaling_counts_the_committed_members_and_not_those_in_an_outdated_file(
 
 def test_planned_node_whose_id_another_command_has_taken_is_not_counted_under_an_old_leader(cluster):
     world, first, second = cluster(is_old=True)
-    first.pause_before_next_request(interrupt)
-    with pytest.raises(Interrupted):
-        first.run("replica remove 0001 --az az-b")
     second.run(f"node replace {TWO}")
+    with first.locked():  # as in a `replica remove` that was killed
+        first.add(replace(second.node(FOUR), journal_only=True, joining=True))
     node = world.primary().node
     record = SimpleNamespace(
         shard=SHARD, version=9, members=node.roster.members(node.raft.membership).encode()
