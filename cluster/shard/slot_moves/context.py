@@ -16,6 +16,7 @@ from azimuth.cluster.shard.routing.slot_ownership import (
     Awaited,
     Ownership,
     SlotRecord,
+    with_first_owners,
 )
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.shard.slot_moves.messages import (
@@ -259,7 +260,12 @@ class SlotLedger:
         """Return the slot ranges that this shard owns according to its own log, formatted for a manifest."""
         if self.record.awaited is Awaited.ALL_SHARDS:
             return []  # the configured slots may have moved before the earlier log was lost
-        logged = ShardMap(self.shard_map.topology)
+        topology = self.shard_map.topology
+        if self.record.first_owners:  # the topology gets them only after a snapshot is installed
+            topology = replace(
+                topology, shards=with_first_owners(topology.shards, self.record.first_owners)[0]
+            )
+        logged = ShardMap(topology)
         logged.learn_slots(self.record.ownership)
         ranges: Sequence[tuple[int, int]] = logged.slots_of(self.own)
         # The first shard's configuration also lists the slots of removed shards.
