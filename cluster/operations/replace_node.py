@@ -27,6 +27,7 @@ from azimuth.cluster.operations.placement import Host, parse_host
 from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.shard_members import ShardMembers
+from azimuth.cluster.operations.topology_refresh import refresh_topology
 from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.types import Az, NodeId
 
@@ -129,6 +130,8 @@ def old_node(platform: Platform, node_id: str) -> NodeSpec:
     has_left = node_id not in platform.node_ids()
     if saved is not None and has_left and any(shard.id == saved.shard for shard in platform.topology.shards):
         return saved
+    if has_left:  # after an unfinished replacement, the command has kept that shard as cluster.toml has it
+        refresh_topology(platform)
     return platform.node(node_id)
 
 

@@ -191,3 +191,9 @@ def test_command_says_that_its_file_may_be_outdated_if_no_node_of_the_shard_answ
     sim = Simulation(SMALL)
     job = sim.operators.run("node replace", lambda it: replace_node.replace_node(it, "0001-001", ignore))
     assert "copy cluster.toml" in first_error(job, sim)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", [42000158, 42000197], ids=["edited file", "refused replacement"])
+def test_node_is_replaced_despite_what_its_directory_says(seed):
+    assert Simulation(draw_config(seed)).run().violations == []
