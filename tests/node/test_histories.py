@@ -1,34 +1,20 @@
 """Followers and the log archive tell a shard's histories, and the running copies of a cluster, apart."""
 
 from copy import deepcopy
-from functools import partial
-from types import SimpleNamespace
 
 import pytest
 
 import azimuth.cluster.sim.archive.run  # noqa: F401  # registers the script of time marks with the model engine
-from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.node.archive.session import ArchiveSetup
 from azimuth.cluster.node.archive.takeover import OTHER_COPY
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY
 from azimuth.cluster.shard.archive.catalog import Catalog
 from azimuth.cluster.shard.archive.histories import history_changes
-from azimuth.cluster.shard.archive.layout import ClusterInfo
-from azimuth.cluster.shard.archive.metadata import FixedKey
-from azimuth.cluster.shard.archive.writer import ArchivePolicy, ShardWriter
+from azimuth.cluster.shard.archive.writer import ShardWriter
 from azimuth.cluster.sim.archive.store import MemoryStore
+from tests.node.archiving import archive_to, write
 from tests.node.forming_world import SECOND, FormingWorld
 from tests.support.node_world import text
-
-POLICY = ArchivePolicy(flush_us=SECOND // 2, idle_flush_ms_max=0, retry_us=1, retry_us_max=1)
-
-
-def write(world, value="value"):
-    """Write a key, and return the PSYNC command of a follower that has it."""
-    node = world.primary().node
-    assert world.client(world.primary()).call("SET", "key", value) == b"OK"
-    return "PSYNC", node.psync.info_fields()["master_replid"], node.replica.stream.offset + 1
 
 
 def restart_with(world, features):
@@ -49,25 +35,6 @@ def test_follower_continues_after_a_restart_or_upgrade_and_is_refused_by_another
     world.restart(loses_disks=True)
     assert write(world, "other")[2] == psync[2]
     assert f"NOMASTERLINK {OTHER_HISTORY}" in text(world.client(world.primary()).call(*psync))
-
-
-def archive_to(store, world):
-    """Turn the archive on, with a worker that answers after a millisecond."""
-
-    def run(writer, work, on_done):
-        try:
-            result = work(writer)
-        except AzimuthError as error:
-            result = error
-        world.at(world.now + 1_000, partial(on_done, result))
-
-    def open_worker():
-        cluster = ClusterInfo(world.topology.cluster_id, "demo", plain=False)
-        writer = ShardWriter(store, cluster, "0001", FixedKey(), POLICY)
-        return SimpleNamespace(run=partial(run, writer), close=lambda: None)
-
-    for node in world.nodes():
-        node.archiver.configure(ArchiveSetup(open_worker, 1 << 40, POLICY))
 
 
 def has(store, value):

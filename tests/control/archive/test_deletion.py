@@ -13,8 +13,8 @@ from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig, save
 from azimuth.cluster.shard.archive.catalog import Catalog
+from tests.node.archiving import archive_to, write
 from tests.node.forming_world import SECOND, FormingWorld
-from tests.node.test_histories import archive_to, write
 
 
 @pytest.fixture

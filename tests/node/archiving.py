@@ -1,0 +1,40 @@
+"""Writes to an in-memory cluster, and lets it archive its log."""
+
+from functools import partial
+from types import SimpleNamespace
+
+import azimuth.cluster.sim.archive.run  # noqa: F401  # registers the script of time marks with the model engine
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.node.archive.session import ArchiveSetup
+from azimuth.cluster.shard.archive.layout import ClusterInfo
+from azimuth.cluster.shard.archive.metadata import FixedKey
+from azimuth.cluster.shard.archive.writer import ArchivePolicy, ShardWriter
+from tests.node.forming_world import SECOND
+
+POLICY = ArchivePolicy(flush_us=SECOND // 2, idle_flush_ms_max=0, retry_us=1, retry_us_max=1)
+
+
+def write(world, value="value"):
+    """Write a key, and return the PSYNC command of a follower that has it."""
+    node = world.primary().node
+    assert world.client(world.primary()).call("SET", "key", value) == b"OK"
+    return "PSYNC", node.psync.info_fields()["master_replid"], node.replica.stream.offset + 1
+
+
+def archive_to(store, world):
+    """Turn the archive on, with a worker that answers after a millisecond."""
+
+    def run(writer, work, on_done):
+        try:
+            result = work(writer)
+        except AzimuthError as error:
+            result = error
+        world.at(world.now + 1_000, partial(on_done, result))
+
+    def open_worker():
+        cluster = ClusterInfo(world.topology.cluster_id, "demo", plain=False)
+        writer = ShardWriter(store, cluster, "0001", FixedKey(), POLICY)
+        return SimpleNamespace(run=partial(run, writer), close=lambda: None)
+
+    for node in world.nodes():
+        node.archiver.configure(ArchiveSetup(open_worker, 1 << 40, POLICY))
