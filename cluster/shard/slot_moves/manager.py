@@ -3,7 +3,8 @@
 The protocol is in source.py and target.py. The record in the shard's log is defined in
 routing/slot_ownership.py and context.py. This module drives both sides and owns:
 
-* **the state of each slot** (`state_of`), which decides whether clients may see and change its keys;
+* **the state of each slot** (`state_of`), against which the effects of scripts are checked. The filters for
+  listings and notifications follow the engine's position instead (node/foreign_slots.py);
 * **held slots** (`held`), whose commands wait: slots in the last pause of their move, and slots that
   were given to this shard while its log does not record that yet or its engine has not caught up. The log
   records only slots that it has accepted as incoming, whatever gossip says. A new log holds all its slots
