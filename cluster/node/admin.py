@@ -68,7 +68,7 @@ class NodeAdmin:
             shard=node.shard.id,
             az=node.topology.node(node.node_id).az,
             raft_role=node.raft.role.value,
-            serving=(Serving.PROMOTING if awaits_slots and node.moves.held else replica.serving).value,
+            serving=(Serving.PROMOTING if awaits_slots and node.moves.table.held else replica.serving).value,
             term=node.raft.term,
             leader=node.raft.leader or "",
             commit_index=node.raft.commit_index,

@@ -25,8 +25,8 @@ from azimuth.cluster.shard.publications import COPY, publications_in
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves.context import SlotState
 from azimuth.cluster.shard.slot_moves.effects import DELETING
+from azimuth.cluster.shard.slot_moves.table import SlotState
 from azimuth.cluster.shard.stream import decode_header
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import NodeId, Offset
@@ -230,13 +230,13 @@ class CrossShardEffects(Part):
     def _is_ours(self, key: bytes, command: bytes) -> bool:
         """Return whether `command` may write `key` on this shard. Keys that are arriving or left over may
         only be deleted, as by their expiry."""
-        state = self._context.moves.state_of(key_slot(key))
+        state = self._context.moves.table.state_of(key_slot(key))
         return state.is_served or (command in DELETING and state is not SlotState.ABSENT)
 
     def _remove(self, keys: Sequence[bytes]) -> None:
         # A changed arriving key fails its move, unless that is decided already.
         strays = [
-            key for key in keys if self._context.moves.state_of(key_slot(key)) is not SlotState.ARRIVING
+            key for key in keys if self._context.moves.table.state_of(key_slot(key)) is not SlotState.ARRIVING
         ]
         if strays:
             self._lanes.execute((b"UNLINK", *strays), lambda reply: None)

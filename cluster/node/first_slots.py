@@ -76,7 +76,7 @@ class FirstSlots(Part):
 
     def problems(self) -> list[str]:
         """Describe, for `azimuth status`, why this primary does not serve its slots yet."""
-        if not (self._context.moves.held and (missing := self._missing())):
+        if not (self._context.moves.table.held and (missing := self._missing())):
             return []
         return [f"it waits for a primary of shard {', '.join(missing)} to learn which slots it owns"]
 

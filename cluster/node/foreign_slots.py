@@ -54,7 +54,7 @@ class ForeignSlots(Part):
 
     @property
     def holds_listings(self) -> bool:
-        return self._context.is_primary and not self.in_listings.isdisjoint(self._context.moves.held)
+        return self._context.is_primary and not self.in_listings.isdisjoint(self._context.moves.table.held)
 
     def feed_limit(self) -> Index | None:
         """Return the last log index that the engine may apply now, or None if there is no limit."""
@@ -68,10 +68,7 @@ class ForeignSlots(Part):
 
     def on_record(self, index: Index) -> None:
         """Start to change the filters, if the slot record that was committed at `index` requires that."""
-        context, record = self._context, self._context.moves.record
-        slots = record.leftovers
-        if record.incoming is not None:
-            slots |= record.incoming.slots - self._received()
+        context, slots = self._context, self._context.moves.table.foreign
         if slots == self._newest or context.users.engine is None:
             return
         if context.replica.serving is not Serving.REPLICA:
@@ -95,11 +92,8 @@ class ForeignSlots(Part):
         self._context.host.call_soon(self._resume_feed)
         self._poll_later()
 
-    def _received(self) -> frozenset[Slot]:
-        return self._context.moves.record.ownership.moved_to(self._context.shard.id)
-
     def _set_listings(self, slots: frozenset[Slot]) -> None:
-        self.in_listings, self.owned = slots, (slots - self._newest) & self._received()
+        self.in_listings, self.owned = slots, (slots - self._newest) & self._context.moves.table.received
         self._context.moves.update_held()
         self._context.moves.host.on_route_changed()
 

@@ -72,9 +72,9 @@ MUTANTS = (
     ),
     Mutant(
         why="listings show left-over keys",
-        file="cluster/node/foreign_slots.py",
-        old="slots = record.leftovers",
-        new="slots = frozenset()",
+        file="cluster/shard/slot_moves/table.py",
+        old="return self.left_over if incoming is None",
+        new="return frozenset() if incoming is None",
         test=_WITH_CLIENTS,
     ),
     Mutant(

@@ -112,7 +112,7 @@ def test_move_fails_if_no_pause_keeps_the_limit_that_was_given(monkeypatch):
     monkeypatch.setattr(source, "PAUSES_MAX", 1)
     move = Move(hold_us=10_000)
     move.stall_at(is_last)
-    assert not move.source.node.moves.held
+    assert not move.source.node.moves.table.held
     assert move.finish().call("DBSIZE") == 2 and "--pause-ms" in move.export.trouble
 
 

@@ -612,7 +612,7 @@ def test_slots_are_served_while_their_move_waits_for_read_leases(sharded):
     client, moves = router.reader(key), sharded.primary().node.moves
     export = moves.start({key_slot(key.encode())}, SECOND_SHARD)
     sharded.run(READ_LEASE_US + MOMENT)
-    assert export.phase is Phase.CATCH_UP and not moves.held
+    assert export.phase is Phase.CATCH_UP and not moves.table.held
     assert sharded.client(sharded.primary()).call("SET", key, "new") == b"OK"
     assert router.run(client, ("GET", key)) == ([b"new"], {"zone": 1})
     sharded.run_until(lambda: moves.export is None, SECOND)

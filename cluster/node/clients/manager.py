@@ -602,7 +602,7 @@ class Clients(Part):
         context = self._context
         if self.is_forwarding:
             return Route.WAIT if self._reachable_leader is None else Route.LEADER
-        moving = slot is not None and slot in context.moves.held
+        moving = slot is not None and slot in context.moves.table.held
         if slot is not None and not moving:
             owner = context.shard_map.owner(slot)
             if owner != context.shard.id:
@@ -678,7 +678,7 @@ class Clients(Part):
         retried when this value changes."""
         context, replica = self._context, self._context.replica
         held = self._holds_back(write=True), self._holds_back(write=False)
-        moving = context.moves.held, self.blocks_writes_to_any_key, self.holds_scripts
+        moving = context.moves.table.held, self.blocks_writes_to_any_key, self.holds_scripts
         return (
             replica.serving,
             replica.draining_to,
@@ -1026,7 +1026,7 @@ class Clients(Part):
         context = self._context
         if self.forwarder is not None:
             self.forwarder.update_native_path()
-        held = context.moves.held
+        held = context.moves.table.held
         rules = context.topology, self.shard_map.ownership, held
         if any(a is not b for a, b in zip_longest(rules, self._native_slot_inputs)):
             self._native_slot_inputs = rules

@@ -68,7 +68,7 @@ class SearchHost:
         return {shard.id: self._slots_of(shard.id) for shard in self._context.topology.shards}
 
     def has_foreign_keys(self) -> bool:
-        return self._context.moves.has_foreign_keys
+        return self._context.moves.table.has_foreign_keys
 
     def is_paused_for_move(self) -> bool:
         return self._context.moves.blocks_writes_to_any_key

@@ -5,7 +5,6 @@ Only the primary changes the record, one change at a time, each through an entry
 
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import replace
-from enum import Enum
 from typing import Any, Protocol
 
 from azimuth.cluster.engine.protocol import OpensLanes
@@ -23,24 +22,11 @@ from azimuth.cluster.shard.slot_moves.messages import (
     SlotMessage,
     SlotUpdate,
 )
+from azimuth.cluster.shard.slot_moves.table import SlotTable
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot, Term
 
 # Work that waits by yielding: None for the next event or tick, or else a delay in microseconds.
 Steps = Generator[int | None, None, None]
-
-
-class SlotState(Enum):
-    """What a slot is to one node. Clients may see and change only the keys of slots that are served."""
-
-    OWNED = "owned"
-    LEAVING = "leaving"
-    ARRIVING = "arriving"
-    LEFT_OVER = "left over"
-    ABSENT = "absent"
-
-    @property
-    def is_served(self) -> bool:
-        return self in (SlotState.OWNED, SlotState.LEAVING)
 
 
 class MoveFailed(Exception):
@@ -208,7 +194,7 @@ class SlotLedger:
         self.record = SlotRecord()
         self.refusal = ""  # why no move to or from this shard may start
         self.unclaimed: frozenset[Slot] = frozenset()  # slots given to this shard but not in its log yet
-        self.arriving: frozenset[Slot] = frozenset()  # incoming slots that are not known to have been given
+        self.table = SlotTable(shard_map, own, self.record)
         self._proposed = (Term(0), 0)  # term and version of the last proposed change
 
     @property

@@ -3,11 +3,9 @@
 The protocol is in source.py and target.py. The record in the shard's log is defined in
 routing/slot_ownership.py and context.py. This module drives both sides and owns:
 
-* **the state of each slot** (`state_of`), against which the effects of scripts are checked. The filters for
-  listings and notifications follow the engine's position instead (node/foreign_slots.py);
-* **held slots** (`held`), whose commands wait: slots in the last pause of their move, and slots that
-  were given to this shard while its log does not record that yet or its engine has not caught up. The log
-  records only slots that it has accepted as incoming, whatever gossip says. A new log holds all its slots
+* **the table of slots** (table.py). Commands wait for slots in the last pause of their move, and for slots
+  that were given to this shard while its log does not record that yet or its engine has not caught up. The
+  log records only slots that it has accepted as incoming, whatever gossip says. A new log holds all its slots
   until it has their first owners;
 * **ownership updates**: every node learns the new owner at once from the primary that commits the change, or
   later by gossip;
@@ -30,7 +28,7 @@ from azimuth.cluster.shard.routing.slot_ownership import (
     slots_in,
 )
 from azimuth.cluster.shard.routing.slots import keys_in, ranges_of
-from azimuth.cluster.shard.slot_moves.context import SlotLedger, SlotsHost, SlotState
+from azimuth.cluster.shard.slot_moves.context import SlotLedger, SlotsHost
 from azimuth.cluster.shard.slot_moves.engine_link import EngineLink
 from azimuth.cluster.shard.slot_moves.messages import (
     MoveAnswer,
@@ -41,6 +39,7 @@ from azimuth.cluster.shard.slot_moves.messages import (
     SlotUpdate,
 )
 from azimuth.cluster.shard.slot_moves.source import Export
+from azimuth.cluster.shard.slot_moves.table import SlotTable
 from azimuth.cluster.shard.slot_moves.target import Import, being_removed
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot, Term
@@ -59,7 +58,6 @@ class SlotMoves(SlotLedger):
         self._confirmations: dict[tuple[MoveId, Term], int] = {}
         self.export: Export | None = None
         self.last: Export | None = None  # the last outgoing move that has ended
-        self.held: frozenset[Slot] = frozenset()
         self._log = log
         self._number = host.now_us()  # number of the last move; differs between incarnations of the node
         self._behind: tuple[frozenset[Slot], Offset | None] | None = (
@@ -68,7 +66,6 @@ class SlotMoves(SlotLedger):
         self._sweeping: object = None
         self.cleanup_steps = 0  # grows while leftovers are deleted
         self.awaits_owners = False  # the log is new, and does not say yet which slots are this shard's
-        self._incomplete: frozenset[Slot] = frozenset()  # the held slots that are not leaving
         self._conditions: object = None  # when the host was last notified
         self.engine = EngineLink(host, self.resume)
         self.incoming = Import(self, self.engine, self.learn_update)
@@ -158,6 +155,7 @@ class SlotMoves(SlotLedger):
         ]
 
     def update_held(self) -> None:
+        """Replace the table of slots, and notify the node if waiting commands may be affected."""
         news = self.shard_map.ownership.news(self.record.ownership)
         ours = (change for change in news if change.since.shard == self.own)
         self.unclaimed = frozenset(slot for change in ours for slot in change.slots)
@@ -166,31 +164,20 @@ class SlotMoves(SlotLedger):
             slot for slot in self.host.orphans if self.shard_map.ownership.since(slot) is None
         }
         if self.awaits_owners:
-            owned = self.shard_map.slots_of(self.own)
-            held |= {Slot(slot) for first, last in owned for slot in range(first, last + 1)}
+            held |= slots_in(self.shard_map.slots_of(self.own))
         if self._behind is not None:
             held |= self._behind[0]
         held |= self.host.hidden_owned_slots
-        self._incomplete = held
+        incomplete, before = held, self.table
         if self.export is not None and self.export.is_holding:
             held |= self.export.slots
-        incoming, self.arriving = self.record.incoming, frozenset()
-        if incoming is not None:
-            received = (range(first, last + 1) for first, last in self.shard_map.slots_of(self.own))
-            self.arriving = incoming.slots.difference(self.record.leftovers, *received)
-        conditions = self.record.version, self.has_foreign_keys, self.holds_scripts, self.busy
-        if held != self.held or conditions != self._conditions:
-            self.held, self._conditions = held, conditions
+        leaving = frozenset() if self.export is None else self.export.left
+        is_behind = bool(self.unclaimed) or self._behind is not None
+        self.table = SlotTable(self.shard_map, self.own, self.record, leaving, incomplete, held, is_behind)
+        conditions = self.record.version, self.table.has_foreign_keys, self.holds_scripts, self.busy
+        if held != before.held or conditions != self._conditions:
+            self._conditions = conditions
             self.host.on_route_changed()
-
-    def state_of(self, slot: Slot) -> SlotState:
-        """Return what `slot` is to this node. A received slot is arriving until the engine has all its
-        keys."""
-        if slot in self.arriving or slot in self._incomplete:
-            return SlotState.ARRIVING
-        if self.shard_map.owner(slot) != self.own:
-            return SlotState.LEFT_OVER if slot in self.record.leftovers else SlotState.ABSENT
-        return SlotState.LEAVING if self.export is not None and slot in self.export.left else SlotState.OWNED
 
     @property
     def holds_scripts(self) -> bool:
@@ -208,12 +195,6 @@ class SlotMoves(SlotLedger):
         return self.holds_scripts or self.incoming.blocks_writes_to_any_key
 
     @property
-    def has_foreign_keys(self) -> bool:
-        """Whether this node's engine may hold keys of slots that it does not serve, because they are arriving
-        or have not been deleted yet."""
-        return bool(self.arriving or self.unclaimed or self.record.leftovers) or self._behind is not None
-
-    @property
     def shard_numbers_named(self) -> int:
         """The highest shard number in the slot record and among the owners of moved slots, or 0.
 
@@ -229,7 +210,7 @@ class SlotMoves(SlotLedger):
         """Whether slot moves have unfinished work: a move is in progress, commands for some slots must
         wait, or keys of slots that the shard does not own remain to be deleted."""
         record = self.record
-        return bool(self.export or record.incoming or record.leftovers or self.held)
+        return bool(self.export or record.incoming or record.leftovers or self.table.held)
 
     def _catch_up(self) -> None:
         """Start serving newly received slots once the local engine has applied all their keys, so that a
@@ -378,8 +359,8 @@ class SlotMoves(SlotLedger):
         self._claim()
         self.incoming.on_tick()
         # The uncommitted change may end the last cleanup, after which its slots can return.
-        if self.record.leftovers and self._sweeping is None and not self.is_changing:
-            self._sweep(self.record.leftovers)
+        if self.table.left_over and self._sweeping is None and not self.is_changing:
+            self._sweep(self.table.left_over)
 
     # -- leftovers -------------------------------------------------------------------------------------
 

@@ -164,7 +164,7 @@ class Pieces:
             if not (named := self._host.keys_of(list(command))):
                 raise MoveFailed(f"its engine lacks the command {quoted(command[0])}: finish the upgrade")
             keys += named
-        if not self._ledger.arriving.issuperset(key_slots(keys)):
+        if not self._ledger.table.arriving.issuperset(key_slots(keys)):
             raise MoveFailed("it owns some of them already")
 
     def _on_settled(self, is_settled: bool) -> None:

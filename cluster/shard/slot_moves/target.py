@@ -80,7 +80,7 @@ class Import:
         """Whether commands that can change any key, such as FLUSHALL, must wait because the source may be
         deciding. A new primary has to assume that."""
         ledger = self._ledger
-        if ledger.record.incoming is None or not (ledger.arriving or ledger.unclaimed):
+        if ledger.record.incoming is None or not (ledger.table.arriving or ledger.unclaimed):
             return False
         return self._host.is_primary() if self.pieces is None else self.pieces.is_sealed
 

@@ -36,7 +36,9 @@ class Listing:
     def on_reply(self, reply: Any) -> None:
         if isinstance(reply, int | list):
             last_index, keys = self._node.raft.commit_index, self._keys()
-            self._sim.trace.marks["listing_with_foreign_keys"] += self._node.inner.moves.has_foreign_keys
+            self._sim.trace.marks["listing_with_foreign_keys"] += (
+                self._node.inner.moves.table.has_foreign_keys
+            )
             self._log.when_committed(last_index, lambda: self._check(reply, last_index, keys))
 
     def _check(self, reply: Any, last_index: int, keys_after: set[bytes]) -> None:
