@@ -79,9 +79,9 @@ MUTANTS = (
     ),
     Mutant(
         why="listings show arriving keys",
-        file="cluster/node/foreign_slots.py",
-        old="if record.incoming is not None:",
-        new="if False:",
+        file="cluster/shard/slot_moves/table.py",
+        old="self.left_over | (incoming.slots - self.received)",
+        new="self.left_over",
         test=_WITH_CLIENTS,
     ),
     Mutant(

@@ -14,12 +14,12 @@ pytestmark = pytest.mark.nightly
 class Move:
     """The move of one slot, in which the answer to a chosen piece can be withheld."""
 
-    def __init__(self, **options):
+    def __init__(self, *expiry, **options):
         world = self.world = with_shards()
         self.source, self.target = world.primary(FIRST), world.primary(SECOND_SHARD)
         self.client = world.client(self.source)
         self.client.call("RPUSH", "{b}list", 1)
-        self.client.call("SET", "{b}text", "x" * 100)
+        self.client.call("SET", "{b}text", "x" * 100, *expiry)
         self._is_chosen, self._withheld, self._deliver = lambda piece: False, set(), world.deliver
         self._newest = 0
         world.deliver = self._intercept
@@ -72,9 +72,11 @@ def test_renewed_key_survives_its_expiry_at_the_target_after_a_failed_pause(foll
     assert client.call("PEXPIRETIME", "{b}list") == 1 << 42
 
 
-@pytest.mark.parametrize("damage", ["changed", "missing", "extra"])
-def test_wrong_copy_is_reported_and_the_source_keeps_its_data(damage):
-    move = Move()
+@pytest.mark.parametrize(
+    ("damage", "expiry"), [("changed", ()), ("changed", ("EX", 3600)), ("missing", ()), ("extra", ())]
+)
+def test_wrong_copy_is_reported_and_the_source_keeps_its_data(damage, expiry):
+    move = Move(*expiry)
     execute, data = move.target.engine.exec, move.target.engine._db.data
 
     def execute_and_damage(lane):

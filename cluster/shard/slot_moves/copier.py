@@ -224,8 +224,9 @@ class Copier:
                 continue
             if has_fields := has_expiring_fields(payload):
                 commands.append((b"UNLINK", key))  # RESTORE fails if all fields have expired
-            if has_fields or expires_ms != NO_EXPIRY:
-                writes.watched.discard(key)
+                writes.watched.pop(key, None)
+            elif key in writes.watched:
+                writes.watched[key] = expires_ms != NO_EXPIRY
             is_followed = follows and key not in writes.dirty and len(writes.followed) < FOLLOWED_MAX
             if is_followed:
                 writes.followed[key] = has_fields

@@ -6,7 +6,7 @@ left out, because they are copied afterwards; RESTORE verifies their payloads' c
 compared in the last pause.
 
 Expiry explains some differences, and so does an engine that loads a number in another form. So a key that
-differs is copied again. If it has no expiry time and that changes the target's digest, the move fails.
+differs is copied again. If that changes the target's digest in a way that expiry cannot, the move fails.
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -24,6 +24,7 @@ from azimuth.cluster.value_types.table import value_type
 DIGEST_BYTES_MAX: Final = 256 << 10
 UNMEASURED_BYTES_MAX: Final = 512  # if no key is larger, a whole step of a scan is digested at once
 DIFFERENCES_MAX: Final = 1_000  # more are examined before the scan continues
+_NO_KEY: Final = ([b"0" * 40], 0, b"none")  # as a digest, a length and a type
 
 
 class Verifier:
@@ -103,12 +104,18 @@ class Verifier:
             return
         yield from self._copy.advance_to_engine()
         keys = self._clean(list(differences))
-        self._writes.watched = set(keys)
+        watched = self._writes.watched = dict.fromkeys(keys, False)
         yield from self._copy.copy_again(keys, follows=False)
         yield from self._copy.advance_to_engine()
-        keys = [key for key in keys if key in self._writes.watched]
-        reads, before = [differences[key][0] for key in keys], [differences[key][1] for key in keys]
-        yield from self._target.send_piece(reads, partial(_require_equal, keys, before))
+        expires = dict(watched)
+
+        def check(replies: Sequence[Any]) -> None:
+            for key, after in zip(expires, replies, strict=True):
+                before = differences[key][1]
+                if not (expires[key] and (before in _NO_KEY or after in _NO_KEY)):
+                    _require_equal([key], [before], [after])
+
+        yield from self._target.send_piece([differences[key][0] for key in expires], check)
         yield from self._target.drain()
 
     def seal(self, is_held: Callable[[], bool]) -> Steps:

@@ -56,10 +56,9 @@ class Writes:
         self.dirty_fields: dict[bytes, dict[bytes, None]] = {}
         self.forwarded: list[Command] = []
         self.ever_large: set[bytes] = set()  # the keys that have needed a snapshot
-        self.feeding_lists: dict[
-            bytes, None
-        ] = {}  # their elements move to such a key, so they share its snapshot
-        self.watched: set[bytes] = set()  # a key is removed when it becomes dirty
+        # Their elements move to such a key, so they share its snapshot.
+        self.feeding_lists: dict[bytes, None] = {}
+        self.watched: dict[bytes, bool] = {}  # with whether the key expires; removed when it becomes dirty
         self.changes = 0  # the effects that expiry and eviction cannot explain
         self._host, self._slots = host, slots
         self._log = host.read_log()
@@ -118,7 +117,7 @@ class Writes:
     def mark_dirty(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             self.dirty[key] = None
-            self.watched.discard(key)
+            self.watched.pop(key, None)
             if self.followed.pop(key, None):
                 self.dirty_fields.pop(key, None)
 
