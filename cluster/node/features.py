@@ -47,6 +47,7 @@ class Feature(StrEnum):
     KEY_USES = "key-uses"  # key_uses.py
     DATABASE_WRITES = "database-writes"  # they may have a number (front/engine/forwarded.py)
     ENVELOPES = "envelopes"  # shard/envelope.py
+    COPY_IDS = "copy-ids"  # archive/copy_ids.py
     HISTORY = "history"  # history.py
     OPERATIONS = "operations"  # the records of storage format 5, which guard operator commands
 

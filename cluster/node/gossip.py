@@ -17,6 +17,7 @@ from random import Random
 from typing import Final
 
 from azimuth.cluster.node import legacy
+from azimuth.cluster.node.archive.copy_ids import CopyIds
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.modules import ClusterModules
@@ -50,6 +51,7 @@ class Gossiping(Part):
         self._rng = rng
         self._modules = modules
         parameters.memory.on_own_changed.add(self._send_to_members)
+        self.copy_ids = CopyIds(self.send_to_all)
         self._roll = SilenceTracker()
         self._scripts = ScriptReplication(context, self.send)
         self._newly_connected: set[NodeId] = set()  # members that got no gossip since their handshake
@@ -60,6 +62,7 @@ class Gossiping(Part):
             Feature.MEMORY: parameters.memory.on_gossip,
             Feature.MODULES: modules.on_gossip,
             Feature.SCRIPTS: self._scripts.on_update,
+            Feature.COPY_IDS: self.copy_ids.on_gossip,
         }
 
     def on_slow_tick(self, now_us: int) -> None:
@@ -107,13 +110,19 @@ class Gossiping(Part):
         return shard_of(peer) == self._context.shard.id
 
     def _periodic_side_messages(self, peer: NodeId) -> dict[Feature, bytes]:
+        ids = {Feature.COPY_IDS: self.copy_ids.for_gossip()} if self.copy_ids.known else {}
         if not self._is_member(peer):
-            return {Feature.SETTINGS: self._settings.update(), Feature.MODULES: self._modules.for_gossip()}
+            return {
+                Feature.SETTINGS: self._settings.update(),
+                Feature.MODULES: self._modules.for_gossip(),
+                **ids,
+            }
         return {
             Feature.SETTINGS: self._settings.update(),
             Feature.MEMORY: self._parameters.memory.for_gossip(),
             Feature.MODULES: self._modules.for_gossip(),
             Feature.SCRIPTS: self._scripts.update_for(peer),
+            **ids,
         }
 
     def _send(

@@ -1,8 +1,9 @@
-"""Mutants of the rules for backups. The random sequences of backup commands must find all but the last."""
+"""Mutants of the rules for backups. The random sequences of backup commands must find one of each rule."""
 
 from tests.mutants import Mutant
 
 SNAPSHOTS = "cluster/control/snapshots/"
+COPIES = "tests/node/test_histories.py"
 SEQUENCES = (
     "tests/control/snapshots/test_backup_sequences.py::"
     "test_whatever_was_reported_as_saved_restores_with_the_newest_key"
@@ -61,8 +62,22 @@ MUTANTS = (
     Mutant(
         why="a primary goes on archiving after a copy of its cluster has taken over",
         file="cluster/shard/archive/writer_records.py",
-        old="        if not is_newest:",
-        new="        if False:",
-        test="tests/node/test_histories.py",
+        old="return not self._exists(self._number + 1) and self._exists(self._number)",
+        new="return True",
+        test=COPIES,
+    ),
+    Mutant(
+        why="a copy of a cluster takes the archive over through a shard that the owner has not written yet",
+        file="cluster/node/archive/takeover.py",
+        old="if last.owner_id and not (",
+        new="if False and not (",
+        test=COPIES,
+    ),
+    Mutant(
+        why="a restore mixes the shards of two copies of a cluster",
+        file="cluster/shard/archive/layout.py",
+        old="        if not copy_id:",
+        new="        if True:",
+        test=COPIES,
     ),
 )

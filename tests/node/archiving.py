@@ -21,8 +21,8 @@ def write(world, value="value"):
     return "PSYNC", node.psync.info_fields()["master_replid"], node.replica.stream.offset + 1
 
 
-def archive_to(store, world):
-    """Turn the archive on, with a worker that answers after a millisecond."""
+def archive_to(store, world, shard="0001"):
+    """Turn the archive of `shard` on, with a worker that answers after a millisecond."""
 
     def run(writer, work, on_done):
         try:
@@ -31,10 +31,10 @@ def archive_to(store, world):
             result = error
         world.at(world.now + 1_000, partial(on_done, result))
 
-    def open_worker():
+    def open_worker(shard):
         cluster = ClusterInfo(world.topology.cluster_id, "demo", plain=False)
-        writer = ShardWriter(store, cluster, "0001", FixedKey(), POLICY)
+        writer = ShardWriter(store, cluster, shard, FixedKey(), POLICY)
         return SimpleNamespace(run=partial(run, writer), close=lambda: None)
 
-    for node in world.nodes():
-        node.archiver.configure(ArchiveSetup(open_worker, 1 << 40, POLICY))
+    for node in world.nodes(shard):
+        node.archiver.configure(ArchiveSetup(partial(open_worker, shard), 1 << 40, POLICY))

@@ -10,11 +10,15 @@ from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY
 from azimuth.cluster.shard.archive.catalog import Catalog
 from azimuth.cluster.shard.archive.histories import history_changes
+from azimuth.cluster.shard.archive.plan import MIXED_COPIES, plan_restore, restorable_ranges
+from azimuth.cluster.shard.archive.replay import ReplayReader
 from azimuth.cluster.shard.archive.writer import ShardWriter
 from azimuth.cluster.sim.archive.store import MemoryStore
 from tests.node.archiving import archive_to, write
 from tests.node.forming_world import SECOND, FormingWorld
 from tests.support.node_world import text
+
+KEYS = {"0001": "b", "0002": "a"}  # one of each shard
 
 
 def restart_with(world, features):
@@ -70,6 +74,99 @@ def test_second_copy_of_a_cluster_archives_only_after_the_first_has_stopped(copi
 
     waiting.run_until(lambda: has(store, f"{name} 11"))
     assert len(list(history_changes(Catalog(store, first.topology.cluster_id), "0001"))) == 1
+
+
+def write_to_shards(world, value):
+    for shard, key in KEYS.items():
+        assert world.client(world.primary(shard)).call("SET", key, f"{value} in {shard}") == b"OK"
+    world.run(SECOND // 4)
+
+
+def archived_cluster(store):
+    """Return a cluster of two shards that have begun to archive at the same moment."""
+    world = FormingWorld(shards=2)
+    write_to_shards(world, "shared")
+    for shard in KEYS:
+        archive_to(store, world, shard)
+    world.run_until(lambda: all(node.archiver.marker.archived.time_ms for node in world.nodes("")))
+    assert not any(node.archiver.failures for node in world.nodes(""))
+    return world
+
+
+def start_copy(original, seed):
+    """Return a cluster that has started from copies of the disks of `original`."""
+    world = FormingWorld(seed, shards=2)
+    for node in world.members:
+        world.crash(node)
+    world.run(original.now - world.now)
+    for node, member in world.members.items():
+        member.storage = deepcopy(original.members[node].storage)
+        world.start(node)
+    return world
+
+
+def plans_of_all_times(catalog):
+    ranges = restorable_ranges(catalog, 50)
+    return [plan_restore(catalog, at) for first, last in ranges for at in range(first, last + 1, 50)]
+
+
+@pytest.mark.nightly
+def test_one_copy_archives_all_shards_and_no_time_mixes_the_copies_unnoticed():
+    original = archived_cluster(store := MemoryStore())
+    first, second = start_copy(original, 1), start_copy(original, 2)
+    archive_to(store, first, "0001")
+    first.run(SECOND)
+    archive_to(store, second, "0002")  # its log continues the archive, and no other copy has written there
+    second.run(SECOND)
+    for step in range(16):
+        if step == 8:
+            archive_to(store, first, "0002")
+            archive_to(store, second, "0001")
+        if step == 13:  # so that the shards' archives end at different times
+            first.primary("0002").node.archiver.stop()
+        write_to_shards(first, f"first {step}")
+        write_to_shards(second, f"second {step}")
+    assert not has(store, "second 0") and all(has(store, f"first 9 in {shard}") for shard in KEYS)
+    assert all(OTHER_COPY in second.primary(shard).node.archiver.problem() for shard in KEYS)
+
+    second.run(5 * SECOND)
+    catalog, restored = Catalog(store, first.topology.cluster_id), set()
+    for plan in plans_of_all_times(catalog):
+        log = b"".join(
+            piece for it in plan.replays for piece in ReplayReader(catalog, it, None, "").effects()
+        )
+        restored.add((b"first" in log, b"second" in log, plan.incomplete))
+    assert restored == {(False, False, ""), (True, False, ""), (True, True, MIXED_COPIES), (False, True, "")}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("returning", [["0002"], ["0001", "0002"]])
+def test_restart_of_all_nodes_continues_the_archive_without_waiting_or_doubt(returning):
+    original = archived_cluster(store := MemoryStore())
+    original.primary("0002").node.archiver.stop()
+    for step in range(4):
+        write_to_shards(original, f"late {step}")
+    world = start_copy(original, 1)
+    for shard in returning:
+        archive_to(store, world, shard)
+    end_us = world.now + 2 * SECOND
+    world.run_until(lambda: world.now > end_us or any(node.archiver.problem() for node in world.nodes("")))
+    assert world.now > end_us and has(store, "late 3 in 0002")
+    assert {it.incomplete for it in plans_of_all_times(Catalog(store, world.topology.cluster_id))} == {""}
+
+
+@pytest.mark.nightly
+def test_archive_gets_an_owner_when_the_last_node_is_upgraded():
+    world, store = FormingWorld(shards=2), MemoryStore()
+    restart_with(world, ALL_FEATURES - {Feature.COPY_IDS})
+    for shard in KEYS:
+        archive_to(store, world, shard)
+    write_to_shards(world, "mixed")
+    world.run_until(lambda: all(has(store, f"mixed in {shard}") for shard in KEYS))
+    assert not any("/writers/" in name for name in store.objects)
+    restart_with(world, ALL_FEATURES)
+    world.run_until(lambda: any("/writers/owner/" in name for name in store.objects))
+    assert not any(node.archiver.failures for node in world.nodes(""))
 
 
 def test_primary_whose_clock_is_ahead_prunes_by_the_clocks_of_the_others(monkeypatch):

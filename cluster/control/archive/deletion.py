@@ -13,13 +13,12 @@ from azimuth.cluster.node.archive.takeover import FLUSHES_OVERDUE
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.shard.archive.catalog import Catalog, list_shards
+from azimuth.cluster.shard.archive.catalog import Catalog
 from azimuth.cluster.shard.archive.objects import ArchiveStore
-from azimuth.cluster.shard.archive.pages import generation_folders, list_end, read_tail
 from azimuth.cluster.shard.archive.plan import NotRestorable, plan_shard_replay
 from azimuth.cluster.shard.archive.replay import ReplayReader
 from azimuth.cluster.shard.archive.writer import ArchivePolicy
-from azimuth.cluster.shard.archive.writer_records import WriterRecords
+from azimuth.cluster.shard.archive.writer_records import last_writes
 from azimuth.cluster.types import ShardId
 
 OVERDUE_MS: Final = FLUSHES_OVERDUE * ArchivePolicy().flush_us // 1000
@@ -46,8 +45,8 @@ def watch_for_writer(store: ArchiveStore, cluster_id: str, on_progress: Progress
     """Wait until a cluster adds to its archive or all next segments are overdue, and return whether it has
     added anything. A segment that ends before this call may be the last one, so it only extends the wait."""
     started_ms = now_ms = time.time_ns() // 1_000_000
-    first = _last_writes(store, cluster_id)
-    writes = first | _last_writes(store, cluster_id)  # one listing can miss a segment that is being replaced
+    first = last_writes(store, cluster_id)
+    writes = first | last_writes(store, cluster_id)  # one listing can miss a segment that is being replaced
     while not any(time_ms > started_ms for time_ms, _ in writes - first):
         # The writer's clock may have been far ahead.
         due_ms = max((min(time_ms, started_ms) + idle_ms for time_ms, idle_ms in writes), default=0)
@@ -56,21 +55,5 @@ def watch_for_writer(store: ArchiveStore, cluster_id: str, on_progress: Progress
         on_progress(f"waiting up to {left_ms // 1000 + 1} s to see whether a cluster writes the archive")
         time.sleep(POLL_S)
         now_ms = time.time_ns() // 1_000_000
-        writes |= _last_writes(store, cluster_id)
+        writes |= last_writes(store, cluster_id)
     return True
-
-
-def _last_writes(store: ArchiveStore, cluster_id: str) -> set[tuple[int, int]]:
-    """Return the times of the writer records and of each generation's last segment. Each comes with the
-    milliseconds for which an idle shard may defer its next segment."""
-    writes: set[tuple[int, int]] = set()
-    for shard in list_shards(store, cluster_id):
-        if record := WriterRecords(store, cluster_id, shard).read_newest():
-            writes.add((record.time_ms, 0))
-        for folder in generation_folders(store, cluster_id, shard):
-            generation = list_end(store, folder)
-            if (header := read_tail(store, generation)) and (last := header.timeline.last):
-                writes.add((last.time_ms, max(0, header.idle_until_ms - last.time_ms)))
-            else:  # the writer may have just replaced the segment
-                writes.add((generation.max_ms, 0))
-    return writes

@@ -17,6 +17,7 @@ from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.archive.marks import MarkKind
 from azimuth.cluster.shard.archive.writer import ArchivePolicy, Progress
+from azimuth.cluster.shard.archive.writer_records import OWNER_CHANGED
 from azimuth.cluster.shard.log_reader import LogReader
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
@@ -163,6 +164,8 @@ class Archiver(Part):
 
     def _on_failed(self, policy: ArchivePolicy, reason: str) -> None:
         self._end_session()
+        if reason == OWNER_CHANGED:  # the next session finds out whether this copy is the owner
+            return
         self._backoff_us = min(max(policy.retry_us, 2 * self._backoff_us), policy.retry_us_max)
         if not self.failure:
             self._context.log.warning("archive_failed", reason=reason)
@@ -211,7 +214,7 @@ class Archiver(Part):
             return ""
         if self.failure:
             return f"it cannot archive the log ({self.failure})"
-        if self._session is not None and self._session.waiting_since_us is not None:
+        if self._session is not None and self._session.is_waiting:
             return WAITING
         if min(self.lag_ms(), self._active_ms()) > LAG_MS_MAX:
             cause = self.marker.failure or "the store is slow, or a base snapshot is being uploaded"

@@ -18,13 +18,21 @@ from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from azimuth.cluster.node.archive.completeness import CompletenessLog
-from azimuth.cluster.node.archive.takeover import FLUSHES_OVERDUE, OTHER_COPY, is_successor, own_record
+from azimuth.cluster.node.archive.copy_ids import CopyIds
+from azimuth.cluster.node.archive.takeover import (
+    FLUSHES_OVERDUE,
+    OTHER_COPY,
+    has_older_nodes,
+    is_successor,
+    own_record,
+)
 from azimuth.cluster.node.archive.time_marker import TimeMarker
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.migration.completeness import incomplete_reason_of
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.archive.layout import BaseHeader
 from azimuth.cluster.shard.archive.writer import ArchiveEnd, ArchivePolicy, LastWriter, Progress, ShardWriter
+from azimuth.cluster.shard.archive.writer_records import OWNER_CHANGED
 from azimuth.cluster.shard.log_reader import LOG_START, DataReplaced, LogPositionGone, LogReader, OtherLog
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
@@ -74,6 +82,7 @@ class NodeParts:
     origin_id: Callable[[], int]  # returns that of the history record
     loss_accepted_ms: Callable[[], int]  # returns when an operator last gave up the shard's data, or 0
     clock_skew_ms: Callable[[], int]  # returns how far this node's clock is ahead of most other members
+    copy_ids: CopyIds
 
 
 @dataclass(slots=True)
@@ -98,7 +107,10 @@ class Session:
         on_failed: Callable[[str], None],
     ) -> None:
         self.backlog_done = 0  # requests after which more work was already waiting
-        self.waiting_since_us: int | None = None  # set while the last writer may be another running copy
+        self.is_waiting = False  # the archive's owner may be another running copy
+        self._writes: frozenset[tuple[int, int]] | None = None  # `last_writes`, when they were first read
+        self._writes_read_us = 0
+        self._have_writers_stopped = self._ignores_owner = False
         self._last_writer: LastWriter | None = None  # set until this session takes over
         self._node = node
         self._context = node.context
@@ -144,6 +156,9 @@ class Session:
         if self._last_writer is not None:
             self._take_over_or_wait(self._last_writer)
             return
+        if self._ignores_owner and self._upload is None and not has_older_nodes(self._context):
+            self._on_failed(OWNER_CHANGED)
+            return
         if self._defective_end is not None:
             self._compare_with_log(self._defective_end)
             return
@@ -168,6 +183,8 @@ class Session:
 
     def _on_progress(self, progress: Progress) -> None:
         before, self._progress = self._progress, progress
+        if progress.copy_id:
+            self._node.copy_ids.announce(progress.copy_id)
         if progress.archived.time_ms:
             self._marker.archived = progress.archived
             if self._gap is not None:
@@ -197,34 +214,57 @@ class Session:
         self._run(ShardWriter.last_writer, self._on_last_writer)
 
     def _on_last_writer(self, last: LastWriter) -> None:
-        if self._last_writer not in (None, last):
-            self._on_failed(OTHER_COPY)
-            return
+        if self._last_writer is not None and self._last_writer.owner_id != last.owner_id:
+            self._writes = None  # the new owner may be this copy
         self._resumed_us, self._last_writer = self._now_us(), last
         self._marker.write_unless_paused()
+        if self._writes is not None:
+            self._run(ShardWriter.last_writes, self._on_last_writes)
+
+    def _on_last_writes(self, writes: frozenset[tuple[int, int]]) -> None:
+        assert self._last_writer is not None
+        if self._last_writer.owner_id in self._node.copy_ids.known:
+            return
+        if self._writes is None:
+            self._writes, self._writes_read_us = writes, self._now_us()
+        elif self._writes != writes:
+            self._on_failed(OTHER_COPY)
+            return
+        else:
+            self.is_waiting = True
+        read_ms = self._agreed_ms() - (self._now_us() - self._resumed_us) // 1000
+        waited_ms = (self._resumed_us - self._writes_read_us) // 1000
+        overdue_ms = FLUSHES_OVERDUE * self._policy.flush_us // 1000
+        self._have_writers_stopped = all(
+            max(read_ms - time_ms, waited_ms) > idle_ms + overdue_ms for time_ms, idle_ms in writes
+        )
 
     def _take_over_or_wait(self, last: LastWriter) -> None:
-        """Become the archive's writer if `last` cannot be another running copy of the cluster. Otherwise read
-        the archive again from time to time."""
-        node, now_us, flush_us = self._node, self._now_us(), self._policy.flush_us
+        """Become the shard's writer if no other running copy of the cluster can own the archive. Otherwise
+        read the archive again from time to time."""
+        node, known = self._node, self._node.copy_ids.known
         if self._marker.confirmed_us < self._resumed_us:  # a later mark proves that this log is the newest
             return
-        read_ms = self._agreed_ms() - (now_us - self._resumed_us) // 1000
-        waited_ms = (self._resumed_us - (self.waiting_since_us or now_us)) // 1000
-        has_stopped = (
-            max(read_ms - last.time_ms, waited_ms) > last.idle_ms + FLUSHES_OVERDUE * flush_us // 1000
-        )
-        if has_stopped or node.loss_accepted_ms() >= last.time_ms or is_successor(self._context, last):
-            self._last_writer = self.waiting_since_us = None
-            record = own_record(self._context, node.wall_ms())
-            self._run(
-                partial(ShardWriter.take_over, record=record, origin_id=node.origin_id()), self._on_taken_over
-            )
-            return
-        self.waiting_since_us = self.waiting_since_us or self._resumed_us
-        if now_us - self._resumed_us >= flush_us // FLUSHES_OVERDUE:
+        if has_older_nodes(self._context):
+            self._take_over(0)
+        elif last.owner_id in known:
+            self._take_over(last.owner_id)
+        elif (
+            self._have_writers_stopped
+            or node.loss_accepted_ms() >= last.time_ms
+            or is_successor(self._context, last)
+        ):
+            self._take_over(max(node.wall_ms(), last.owner_id, *known) + 1)
+        elif self._writes is None:
+            self._run(ShardWriter.last_writes, self._on_last_writes)
+        elif self._now_us() - self._resumed_us >= self._policy.flush_us // FLUSHES_OVERDUE:
             self.backlog_done += 1
             self._run(ShardWriter.resume, self._on_resumed)
+
+    def _take_over(self, copy_id: int) -> None:
+        self._last_writer, self.is_waiting, self._ignores_owner = None, False, not copy_id
+        record, origin_id = own_record(self._context, self._node.wall_ms(), copy_id), self._node.origin_id()
+        self._run(partial(ShardWriter.take_over, record=record, origin_id=origin_id), self._on_taken_over)
 
     def _agreed_ms(self) -> int:
         """Return the Unix time by this node's clock, or by those of most members if that is earlier."""

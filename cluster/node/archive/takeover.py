@@ -1,15 +1,19 @@
 """Decides whether a primary may begin to write its shard's archive.
 
-It may at once if it is the last writer's successor: its log contains what that writer has recorded and
-archived, and the members have their addresses. Otherwise the last writer may be another running copy of the
-cluster. The primary then waits until that writer's next segment is overdue, unless an operator has accepted
-the loss of the shard's data since its last one.
+It may if its copy of the cluster owns the archive (copy_ids.py). Otherwise it must become the owner for all
+shards. It may do so at once if it is the owner's successor, as after a restart of all nodes: its log contains
+what the owner has recorded and archived of this shard, and the members have their addresses. If not, the
+owner may be another running copy. The primary then waits until the next segments of all shards are overdue,
+unless an operator has accepted the loss of the shard's data since its last one.
+
+Earlier releases know no owner, so the archive has none until the cluster is upgraded.
 """
 
 from contextlib import closing
 from typing import Final
 
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
 from azimuth.cluster.shard.archive.writer import LastWriter
 from azimuth.cluster.shard.archive.writer_records import WriterRecord
 from azimuth.cluster.shard.log_reader import DataReplaced, LogPositionGone, OtherLog
@@ -27,16 +31,23 @@ OTHER_COPY: Final = (
 )
 
 
-def own_record(context: NodeContext, time_ms: int) -> WriterRecord:
+def has_older_nodes(context: NodeContext) -> bool:
+    """Return whether a node of the cluster is known to run a release that ignores the archive's owner."""
+    return bool(context.features.known_to_lack([context.node_id, *context.peers], Feature.COPY_IDS))
+
+
+def own_record(context: NodeContext, time_ms: int, copy_id: int) -> WriterRecord:
     """Return the writer record of this primary at its committed position."""
     stream = context.replica.stream
     position = StreamPoint(stream.index, context.raft.term_at(stream.index), stream.offset, stream.crc)
-    return WriterRecord(position, time_ms, _addresses(context))
+    return WriterRecord(position, time_ms, _addresses(context), context.shard.id, copy_id)
 
 
 def is_successor(context: NodeContext, last: LastWriter) -> bool:
     """Return whether this primary's log is known to continue that of the `last` writer. The primary must
     have committed a time mark since `last` was read."""
+    if last.owner_id and not (last.record and last.record.copy_id == last.owner_id):
+        return False  # the owner has not reached this shard yet
     own, theirs = _addresses(context), last.record.addresses if last.record else {}
     if own.keys() & theirs.keys() and not own.items() & theirs.items():
         return False

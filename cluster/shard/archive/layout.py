@@ -2,6 +2,7 @@
 
     archive.CLUSTER_ID/cluster                                    `ClusterInfo`
     archive.CLUSTER_ID/key                                        the wrapped key, if the archive is encrypted
+    archive.CLUSTER_ID/writers/owner/NUMBER                       the owner record (writer_records.py)
     archive.CLUSTER_ID/writers/SHARD/NUMBER                       a writer record (writer_records.py)
     archive.CLUSTER_ID/SHARD/GENERATION/START-END-MIN-MAX-N.log   a segment: the effects `[START, END)`
     archive.CLUSTER_ID/SHARD/GENERATION/OFFSET-HASH-I.part        part I of a base snapshot's RDB file
@@ -26,6 +27,7 @@ from azimuth.cluster.types import Offset, Slot
 
 ARCHIVE_PREFIX: Final = "archive."
 COMPLETENESS_CHANGES_KEPT: Final = 16  # from earlier segments, so that the last header can list them
+COPIES_KEPT: Final = 8
 _SEGMENT: Final = re.compile(r"(.*/\d+/)(\d+)-(\d+)-(\d+)-(\d+)-(\d+)\.log")
 _BASE: Final = re.compile(r"(.*/\d+/)(\d+)-([0-9a-f]+)-(\d+)\.(base|part)")
 
@@ -146,6 +148,13 @@ class CompletenessChange(NamedTuple):
     after_ms: int  # the time of the last mark before it; 0 if it is not known
 
 
+class CopyExtent(NamedTuple):
+    """The part of a generation's log that one running copy of the cluster (writer_records.py) has had."""
+
+    copy_id: int
+    end: int | None  # the offset at which the last term that it has archived ended; None until then
+
+
 @dataclass(slots=True)
 class SegmentHeader:
     """The description of a segment's effects. It also holds all the state that a writer needs to continue."""
@@ -163,6 +172,23 @@ class SegmentHeader:
     # Set by an idle shard: until this time, the next segment is stored only after a write, and then at once.
     idle_until_ms: int = 0
     origin_id: int = 0  # of the log's history record (shard/history.py)
+    copies: list[CopyExtent] = field(default_factory=list)  # the last ones that have written the generation
+
+    def add_copy(self, copy_id: int) -> None:
+        """Record that the copy `copy_id` writes the generation from now on. 0 means an unknown one."""
+        if not copy_id:
+            self.copies = []
+        elif not self.copies or self.copies[-1].copy_id != copy_id:
+            self.copies = [*self.copies, CopyExtent(copy_id, None)][-COPIES_KEPT:]
+
+    def on_new_term(self, offset: int) -> None:
+        """End the extents of the earlier copies at `offset`, because they may have elected another
+        primary."""
+        self.copies[:-1] = [it._replace(end=offset) if it.end is None else it for it in self.copies[:-1]]
+
+    def copies_at(self, offset: int) -> set[int]:
+        """Return the ids of the copies that are known to have had the data at `offset`."""
+        return {it.copy_id for it in self.copies if it.end is None or offset <= it.end}
 
     def incomplete_at(self, offset: int) -> str:
         """Return why the data at `offset` are incomplete, or "" if they are complete."""
@@ -195,6 +221,7 @@ class SegmentHeader:
             "incomplete": self.incomplete,
             "idle_until_ms": self.idle_until_ms,
             "origin_id": self.origin_id,
+            "copies": self.copies,
         }
 
     def begin_next(self) -> None:
@@ -223,4 +250,5 @@ def decode_segment_header(fields: Fields) -> SegmentHeader:
         incomplete=[CompletenessChange(*each) for each in fields.get("incomplete", ())],
         idle_until_ms=fields.get("idle_until_ms", 0),
         origin_id=fields.get("origin_id", 0),
+        copies=[CopyExtent(*each) for each in fields.get("copies", ())],
     )

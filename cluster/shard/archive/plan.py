@@ -10,12 +10,15 @@ the shard that owned it with the highest epoch (routing/slot_ownership.py):
 * If both shards own it at their cuts, that is the receiver, which had all its keys when it became the owner.
 * If neither does, the slot is *in transit*. The receiver may lack keys and the giver may have deleted some.
   The slot is then taken from the giver's last position as its owner. No client can have changed it since.
+
+When the archive passes to another running copy of the cluster, the shards' logs change over at different
+times. A plan whose cuts no single copy is known to have had is marked as incomplete.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import SnapshotInvalid
@@ -28,6 +31,8 @@ from azimuth.cluster.shard.modules import highest
 from azimuth.cluster.shard.routing.slot_ownership import Ownership, SlotRecord
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.types import SLOT_COUNT, Offset, ShardId, Slot
+
+MIXED_COPIES: Final = "the shards' logs of that time may be from different running copies of the cluster"
 
 
 class NotRestorable(SnapshotInvalid):
@@ -66,6 +71,7 @@ class _Cut(NamedTuple):
     initial_slots: list[SlotRange]
     modules: Mapping[str, int]
     incomplete: str
+    copies: set[int]  # those that its segment names for the point; empty if an earlier release wrote it
     idle_until_ms: int = 0  # if the point is the last one that an idle shard has stored: when the next is due
 
     def epoch_of(self, slot: Slot, record: SlotRecord) -> int | None:
@@ -100,14 +106,31 @@ def plan_restore(catalog: Catalog, time_ms: int) -> RestorePlan:
         replays.append(Replay(shard, base, offset, tuple(ranges)))
     points = [cut.point for cut in cuts.values()]
     complete_ms = min(time_ms if point.ends_term else point.time_ms for point in points)
+    reasons = [cut.incomplete for cut in cuts.values() if cut.incomplete]
+    if not _are_of_one_copy(catalog, [cuts[replay.shard] for replay in replays]):
+        reasons.append(MIXED_COPIES)
     return RestorePlan(
         time_ms,
         replays,
         complete_ms,
         highest(*(cut.modules for cut in cuts.values())),
-        incomplete="; ".join(dict.fromkeys(cut.incomplete for cut in cuts.values() if cut.incomplete)),
+        incomplete="; ".join(dict.fromkeys(reasons)),
         idle_shards=tuple(shard for shard, cut in cuts.items() if cut.idle_until_ms),
         idle_until_ms=max(cut.idle_until_ms for cut in cuts.values()),
+    )
+
+
+def _are_of_one_copy(catalog: Catalog, cuts: Sequence[_Cut]) -> bool:
+    """Return whether one running copy of the cluster has had the data of all `cuts`. That includes a copy
+    which has continued a cut's generation later. The cut of an idle shard is provisional, and is left out."""
+
+    def with_later_copies(cut: _Cut) -> set[int]:
+        tail = catalog.tail_header(cut.generation)
+        return cut.copies | (tail.copies_at(cut.point.offset) if tail else set())
+
+    known = [cut for cut in cuts if cut.copies and not cut.idle_until_ms]
+    return not known or bool(
+        set.intersection(*(cut.copies for cut in known)) or set.intersection(*map(with_later_copies, known))
     )
 
 
@@ -165,9 +188,8 @@ def _cut_at(
 ) -> _Cut:
     change = next(change for change in header.changes if change.record.version == point.slots_version)
     initial_slots = true_initial_slots(catalog, shard, generation, header)
-    return _Cut(
-        shard, generation, point, change, initial_slots, header.modules, header.incomplete_at(point.offset)
-    )
+    incomplete, copies = header.incomplete_at(point.offset), header.copies_at(point.offset)
+    return _Cut(shard, generation, point, change, initial_slots, header.modules, incomplete, copies)
 
 
 # -- slots ---------------------------------------------------------------------------------------------------

@@ -41,7 +41,13 @@ from azimuth.cluster.shard.archive.objects import (
 from azimuth.cluster.shard.archive.pages import generation_folders, list_end, read_tail
 from azimuth.cluster.shard.archive.pruning import KeptTimes, prune_generation
 from azimuth.cluster.shard.archive.timeline import Timeline
-from azimuth.cluster.shard.archive.writer_records import WriterRecord, WriterRecords
+from azimuth.cluster.shard.archive.writer_records import (
+    OWNER,
+    OWNER_CHANGED,
+    WriterRecord,
+    WriterRecords,
+    last_writes,
+)
 from azimuth.cluster.shard.log_reader import LOG_START
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
@@ -85,6 +91,7 @@ class Progress(NamedTuple):
     repairs: int  # how often the writer has replaced missing metadata
     prune_failure: str  # why the last pruning ended early
     store_warning: str
+    copy_id: int  # 0 until the owner record is known to have this writer's id
 
 
 class ArchiveEnd(NamedTuple):
@@ -103,8 +110,8 @@ class LastWriter(NamedTuple):
     record: WriterRecord | None = None
     is_own: bool = False  # the record is that of the writer that has read it
     position: StreamPoint | None = None  # the end of the newest segment
-    time_ms: int = 0  # of that segment or of the record, whichever is later
-    idle_ms: int = 0  # how long after that time the writer may defer its next segment
+    time_ms: int = 0  # of that segment, the record or the owner record, whichever is latest
+    owner_id: int = 0  # the copy id in the owner record; 0 if there is none
 
 
 class ShardWriter:
@@ -123,6 +130,8 @@ class ShardWriter:
         self._shard = shard
         self._metadata = Metadata(store, cluster, key)
         self._records = WriterRecords(store, cluster.cluster_id, shard)
+        self._owners = WriterRecords(store, cluster.cluster_id, OWNER)
+        self._copy_id = self._confirmed_copy_id = 0
         self._last_writer = LastWriter()
         self._origin_id = 0
         self._policy = policy
@@ -163,10 +172,7 @@ class ShardWriter:
         Returns None if the archive is empty. In that case, and after a defect, the caller must call `begin`.
         """
         self._keys, self._key_id = self._metadata.open()
-        record = self._records.read_newest()
-        last = self._last_writer = (
-            LastWriter(record, record == self._records.own, None, record.time_ms) if record else LastWriter()
-        )
+        last = self._last_writer = self._read_records()
         folders = generation_folders(self._store, self._cluster.cluster_id, self._shard)
         self._next_generation = Generation(folders[-1], ()).number + 1 if folders else 1
         self._history, self._unvisited, self._visited = History(), [], set()
@@ -177,8 +183,7 @@ class ShardWriter:
                 continue
             if newest is None:
                 time_ms = max(last.time_ms, header.timeline.last.time_ms if header.timeline.last else 0)
-                idle_ms = max(0, header.idle_until_ms - time_ms)
-                self._last_writer = last._replace(position=header.end, time_ms=time_ms, idle_ms=idle_ms)
+                self._last_writer = last._replace(position=header.end, time_ms=time_ms)
                 self._history, self._unvisited, self._visited = (
                     header.history,
                     [*folders],
@@ -190,14 +195,42 @@ class ShardWriter:
             newest = newest if newest is not None and end.defect else end
         return newest
 
+    def _read_records(self) -> LastWriter:
+        owner, record = self._owners.read_newest(), self._records.read_newest()
+        if owner and owner.shard == self._shard and not (record and record.copy_id == owner.copy_id):
+            record = owner  # its writer has stopped between the two records
+        return LastWriter(
+            record,
+            is_own=record is not None and record in (self._records.own, self._owners.own),
+            time_ms=max((it.time_ms for it in (owner, record) if it), default=0),
+            owner_id=owner.copy_id if owner else 0,
+        )
+
+    def last_writes(self) -> frozenset[tuple[int, int]]:
+        """Return the times at which all shards have last written, each with its longest idle time."""
+        return last_writes(self._store, self._cluster.cluster_id)
+
     def last_writer(self) -> LastWriter:
         """Return what `resume` has found about the previous writer."""
         return self._last_writer
 
     def take_over(self, record: WriterRecord, origin_id: int) -> None:
         """Make the next write store `record` first, and fail if another writer has followed `last_writer`.
+        A record with a new copy id also becomes the owner record, and one without an id is not stored.
         `origin_id` identifies the log that is to be archived."""
-        self._records.wanted, self._origin_id = record, origin_id
+        self._records.wanted, self._origin_id, self._copy_id = record, origin_id, record.copy_id
+        self._owners.wanted = None if record.copy_id == self._last_writer.owner_id else record
+
+    def _confirm_records(self) -> None:
+        """Create the records of `take_over` if that is still due. Raises AzimuthError if they were
+        replaced."""
+        if not self._copy_id:
+            return
+        if not self._owners.maybe_confirm():
+            raise AzimuthError(OWNER_CHANGED)
+        self._confirmed_copy_id = self._copy_id
+        if not self._records.maybe_confirm():
+            raise AzimuthError("another primary has taken over, or its writer record was deleted")
 
     def find_earlier_history(self) -> ArchiveEnd | None:
         """Return the end of the next older history, for a log that does not continue the last one that was
@@ -293,6 +326,7 @@ class ShardWriter:
             repairs=self._metadata.repairs,
             prune_failure=self._prune_failure,
             store_warning=self._metadata.warning,
+            copy_id=self._confirmed_copy_id,
         )
 
     # -- the log --
@@ -314,8 +348,11 @@ class ShardWriter:
         each of some entries on, in ascending order; "" means complete.
         """
         header = self._header
+        header.add_copy(self._copy_id)
         offset = header.end.offset
         for entry in entries:
+            if entry.term != header.end.term:
+                header.on_new_term(offset)
             version, is_effects = header.changes[-1].record.version, entry.kind is EntryKind.EFFECTS
             header.timeline.on_entry(entry.term, offset, version, has_effects=is_effects)
             reason = next((text for index, text in reversed(incomplete) if index <= entry.index), None)
@@ -380,7 +417,7 @@ class ShardWriter:
             self._folder, header.start.offset, header.end.offset, min(times), max(times), len(spans)
         )
         body = b"".join(self._effects)
-        self._records.check()
+        self._confirm_records()
         self._store.write(segment.name, encode_object(segment.name, header.encode(), body, self._keys))
         self._stored, self._has_changes = segment, False
         self._note_stored()
@@ -397,7 +434,7 @@ class ShardWriter:
         name = self._name_of(header).part_name(number)
         self._sha256 = self._sha256 if number else hashlib.sha256()
         self._sha256.update(data)
-        self._records.check()
+        self._confirm_records()
         self._store.write(name, encode_object(name, {}, data, self._keys))
         return self.progress()
 
@@ -407,7 +444,7 @@ class ShardWriter:
         if header.size and self._sha256.hexdigest() != header.sha256:
             return None
         base = self._name_of(header)
-        self._records.check()
+        self._confirm_records()
         self._store.write(base.name, encode_object(base.name, header._asdict()))
         self._base, self._base_size, self._base_ms = base, header.size, self._archived.time_ms
         return self.progress()

@@ -1,18 +1,25 @@
-"""Records which primary writes a shard's archive, so that two running copies of a cluster never both do.
+"""Records which running copy of a cluster owns its archive, and which primary writes each shard's part.
 
-Before a primary stores anything, it creates the record with the next number, which only one writer can do. It
-checks before each segment that no later record exists. node/archive/takeover.py decides whether it may begin.
+Before a primary stores anything, it creates its shard's record with the next number, which only one writer
+can do. Unless its copy owns the archive already, it first creates the next *owner record* in the same way,
+with a new *copy id*. It checks before each segment that neither has a later record, so a new owner stops all
+shards of the former one. node/archive/takeover.py decides whether a primary may begin.
 """
 
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.shard.archive.catalog import list_shards
 from azimuth.cluster.shard.archive.layout import writers_folder
 from azimuth.cluster.shard.archive.objects import ArchiveDamaged, ArchiveStore, encode_object, read_fields
+from azimuth.cluster.shard.archive.pages import generation_folders, list_end, read_tail
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
+
+OWNER: Final = "owner"  # takes the place of the shard in the names of the owner records
+OWNER_CHANGED: Final = "the owner of the archive must be determined again"
 
 
 class WriterRecord(NamedTuple):
@@ -21,10 +28,13 @@ class WriterRecord(NamedTuple):
     position: StreamPoint  # committed, and after a time mark of that primary, so no earlier copy has it
     time_ms: int
     addresses: Mapping[str, str]  # of the shard's members
+    shard: str = ""
+    copy_id: int = 0  # higher than those of the archive's earlier owners
 
 
 class WriterRecords:
-    """One writer's view of a shard's writer records. Its methods raise AzimuthError if the store fails."""
+    """One writer's view of a shard's writer records, or of the owner records. Its methods raise AzimuthError
+    if the store fails."""
 
     def __init__(self, store: ArchiveStore, cluster_id: str, shard: str) -> None:
         self.own: WriterRecord | None = None  # the last record that this writer has tried to create
@@ -40,21 +50,23 @@ class WriterRecords:
         self._number = max(self._numbers(), default=0)
         with suppress(ArchiveDamaged):
             fields = read_fields(self._store, self._name(self._number))
-            return WriterRecord(StreamPoint(**fields["position"]), fields["time_ms"], fields["addresses"])
+            return WriterRecord(
+                StreamPoint(**fields["position"]),
+                fields["time_ms"],
+                fields["addresses"],
+                fields.get("shard", ""),
+                fields.get("copy_id", 0),
+            )
         return None
 
-    def check(self) -> None:
-        """Create the `wanted` record, if any. Raises AzimuthError unless this writer's record is the
-        newest."""
+    def maybe_confirm(self) -> bool:
+        """Create the `wanted` record, if any. Returns whether the record that was last read or created is
+        still the newest."""
         if self.wanted is not None:
             self.own, self.wanted = self.wanted, None
-            is_newest = self._maybe_create(self.own)
-        else:  # records are deleted in ascending order, so the later one is read first
-            is_newest = self.own is None or (
-                not self._exists(self._number + 1) and self._exists(self._number)
-            )
-        if not is_newest:
-            raise AzimuthError(f"another primary has taken over, or {self._name(self._number)} was deleted")
+            return self._maybe_create(self.own)
+        # Records are deleted in ascending order, so the later one is read first.
+        return not self._exists(self._number + 1) and self._exists(self._number)
 
     def _maybe_create(self, record: WriterRecord) -> bool:
         """Store `record` with the next number, and delete the earlier ones. Returns whether it is the
@@ -78,3 +90,19 @@ class WriterRecords:
 
     def _name(self, number: int) -> str:
         return f"{self._folder}{number:09d}"
+
+
+def last_writes(store: ArchiveStore, cluster_id: str) -> frozenset[tuple[int, int]]:
+    """Return the times of the newest records and of each generation's last segment. Each comes with the
+    milliseconds for which an idle shard may defer its next segment."""
+    writes: set[tuple[int, int]] = set()
+    for shard in (OWNER, *list_shards(store, cluster_id)):
+        if record := WriterRecords(store, cluster_id, shard).read_newest():
+            writes.add((record.time_ms, 0))
+        for folder in generation_folders(store, cluster_id, shard):
+            generation = list_end(store, folder)
+            if (header := read_tail(store, generation)) and (last := header.timeline.last):
+                writes.add((last.time_ms, max(0, header.idle_until_ms - last.time_ms)))
+            else:  # the writer may have just replaced the segment
+                writes.add((generation.max_ms, 0))
+    return frozenset(writes)
