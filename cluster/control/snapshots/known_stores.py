@@ -4,14 +4,20 @@
    The nodes do the same for the store of the schedule (runtime/store_watch.py).
 2. A remembered store without its identity is never written, and never counts as empty.
 3. Backups that are there can always be read, because a restore must not depend on the cluster.
+4. A directory that is evidently no empty mount point is exempt from the second rule, if neither the nodes nor
+   a key rotation rely on it.
 """
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.stopped_settings import config_with
 from azimuth.cluster.control.settings import change_settings
+from azimuth.cluster.control.snapshots.catalog import list_sets
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.store import SnapshotRepository, StoreError
 from azimuth.cluster.errors import AzimuthError, ConfigError
@@ -23,6 +29,7 @@ from azimuth.cluster.runtime.settings.stores import (
     remembered_stores,
     store_setting,
 )
+from azimuth.cluster.runtime.system.store_identity import list_identities
 from azimuth.cluster.shard.settings import Changes, Values
 
 STORES_MAX: Final = 1000  # a job that names a new store every hour must not fill the settings
@@ -33,9 +40,37 @@ def open_for_reading(launcher: Launcher, location: str) -> SnapshotRepository:
     store, is_empty = open_repository(location), False
     with suppress(StoreError):  # the caller's own request reports the failure
         is_empty = launcher.exists() and not store.folders("")
-    if is_empty and (identity := identity_at(store.location, effective_values(launcher) or {})):
-        store.expect(identity)
+    if is_empty:
+        _maybe_expect(launcher, store)
     return store
+
+
+def _maybe_expect(launcher: Launcher, store: SnapshotRepository) -> bool:
+    """Make `store` expect the identity that the cluster remembers, unless it is exempt. Returns whether the
+    cluster remembers one. Raises StoreAbsent."""
+    values = effective_values(launcher) or {}
+    identity = identity_at(store.location, values)
+    if identity and not _is_exempt(launcher, store, identity, values):
+        store.expect(identity)
+    return bool(identity)
+
+
+def _is_exempt(launcher: Launcher, store: SnapshotRepository, identity: str, values: Values) -> bool:
+    """Return whether `store` may be used although it lacks `identity`: it is another store, as at the same
+    path on a second machine, or it was removed from the cluster's directory, where a mount point would
+    remain."""
+    schedule, path = config_with(launcher.config, values).snapshots, Path(store.location)
+    is_scheduled = schedule.store or schedule.archive_days or schedule.retention_days
+    if "://" in store.location or launcher.config.encryption:
+        return False
+    if is_scheduled and identity_at(schedule.store_in(launcher.directory), values) == identity:
+        return False
+    with suppress(OSError, StoreError):  # `expect` reports the failure
+        if not os.path.lexists(path):
+            return path.parent.samefile(launcher.directory)
+        identities = list_identities(path)
+        return identity not in identities and bool(identities or list_sets(store).sets)
+    return False
 
 
 def open_for_writing(launcher: Launcher, location: str, warn: Callable[[str], None]) -> SnapshotRepository:
@@ -47,8 +82,9 @@ def open_for_writing(launcher: Launcher, location: str, warn: Callable[[str], No
     store, config = open_repository(location), launcher.config
     if config.durability == "async" or differs_by_host(store.location, config, launcher.directory):
         return store
-    if identity := identity_at(store.location, effective_values(launcher) or {}):
-        store.expect(identity)
+    if _maybe_expect(launcher, store):
+        if "://" not in store.location:  # an exempt directory gets an identity of its own
+            store.adopt()
         return store
     name, identity = store_setting(store.location), store.adopt()
 

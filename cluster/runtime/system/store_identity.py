@@ -26,11 +26,16 @@ def has_identity(root: Path, identity: str) -> bool:
     return (root / (_PREFIX + identity)).exists()
 
 
+def list_identities(root: Path) -> list[str]:
+    """Return the identities in the directory `root`. Raises OSError."""
+    return [name.removeprefix(_PREFIX) for name in os.listdir(root) if name.startswith(_PREFIX)]
+
+
 def adopt_directory(root: Path) -> str:
     """Return the identity of the store in `root`, and create both if necessary. Raises OSError."""
     make_directories(root)
-    if names := [name for name in os.listdir(root) if name.startswith(_PREFIX)]:
-        return min(names).removeprefix(_PREFIX)
+    if identities := list_identities(root):
+        return min(identities)
     identity = new_identity()
     (root / (_PREFIX + identity)).touch(0o600)
     sync_directory(root)

@@ -1,13 +1,14 @@
 """A store that a cluster has used never counts as empty while it is missing, and is not made again."""
 
 import asyncio
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 
 from azimuth.cluster.control.snapshots import daily
 from azimuth.cluster.control.snapshots.known_stores import forget_store, open_for_reading, open_for_writing
-from azimuth.cluster.control.snapshots.store import StoreAbsent
+from azimuth.cluster.control.snapshots.store import DirectoryRepository, StoreAbsent
 from azimuth.cluster.runtime import store_watch
 from azimuth.cluster.runtime.archive import WorkerConfig, WorkerProcess
 from azimuth.cluster.shard.archive.layout import ClusterInfo
@@ -55,6 +56,23 @@ def test_existing_store_is_adopted_and_an_emptied_one_must_be_forgotten(launcher
         open_for_writing(launcher, place.location, pytest.fail)
     forget_store(launcher, place.location)
     open_for_writing(launcher, place.location, pytest.fail)
+
+
+@pytest.mark.parametrize("user", ["", "schedule", "rotation"])
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_replaced_or_removed_directory_is_written_unless_more_depends_on_it(
+    tmp_path, monkeypatch, user, is_replaced
+):
+    values = keep_settings_in_memory(monkeypatch)
+    values["snapshots.retention_days"] = "7" if user == "schedule" else "0"
+    launcher = make_launcher(tmp_path / "cluster", encryption="file:/keys" if user == "rotation" else "")
+    open_for_writing(launcher, str(path := launcher.directory / "snapshots"), pytest.fail)
+    path.rename(tmp_path / "moved")
+    if is_replaced:
+        DirectoryRepository(path).adopt()
+    for _ in range(2):
+        with pytest.raises(StoreAbsent) if user else nullcontext():
+            open_for_writing(launcher, str(path), pytest.fail).write("it/key", b"")
 
 
 def test_node_adopts_the_store_of_the_schedule_and_reports_its_absence(launcher, tmp_path, monkeypatch):
