@@ -4,7 +4,7 @@ All nodes hold their clients' writes, and the primaries archive without delay. T
 every shard reaches a whole second after the last write of any shard, because users restore to seconds.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec
@@ -54,6 +54,25 @@ def complete_archive(admin: Admin, shards: Sequence[ShardSpec], on_progress: Pro
             return wanted_ms
         if all(waiting.values()):
             raise ArchiveIncomplete("; ".join(f"shard {shard}: {why}" for shard, why in waiting.items()))
+
+
+def complete_and_verify(
+    admin: Admin, shards: Sequence[ShardSpec], verify: Callable[[int], None], on_progress: Progress
+) -> int:
+    """Complete the archive of `shards` before their deletion, and call `verify` with the time that restores
+    all their writes. Returns that time, or 0 without an archive. Raises ArchiveIncomplete.
+
+    The logs must already keep clients from writing: by a stop of writes, or because a shard has no slots.
+    """
+    try:
+        if (time_ms := complete_archive(admin, shards, on_progress)) is None:
+            raise ArchiveIncomplete("no node answers")
+        if time_ms:
+            on_progress("verifying the log archive")
+            verify(time_ms)
+    except AzimuthError as error:
+        raise ArchiveIncomplete(f"the log archive is incomplete ({error})") from None
+    return time_ms
 
 
 class _Watch:

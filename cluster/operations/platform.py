@@ -175,7 +175,7 @@ class Platform(ABC):
         return []
 
     def verify_archive(self, shard: ShardId, time_ms: int) -> None:
-        """Read the archived data of `shard` at `time_ms`, and check their checksums. Raises AzimuthError."""
+        """Replay the archive of `shard` up to `time_ms`, as a restore does. Raises AzimuthError."""
         return
 
     def forget_shard(self, shard: ShardId) -> None:

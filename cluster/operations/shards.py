@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
 from azimuth.cluster.engine.info import in_databases, parse_info
-from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError, counted
+from azimuth.cluster.errors import ConfigError, LaunchError, counted
 from azimuth.cluster.node.shard_changes import (
     check_has_no_slots,
     finish_or_cancel,
@@ -32,7 +32,7 @@ from azimuth.cluster.node.shard_changes import (
 from azimuth.cluster.operations.address_claims import nodes_to_withdraw, read_other_nodes
 from azimuth.cluster.operations.admin import Admin, Unreachable, ask
 from azimuth.cluster.operations.cluster_status import describe_states, lacks_functions, primary_of
-from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_archive
+from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_and_verify
 from azimuth.cluster.operations.failover import check_shard
 from azimuth.cluster.operations.find_primary import find_primary
 from azimuth.cluster.operations.layout import introduce, read_records
@@ -552,40 +552,26 @@ def _close_and_archive(platform: Platform, admin: Admin, shard: ShardSpec, on_pr
     # An interrupted attempt has stopped the nodes only after it had completed the archive.
     was_closed = shard.id in _first_record(platform, admin).closed
     archives &= not (was_closed and platform.load_notes().get(REMOVE, {}).get(shard.id))
-    silent = ArchiveIncomplete(f"no node of shard {shard.id} answers")
+
+    def verify(time_ms: int) -> None:
+        if not platform.supervised(node.id for node in shard.nodes):  # only they may have access to the store
+            platform.verify_archive(shard.id, time_ms)
+
     try:
         if archives and all(it.shard != shard.id for it in statuses):
-            raise silent  # before the closing, which cannot be undone
-        if archives and not was_closed:  # a store that fails must be found before it too
+            raise ArchiveIncomplete(f"the log archive is incomplete (no node of shard {shard.id} answers)")
+        if archives and not was_closed:  # the closing cannot be undone if the backup fails after it
             _owners_without(platform, admin, shard.id)
-            _complete_and_verify(platform, admin, shard, on_progress)
+            complete_and_verify(admin, [shard], verify, on_progress)
         _close(platform, admin, shard.id, on_progress)
-        if archives and _complete_and_verify(platform, admin, shard, on_progress) is None:
-            raise silent
+        if archives:
+            complete_and_verify(admin, [shard], verify, on_progress)
     except ArchiveIncomplete as error:
         raise ConfigError(
-            f"the log archive is incomplete ({error}): fix that and try again, or turn the archive off with "
+            f"{error}: fix that and try again, or turn the archive off with "
             "`azimuth snapshot schedule --archive-days 0`"
         ) from None
     platform.note_begun(REMOVE, {shard.id: 1})  # earlier releases note 0, without having closed the shard
-
-
-def _complete_and_verify(
-    platform: Platform, admin: Admin, shard: ShardSpec, on_progress: Progress
-) -> int | None:
-    """Complete and verify the archive of `shard`, and return the result of `complete_archive`. Raises
-    ArchiveIncomplete.
-
-    The archive of supervised nodes is not verified, because only they may have access to the store.
-    """
-    time_ms = complete_archive(admin, [shard], on_progress)
-    if time_ms and not platform.supervised(node.id for node in shard.nodes):
-        on_progress("verifying the log archive")
-        try:
-            platform.verify_archive(shard.id, time_ms)
-        except AzimuthError as error:
-            raise ArchiveIncomplete(f"it could not be verified: {error}") from None
-    return time_ms
 
 
 def _close(platform: Platform, admin: Admin, gone: ShardId, on_progress: Progress) -> None:

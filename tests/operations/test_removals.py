@@ -214,7 +214,9 @@ def test_archive_is_completed_although_the_request_for_the_layout_times_out(monk
     give_all(world, SECOND_SHARD, FIRST)
     world.run(SECOND)
     admin.archives = True
-    monkeypatch.setattr(shards, "complete_archive", complete := MagicMock())
+    monkeypatch.setattr(
+        "azimuth.cluster.operations.complete_archive.complete_archive", complete := MagicMock()
+    )
     shards.remove_shard(launcher, SECOND_SHARD, print)
     assert complete.call_count == 2  # before and after the closing
 
@@ -226,7 +228,9 @@ def test_shard_can_get_slots_again_if_its_archive_cannot_be_completed_or_verifie
     give_all(world, SECOND_SHARD, FIRST)
     world.run(SECOND)
     admin.archives = True
-    monkeypatch.setattr(shards, "complete_archive", MagicMock(side_effect=completion))
+    monkeypatch.setattr(
+        "azimuth.cluster.operations.complete_archive.complete_archive", MagicMock(side_effect=completion)
+    )
     launcher.verify_archive.side_effect = ConfigError("damaged")
     with pytest.raises(ConfigError, match="archive is incomplete"):
         shards.remove_shard(launcher, SECOND_SHARD, print)

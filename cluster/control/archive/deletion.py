@@ -2,17 +2,22 @@
 
 import time
 from functools import partial
-from itertools import chain
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
+from azimuth.cluster.control.archive.feed import replay_into
 from azimuth.cluster.control.archive.keys import open_keys
 from azimuth.cluster.control.archive.listing import with_relisting
 from azimuth.cluster.control.archive.store import RepositoryStore
+from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.node.archive.takeover import FLUSHES_OVERDUE
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_engine, find_engine
+from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.shard.archive.catalog import Catalog
 from azimuth.cluster.shard.archive.objects import ArchiveStore
 from azimuth.cluster.shard.archive.plan import NotRestorable, plan_shard_replay
@@ -25,9 +30,9 @@ OVERDUE_MS: Final = FLUSHES_OVERDUE * ArchivePolicy().flush_us // 1000
 POLL_S: Final = 2.0
 
 
-def verify_shard(location: str, config: ClusterConfig, shard: ShardId, time_ms: int) -> None:
-    """Read the base snapshot and the log that lead to `time_ms` in the archive of `shard`, and check their
-    checksums. Raises AzimuthError."""
+def verify_shard(location: str, config: ClusterConfig, directory: Path, shard: ShardId, time_ms: int) -> None:
+    """Replay the archive of `shard` up to `time_ms` in a temporary engine. A restore of that time would skip
+    a shard without slots. `directory` holds cluster.toml. Raises AzimuthError."""
     catalog = Catalog(RepositoryStore(open_repository(location)), config.topology.cluster_id)
     plan = partial(plan_shard_replay, shard=shard, time_ms=time_ms)
     try:
@@ -36,9 +41,12 @@ def verify_shard(location: str, config: ClusterConfig, shard: ShardId, time_ms: 
         catalog.refresh()
         replay = with_relisting(catalog, plan)
     keys = open_keys(catalog.store, catalog.cluster_id, config.encryption)
-    reader = ReplayReader(catalog, replay, keys, check_engine(find_engine(config.engine_path)))
-    for _ in chain(reader.base_file(), reader.effects()):
-        pass
+    binary, modules = find_engine(config.engine_path), find_modules(config.modules, directory)
+    reader = ReplayReader(catalog, replay, keys, check_engine(binary))
+    with TemporaryDirectory(prefix="azimuth-restore-") as name:
+        (empty := Path(name, "empty.rdb")).write_bytes(EMPTY_RDB)
+        with loaded(binary, DataFile(empty), f"the archive of shard {shard}", modules=modules) as scratch:
+            replay_into(scratch.client, reader, replay.offset, lambda count: None)
 
 
 def watch_for_writer(store: ArchiveStore, cluster_id: str, on_progress: Progress) -> bool:

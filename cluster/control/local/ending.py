@@ -10,6 +10,7 @@ A stop keeps the logs, so it only completes the archive, and stops the nodes eve
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from azimuth.cluster.control.local.launcher import Launcher
@@ -19,7 +20,11 @@ from azimuth.cluster.control.local.up import down
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.node.setting_names import WRITE_STOP
 from azimuth.cluster.operations.admin import Admin
-from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_archive
+from azimuth.cluster.operations.complete_archive import (
+    ArchiveIncomplete,
+    complete_and_verify,
+    complete_archive,
+)
 from azimuth.cluster.operations.layout import current_topology
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.settings import effective_values
@@ -103,24 +108,17 @@ def _back_up(launcher: Launcher, admin: Admin, on_progress: Progress, final: Fin
     if down_shards := sorted({shard.id for shard in shards} - set(launcher.electable_shards(statuses))):
         raise ConfigError(f"too few nodes of shard {', '.join(down_shards)} answer: run `azimuth up`")
     await_primaries(admin, shards)
-
-    def complete() -> int:
-        try:
-            if (archived_ms := complete_archive(admin, shards, on_progress)) is None:
-                raise ArchiveIncomplete("no node answers")
-        except ArchiveIncomplete as error:
-            raise ArchiveIncomplete(f"the log archive is incomplete ({error})") from None
-        return archived_ms
-
+    verify = partial(_verify_archive, launcher, on_progress)
     if any(status.writes_stopped is None for status in statuses.values()):
         if final:
             raise ConfigError("an older release cannot stop its writes: the upgrade must finish first")
-        _verify_archive(launcher, complete(), on_progress)
-        return complete()  # such nodes hold their writes only for some seconds
+        complete_and_verify(admin, shards, verify, on_progress)
+        # Such nodes hold their writes only for some seconds, so the last ones stay unverified.
+        return complete_and_verify(admin, shards, lambda time_ms: None, on_progress)
     try:
         on_progress("stopping the writes")
         stopped_ms = stop_writes(launcher, admin, shards, time.time_ns() // 1_000_000)
-        _verify_archive(launcher, archived_ms := complete(), on_progress)
+        archived_ms = complete_and_verify(admin, shards, verify, on_progress)
         if final:
             final(stopped_ms)
     except BaseException as error:
@@ -137,8 +135,8 @@ def _backup_settings(launcher: Launcher) -> SnapshotSettings:
     return config_with(launcher.config, effective_values(launcher)).snapshots
 
 
-def _verify_archive(launcher: Launcher, time_ms: int, on_progress: Progress) -> None:
-    """Rehearse the restore of `time_ms`, unless that is 0. Raises AzimuthError."""
+def _verify_archive(launcher: Launcher, on_progress: Progress, time_ms: int) -> None:
+    """Rehearse the restore of `time_ms`. Raises AzimuthError."""
     # These are slow to import.
     from azimuth.cluster.control.archive.choose import choose_plan
     from azimuth.cluster.control.archive.replayer import Replayer
@@ -150,9 +148,8 @@ def _verify_archive(launcher: Launcher, time_ms: int, on_progress: Progress) -> 
     def report(what: str, done: int, total: int) -> None:
         on_progress(f"verifying the log archive: {what}")
 
-    if time_ms:
-        config, directory = launcher.config, launcher.directory
-        store = open_for_reading(launcher, _backup_settings(launcher).store_in(directory))
-        choice = choose_plan(RepositoryStore(store), config.topology.cluster_id, time_ms, report)
-        modules = find_modules(config.modules, directory)
-        Replayer(choice, find_engine(config.engine_path), modules, [config.encryption]).rehearse(report)
+    config, directory = launcher.config, launcher.directory
+    store = open_for_reading(launcher, _backup_settings(launcher).store_in(directory))
+    choice = choose_plan(RepositoryStore(store), config.topology.cluster_id, time_ms, report)
+    modules = find_modules(config.modules, directory)
+    Replayer(choice, find_engine(config.engine_path), modules, [config.encryption]).rehearse(report)

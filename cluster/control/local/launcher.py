@@ -113,7 +113,7 @@ class Launcher(ClusterDirectory):
         from azimuth.cluster.control.archive.deletion import verify_shard  # slow to import
 
         store = config_with(self.config, effective_values(self)).snapshots.store_in(self.directory)
-        verify_shard(store, self.config, shard, time_ms)
+        verify_shard(store, self.config, self.directory, shard, time_ms)
 
     def installed_modules(self) -> Versions:
         return versions_of(configured_modules(self))

@@ -48,6 +48,7 @@ def test_archive_of_another_cluster_is_deleted_only_if_that_has_stopped(
     assert (name in store.folders("")) == is_running
 
 
+@pytest.mark.process
 def test_verification_of_a_shard_finds_a_damaged_segment_and_a_missing_base(archived, tmp_path, monkeypatch):
     world, store, generation = archived
     save(ClusterConfig(world.topology), tmp_path / "cluster.toml")

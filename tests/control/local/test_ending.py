@@ -114,7 +114,9 @@ def test_cluster_serves_again_if_the_last_backup_fails(cluster, monkeypatch, ste
     fail = MagicMock(side_effect=KeyboardInterrupt if step == "interrupt" else AzimuthError("no room"))
     if "archive" in step:
         cluster.world.primary().node.cluster_settings.set({"snapshots.archive_days": "1"})
-        monkeypatch.setattr(ending, step, fail)
+        complete = fail if step == "complete_archive" else lambda *_: 1000
+        monkeypatch.setattr("azimuth.cluster.operations.complete_archive.complete_archive", complete)
+        monkeypatch.setattr(ending, "_verify_archive", fail)
     with pytest.raises((AzimuthError, KeyboardInterrupt)):
         cluster.delete(None if "archive" in step else fail)
     fail.assert_called_once()
