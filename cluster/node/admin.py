@@ -8,6 +8,7 @@ import json
 import math
 import sys
 from collections.abc import Callable
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from azimuth.cluster.node.shard_changes import check_introduction, take_step
 from azimuth.cluster.node.slot_sizes import measure_sizes
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard import acl as users
+from azimuth.cluster.shard.log_reader import LogPositionGone
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.member_change import Change
@@ -31,7 +33,8 @@ from azimuth.cluster.shard.routing.slot_ownership import ShardStep, checked_shar
 from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
 from azimuth.cluster.shard.settings import Changes, SettingsRecord
 from azimuth.cluster.shard.slot_moves.manager import HOLD_US_MAX
-from azimuth.cluster.types import NodeId, ShardId, Slot
+from azimuth.cluster.shard.stream import first_keys_in
+from azimuth.cluster.types import NodeId, Offset, ShardId, Slot
 
 CONFIRMED_S: Final = 0.5
 CHANGE_TIMEOUT_S: Final = 5.0
@@ -170,6 +173,13 @@ class NodeAdmin:
             return await measure_sizes(self._node, request.cursor, self._wait_until)
         except AzimuthError as error:
             return admin_pb2.SlotSizesReply(error=str(error))
+
+    async def WrittenKeys(self, request: admin_pb2.WrittenKeysRequest) -> admin_pb2.WrittenKeysReply:
+        log = self._node.committed_log
+        with suppress(LogPositionGone), closing(log.read_from(Offset(request.offset))) as reader:
+            keys = sorted(first_keys_in(reader.read_effects()))
+            return admin_pb2.WrittenKeysReply(keys=keys, offset=reader.offset)
+        return admin_pb2.WrittenKeysReply(offset=request.offset)
 
     async def CancelMoves(self, request: admin_pb2.CancelMovesRequest) -> admin_pb2.CancelMovesReply:
         node, export = self._node, self._node.moves.export

@@ -178,6 +178,20 @@ class Admin(ABC):
         """Cancel the move with `number`, or with 0 all moves, and return the replies of `nodes`."""
         return self._call_all(nodes, "CancelMoves", admin_pb2.CancelMovesRequest(number=number), 3.0)
 
+    def written_keys(self, node: NodeId, start: int, end: int) -> set[bytes] | None:
+        """Return the first key of each write that `node` has committed from offset `start` to at least `end`.
+        Returns None if the node does not answer, or lacks that part of the log."""
+        keys: set[bytes] = set()
+        while start < end:
+            reply = self._call_all(
+                [node], "WrittenKeys", admin_pb2.WrittenKeysRequest(offset=start), 5.0
+            ).get(node)
+            if reply is None or reply.offset == start:
+                return None
+            keys.update(reply.keys)
+            start = reply.offset
+        return keys
+
     def slot_sizes(self, cursors: Mapping[NodeId, bytes]) -> dict[NodeId, admin_pb2.SlotSizesReply]:
         """Return the memory of each primary that answers, and the sizes of the keys after its cursor."""
         requests = {node: admin_pb2.SlotSizesRequest(cursor=cursor) for node, cursor in cursors.items()}

@@ -352,6 +352,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         await self._admit(context)
         return await self._node_admin.SlotSizes(request)
 
+    async def WrittenKeys(
+        self, request: admin_pb2.WrittenKeysRequest, context: Context
+    ) -> admin_pb2.WrittenKeysReply:
+        await self._admit(context)
+        return await self._node_admin.WrittenKeys(request)
+
     async def CancelMoves(
         self, request: admin_pb2.CancelMovesRequest, context: Context
     ) -> admin_pb2.CancelMovesReply:

@@ -92,6 +92,11 @@ def commands_in(
             yield command
 
 
+def first_keys_in(effects: bytes) -> set[bytes]:
+    """Return the first argument of each write in `effects`, which for most commands is a key."""
+    return {words[1] for words in commands_in(effects, 0) if words[1:] and words[0].upper() != b"SELECT"}
+
+
 def check_passable(entry: Entry) -> None:
     """Raise WalFailed if `entry` completes a bulk load (snapshot/bulk_load.py). An engine must not replay the
     log across such an entry, because the entry replaces all data with a snapshot."""

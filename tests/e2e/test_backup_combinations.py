@@ -129,6 +129,33 @@ def test_key_by_key_restore_continues_after_a_failover_inside_a_batch(make_clust
     assert_holds(cluster, "saved")
 
 
+def test_import_by_a_restricted_user_repeats_only_the_writes_that_a_failover_has_lost(
+    make_cluster, short_path, monkeypatch
+):
+    cluster, sent, ask_raw = make_cluster(shards=1, **SMALL), [], shard_link.ask_raw
+    fill(cluster, "saved")
+    azimuth(cluster, "snapshot", "create", "it")
+    azimuth(cluster, "snapshot", "export", "it", "--to", short_path / "files")
+    with cluster.client() as client:
+        client.flushall()
+    (password := short_path / "password").write_text("a-long-enough-password")
+    azimuth(cluster, "user", "create", "app", "--access", "~* +@all -@dangerous", "--password-file", password)
+
+    def delete_written_keys_and_kill(connection, commands):
+        is_node = "port" in connection.get_connection_kwargs()  # and not the engine that checks permissions
+        if is_node and commands[0][0] == b"MSETNX":
+            sent.append([words for words in commands if words[0] == b"MSETNX"])
+            if len(sent) == 1:
+                assert ask_raw(connection, [commands[0], (b"DEL", *commands[0][1::2])])[0] == 1
+                cluster.launcher.kill([cluster.primary()])
+        return ask_raw(connection, commands)
+
+    monkeypatch.setattr(shard_link, "ask_raw", delete_written_keys_and_kill)
+    options = ["--dir", cluster.launcher.directory, "--user", "app", "--password-file", password]
+    assert "is not there" in refusal("import", *(short_path / "files").glob("*.rdb"), *options)
+    assert sent[1] == sent[0][1:]
+
+
 @pytest.fixture(scope="module")
 def run_old(tmp_path_factory):
     """Return a function that runs a command of release 0.6.0 for a cluster."""

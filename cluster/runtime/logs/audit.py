@@ -34,6 +34,7 @@ READS: Final = frozenset(
         "Digest",
         "Slots",
         "SlotSizes",
+        "WrittenKeys",
         "Layout",
         "Events",
         "Logs",

@@ -561,6 +561,20 @@ class ArchiveReply(_message.Message):
     failure: str
     def __init__(self, enabled: _Optional[bool] = ..., active: _Optional[bool] = ..., archived_ms: _Optional[int] = ..., settled_ms: _Optional[int] = ..., backlog_done: _Optional[int] = ..., failures: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
 
+class WrittenKeysRequest(_message.Message):
+    __slots__ = ("offset",)
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    offset: int
+    def __init__(self, offset: _Optional[int] = ...) -> None: ...
+
+class WrittenKeysReply(_message.Message):
+    __slots__ = ("keys", "offset")
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    offset: int
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., offset: _Optional[int] = ...) -> None: ...
+
 class EventsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

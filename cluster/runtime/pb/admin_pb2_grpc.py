@@ -124,6 +124,11 @@ class AdminStub:
                 request_serializer=admin__pb2.ArchiveRequest.SerializeToString,
                 response_deserializer=admin__pb2.ArchiveReply.FromString,
                 _registered_method=True)
+        self.WrittenKeys = channel.unary_unary(
+                '/azimuth.admin.Admin/WrittenKeys',
+                request_serializer=admin__pb2.WrittenKeysRequest.SerializeToString,
+                response_deserializer=admin__pb2.WrittenKeysReply.FromString,
+                _registered_method=True)
         self.MoveSlots = channel.unary_unary(
                 '/azimuth.admin.Admin/MoveSlots',
                 request_serializer=admin__pb2.MoveSlotsRequest.SerializeToString,
@@ -282,6 +287,12 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WrittenKeys(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def MoveSlots(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -428,6 +439,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Archive,
                     request_deserializer=admin__pb2.ArchiveRequest.FromString,
                     response_serializer=admin__pb2.ArchiveReply.SerializeToString,
+            ),
+            'WrittenKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.WrittenKeys,
+                    request_deserializer=admin__pb2.WrittenKeysRequest.FromString,
+                    response_serializer=admin__pb2.WrittenKeysReply.SerializeToString,
             ),
             'MoveSlots': grpc.unary_unary_rpc_method_handler(
                     servicer.MoveSlots,

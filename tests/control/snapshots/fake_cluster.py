@@ -1,6 +1,7 @@
 """A stand-in for a running cluster, whose commands go to a stock server."""
 
 import itertools
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -35,6 +36,7 @@ def fake_launcher(
             plain=plain,
         ),
         directory=directory,
+        admin=lambda: nullcontext(SimpleNamespace(statuses=lambda *_: {}, written_keys=lambda *_: None)),
         node_directory=lambda node: nodes,
     )
 

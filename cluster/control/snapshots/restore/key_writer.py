@@ -104,6 +104,7 @@ class Target:
         self.disk_space = DiskSpace(launcher)
         self.shard_of = shards_of_slots(ShardMap(config.topology))
         self.undoes = undoes
+        self._launcher = launcher
         self._stopped = threading.Event()
         shards = config.topology.shards
         authority = config.tls_in(launcher.directory) / "ca.crt" if config.tls else None
@@ -245,7 +246,7 @@ class Target:
         pending.append(self._threads[batch.shard].submit(self._write, batch))
 
     def _write(self, batch: Batch) -> None:
-        writes, start = batch.writes(), read_position(self._links[batch.shard])
+        writes, start = batch.writes(), read_position(self._launcher, self._links[batch.shard])
         replies = self._links[batch.shard].run([*writes, *batch.reads()], raw=True, resend=False)
         outcomes, values = replies[: len(writes)], replies[len(writes) :]
         self._count(batch.shard, sum(outcome in TAKEN for outcome in outcomes))
@@ -291,12 +292,12 @@ class Target:
         if not keys:
             return []
         for _ in range(STREAM_ATTEMPTS_MAX):
-            if (written := keys_written_since(self._links[batch.shard], start)) is not None:
+            if (written := keys_written_since(self._launcher, self._links[batch.shard], start)) is not None:
                 return [write for write, key in keys.items() if key not in written]
             self._read(batch)  # waits for the next primary
         raise RestoreFailed(
-            f"shard {batch.shard} lost replies, and its log cannot be read with INFO and PSYNC. Repeating "
-            "the writes could bring back a key that a client has deleted: start again"
+            f"shard {batch.shard} lost replies, and its log cannot be read. Repeating the writes could bring "
+            "back a key that a client has deleted: start again, after the end of any upgrade"
         )
 
     def _refusal(self, batch: Batch, reply: object) -> RestoreFailed:

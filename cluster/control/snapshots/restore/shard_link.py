@@ -18,6 +18,7 @@ import redis
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.security.pem import read_pem_text
+from azimuth.cluster.types import NodeId
 
 RETRY_S: Final = 30.0  # give up after this long without progress
 PAUSE_S: Final = 0.05
@@ -73,6 +74,11 @@ class ShardLink:
         self._login = login
         self._authority = authority
         self._database = 0
+
+    @property
+    def node(self) -> NodeId | None:
+        """The member that has answered last, or None if the shard's specification does not list it."""
+        return next((it.id for it in self.shard.nodes if (it.host, it.port) == self._address), None)
 
     def select(self, database: int) -> None:
         """Select `database` for the following commands."""
