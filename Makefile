@@ -12,7 +12,7 @@ C_FILES = $(filter-out $(shell grep -v '^\#' .clang-format-ignore),$(shell git l
 STATEFUL_TESTS = $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
 VALKEY := $(VENV)/valkey/bin/valkey-server
 
-.PHONY: demo test test-ci test-release test-sample test-processes test-stories test-features test-kubernetes tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes coredns clean
+.PHONY: demo test test-ci test-release test-sample test-processes test-stories test-features test-operations test-kubernetes tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes coredns clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -73,8 +73,9 @@ test: $(VENV)/.installed-test
 	$(BIN)/pytest -n 2 --dist loadgroup --no-loadscope-reorder --quick --cpu-report
 
 # .ci/run installs Debian's packages before this target, and runs `test-python` after it.
-test-ci: tools check cross-compile test test-processes test-sample
-	$(MAKE) test-features PYTEST_OPTIONS=--no-skips
+test-ci: tools
+	$(MAKE) -j 2 check cross-compile
+	$(MAKE) test test-processes test-sample test-features test-operations PYTEST_OPTIONS=--no-skips
 
 # The long checks of tests/release/checks.py. Repeat it to resume, or choose some with CHECKS="upgrades kubelets".
 test-release: tools
@@ -102,6 +103,10 @@ tools: $(VENV)/.installed-dev modules valkey helm redis8 kubernetes
 # Each feature of the manual on real nodes, with conda-forge's build of Valkey.
 test-features: tools
 	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup -m "feature or story" --durations 15 $(PYTEST_OPTIONS)
+
+# A few minutes of `azimuth chaos --operations`. It needs two cores, so no other test runs beside it.
+test-operations: $(VENV)/.installed-test
+	$(BIN)/pytest -m e2e tests/live/test_operations_chaos.py
 
 # The native, TLS and story tests on another interpreter: make test-python PYTHON=python3.15. Each version gets an
 # environment of its own inside .venv. Needs a C compiler.

@@ -80,9 +80,10 @@ def test_false_success_or_crash_of_a_command_breaks_the_run(ending, error, tmp_p
 
 
 @pytest.mark.e2e
+@pytest.mark.timeout(1500)
 def test_operations_during_faults_reach_their_goals_and_keep_200000_keys():
-    """One step with slot moves can take over ten minutes on a busy machine, so CI does not run this."""
-    words = ["chaos", "--operations", "--minutes", "1.2", "--seed", "10", "--json"]
+    """Replace a node beside a slot move there and back, which is killed, with TLS and a stalled disk."""
+    words = ["chaos", "--operations", "--minutes", "0.2", "--seed", "17", "--json"]
     done = subprocess.run([*AZIMUTH, *words], capture_output=True, text=True, check=False)
     assert done.stdout, done.stderr
     result = json.loads(done.stdout)
@@ -91,5 +92,5 @@ def test_operations_during_faults_reach_their_goals_and_keep_200000_keys():
     )
     checks = {check["name"]: check for check in result["expectations"]}
     assert checks["operations"]["met"] and checks["preload"]["met"] and "200,000" in checks["preload"]["what"]
-    assert any(command["outcome"] == "done" for command in result["commands"])
+    assert any("slots move" in str(it) and it["outcome"] == "done" for it in result["commands"])
     assert "keys rotate" in result["commands"][-1].values(), "the run ends with a backup"
