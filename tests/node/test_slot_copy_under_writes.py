@@ -1,6 +1,7 @@
 """Slot moves that must end although clients keep writing, to the moving slot or to another one."""
 
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
@@ -77,6 +78,32 @@ def test_other_slots_writes_do_not_throttle_a_slot_during_the_copy_of_a_large_ke
     snapshot.is_stalled = False
     world.run_until(lambda: moves.export is None)
     assert world.client(world.primary(SECOND_SHARD)).call("LRANGE", "{b}list", 0, -1) == [b"1", b"2", b"3"]
+
+
+def test_large_key_that_clients_keep_replacing_needs_only_one_snapshot(monkeypatch):
+    monkeypatch.setattr(copier, "SNAPSHOT_BYTES", 1)
+    world, values = with_shards(), count()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    client.call("RPUSH", "{b}list", 1, 2)
+    snapshots = [snapshot := SlowSnapshot(moves.host.offsets()[0])]
+    monkeypatch.setattr(moves.host, "read_snapshot", lambda keys: snapshots.pop())
+    export = moves.start({key_slot(b"b")}, SECOND_SHARD)
+    world.run_until(lambda: snapshot.unread == [b"2"])
+    while client.call("SET", "{b}list", b"value %d" % (value := next(values))) == b"OK":
+        snapshot.is_stalled = False
+        assert value < 300, f"the move does not get beyond {export.phase}"
+    assert world.client(world.primary(SECOND_SHARD)).call("GET", "{b}list") == b"value %d" % (value - 1)
+
+
+@pytest.mark.parametrize(
+    "effect",
+    [b"SORT {b}read STORE {b}new", b"GEORADIUS {b}read 0 0 1 km STORE {b}new", b"SUNIONSTORE {b}new {b}read"],
+)
+def test_key_that_an_effect_only_reads_is_not_copied_again(effect):
+    host = Mock(keys_of=lambda words: [it for it in words if it.startswith(b"{b}")])
+    found = writes.Writes(host, frozenset({key_slot(b"b")}))
+    found._on_effect(effect.split()[0], effect.split())
+    assert list(found.dirty) == [b"{b}new"]
 
 
 def test_throttled_command_does_not_time_out(monkeypatch):

@@ -24,7 +24,7 @@ from azimuth.cluster.value_types.table import BLOOM, value_type
 
 SCAN_KEYS: Final = 1_000
 FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from then on
-SNAPSHOT_BYTES: Final = 4 << 20  # a larger key is read from a snapshot
+SNAPSHOT_BYTES: Final = 4 << 20  # the first copy of a larger key comes from a snapshot
 DIRTY_KEYS_MAX: Final = 50_000  # more are copied before a scan continues
 THROTTLE_LEVEL_MAX: Final = 4
 READ_FIELDS_MAX: Final = 100  # in one read
@@ -81,6 +81,8 @@ class Copier:
         self._standing = b"IDLETIME"
         self._snapshot: KeySnapshot | None = None
         self._snapshot_failure = ""
+        self._is_first_copy = True
+        self._followed_feeders = 0  # how many of `Writes.feeding_lists` the last snapshot has read
         self._whole: set[bytes] = set()  # large values of modules, which no commands can build
 
     def close(self) -> None:
@@ -142,6 +144,7 @@ class Copier:
                 yield from self.copy_backlog()
         progress.total_bytes = progress.copied_bytes + sum(self.large.values())
         yield from self._copy_large()
+        self._is_first_copy = False
         progress.copied_bytes, self._bytes_per_s = progress.total_bytes, 0
 
     def copy_backlog(self) -> Steps:
@@ -198,7 +201,13 @@ class Copier:
                 yield from self._copy_batch(batch, follows=True)
 
     def _needs_snapshot(self, key: bytes, size: int) -> bool:
-        return size > SNAPSHOT_BYTES and not self._snapshot_failure and key not in self._whole
+        """Return whether a key of `size` bytes is left to the next snapshot. After the first copy DUMP is
+        preferred, because clients can replace a key faster than a shard takes snapshots. But a list that
+        receives elements from other lists gets a snapshot together with them, so that all can be followed."""
+        writes = self.writes
+        has_new_feeder = key in writes.ever_large and len(writes.feeding_lists) > self._followed_feeders
+        bytes_max = SNAPSHOT_BYTES if self._is_first_copy or has_new_feeder else VALUE_BYTES_MAX
+        return size > bytes_max and not self._snapshot_failure and key not in self._whole
 
     def _copy_batch(self, sizes: Sizes, *, follows: bool) -> Steps:
         writes, standing = self.writes, self._standing
@@ -278,6 +287,7 @@ class Copier:
             return
         self.large = {}
         self.writes.ever_large.update(sizes)
+        self._followed_feeders = len(self.writes.feeding_lists)
         call = yield from self.engine.read([(b"TYPE", key) for key in sizes])
         types = dict(zip(sizes, map(value_type, call.replies), strict=True))
         filters = {

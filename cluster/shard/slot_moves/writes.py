@@ -36,6 +36,7 @@ _WRITING_FIRST_KEY: Final = frozenset(
     b"BITOP GEOSEARCHSTORE SDIFFSTORE SINTERSTORE SUNIONSTORE ZDIFFSTORE ZINTERSTORE ZRANGESTORE "
     b"ZUNIONSTORE".split()
 )
+_WRITING_LAST_KEY: Final = frozenset(b"GEORADIUS GEORADIUSBYMEMBER SORT".split())
 _FIELDS_AT_TWO: Final = {
     b"HDEL": 1,
     b"HINCRBY": 2,
@@ -44,6 +45,11 @@ _FIELDS_AT_TWO: Final = {
     b"HSETNX": 2,
 }  # with their distance
 _FIELDS_AFTER_KEYWORD: Final = {b"HGETDEL": 1, b"HPERSIST": 1, b"HPEXPIREAT": 1, b"HSETEX": 2}
+
+
+def _written_keys(name: bytes, keys: Sequence[bytes]) -> Sequence[bytes]:
+    """Return those of the `keys` of the command `name` that it may change."""
+    return keys[:1] if name in _WRITING_FIRST_KEY else keys[-1:] if name in _WRITING_LAST_KEY else keys
 
 
 class Writes:
@@ -129,7 +135,7 @@ class Writes:
         if name in FLUSHING:
             raise MoveFailed("a client has flushed the shard meanwhile", is_temporary=True)
         keys = self._host.keys_of(effect)
-        written = effect[1:] if keys is None else keys[:1] if name in _WRITING_FIRST_KEY else keys
+        written = effect[1:] if keys is None else _written_keys(name, keys)
         if not (moving := [key for key in written if key_slot(key) in self._slots]):
             return
         if self._postponed is not None and not self.followed.keys().isdisjoint(moving):
