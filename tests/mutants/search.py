@@ -35,7 +35,7 @@ MUTANTS = (
     Mutant(
         why="a shard shows the documents of another shard",
         file=SHARD,
-        old="if run.had_foreign_keys and needs_filter(query.words):",
+        old="if run.had_foreign_keys and needs_filter(query.words, run.slots):",
         new="if False:",
         test=FILTERING + "test_results_equal_those_of_one_engine[0]",
     ),
@@ -56,8 +56,8 @@ MUTANTS = (
     Mutant(
         why="a filtered query uses an outdated list of keys",
         file="cluster/front/search/slot_filter.py",
-        old=".intersection(keys)) >= needed",
-        new=".intersection(keys)) >= 0",
+        old="& keys) >= needed",
+        new="& keys) >= 0",
         test=FILTERING + "test_nearest_documents_are_found_if_the_listed_ones_are_deleted",
     ),
     Mutant(

@@ -6,7 +6,7 @@ its documents that could be on the page, with the values that these steps need. 
 then by shard.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -75,6 +75,11 @@ def page_of(limit: Option) -> tuple[int, int]:
     return whole_number(offset, b"LIMIT"), whole_number(count, b"LIMIT")
 
 
+def has_content(options: Mapping[bytes, Option]) -> bool:
+    """Return whether the hits of a search with these `options` show fields."""
+    return b"NOCONTENT" not in options and not (b"RETURN" in options and not options[b"RETURN"].arguments)
+
+
 def _markers_in(field: bytes, options: Sequence[Option]) -> list[bytes]:
     """Return the strings that HIGHLIGHT and SUMMARIZE among `options` insert into the value of `field`."""
     markers = list[bytes]()
@@ -103,16 +108,13 @@ class _Search:
         dialect = named[b"DIALECT"].arguments[0] if b"DIALECT" in named else b""
         self._counts_all = counting[-1] == b"WITHCOUNT" if counting else dialect != b"4"
         # The parts of each hit that the shards return, in the order of RESP2 and with the names of RESP3.
-        has_content = b"NOCONTENT" not in named and not (
-            b"RETURN" in named and not named[b"RETURN"].arguments
-        )
         wanted = {
             b"id": True,
             b"score": b"WITHSCORES" in named,
             b"payload": b"WITHPAYLOADS" in named,
             b"sortkey": b"WITHSORTKEYS" in named,
             b"required_fields": False,
-            b"extra_attributes": has_content,
+            b"extra_attributes": has_content(named),
         }
         needed = {
             b"score": sort is None,

@@ -23,6 +23,7 @@ from azimuth.cluster.front.search.index_state import IndexState, read_state
 from azimuth.cluster.front.search.plan import quoted
 from azimuth.cluster.node.search.memory import MEMORY_DELAY, SearchMemory
 from azimuth.cluster.node.search.messages import (
+    FILTER_DELAY,
     DefinitionsDiffer,
     Message,
     ShardAnswer,
@@ -35,6 +36,7 @@ from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 POLL_US: Final = 10_000
 RESEND_US: Final = 250_000  # messages may be lost
 BACKOFF_US_MAX: Final = 200_000
+FILTERING_US_MAX: Final = 120_000_000  # so much time of filtering does not count toward a timeout
 DIFFERENT_US: Final = 300_000  # definitions that differ for this long are not just being changed
 
 
@@ -57,7 +59,7 @@ class FanOutHost(Protocol):
 
 class Gathered(NamedTuple):
     state: IndexState | None  # None if there is no such index
-    replies: list[bytes]  # one for each shard
+    replies: list[bytes]  # one for each shard, or for each batch of a shard
 
 
 @dataclass(slots=True)
@@ -81,10 +83,15 @@ class Request:
     on_error: Callable[[ReplyError], None]
     needs_filled_index: bool = True
     began_us: int = 0
+    filtering_us: int = 0  # from the beginning until a shard last reported that it is filtering
     retries: int = 0
     asked: dict[ShardId, _Asked] = field(default_factory=dict)
     answers: dict[ShardId, ShardAnswer] = field(default_factory=dict)
     held_bytes: int = 0  # of the replies in `answers`
+
+    @property
+    def deadline_us(self) -> int:
+        return self.began_us + min(self.filtering_us, FILTERING_US_MAX) + self.timeout_us
 
 
 class FanOut:
@@ -130,7 +137,7 @@ class FanOut:
         for number, (request, shard) in list(self._waiting.items()):
             if number not in self._waiting:
                 continue
-            if now_us > request.began_us + request.timeout_us:
+            if now_us > request.deadline_us:
                 self._fail(request, self._timeout_error(request))
             elif request.query.reads_documents and not owners.get(shard):  # it has given away its last slot
                 self.on_answer(ShardAnswer(number, (), b"", b""))
@@ -155,6 +162,8 @@ class FanOut:
         if (waiting := self._waiting.get(delay.number)) is not None:
             request, shard = waiting
             request.asked[shard].delay = delay.reason
+            if delay.reason == FILTER_DELAY:
+                request.filtering_us = self._host.now_us() - request.began_us
             if delay.is_final:
                 self._fail(request, Err(f"Shard {shard} {delay.reason}, which may have caused the failure"))
 
@@ -162,9 +171,9 @@ class FanOut:
         if (waiting := self._waiting.get(answer.number)) is None:
             return
         (request, shard), memory = waiting, self._host.memory
-        if request.held_bytes + len(answer.reply) > memory.reply_bytes_max:
-            answer = answer._replace(reply=memory.reply_too_large().resp())
-        size, is_first = len(answer.reply), self._holders[:1] in ([], [request])
+        if request.held_bytes + answer.reply_bytes > memory.reply_bytes_max:
+            answer = answer._replace(reply=memory.reply_too_large().resp(), more_replies=())
+        size, is_first = answer.reply_bytes, self._holders[:1] in ([], [request])
         if size >= GROWTH_BYTES_MIN and not memory.has_room(size, is_first=is_first):
             request.asked[shard].delay = MEMORY_DELAY
             return
@@ -186,7 +195,7 @@ class FanOut:
 
     def _discard(self, request: Request, shards: Sequence[ShardId]) -> None:
         """Remove the answers of `shards` from `request`, and release their memory."""
-        size = sum(len(request.answers.pop(shard).reply) for shard in shards)
+        size = sum(request.answers.pop(shard).reply_bytes for shard in shards)
         request.held_bytes -= size
         self._host.memory.held_bytes -= size
         if request.held_bytes < GROWTH_BYTES_MIN and request in self._holders:
@@ -223,11 +232,12 @@ class FanOut:
             )
             self._retry(request, list(filling), problem, backoff_us)
             return None
-        return Gathered(next(iter(states.values())), [answer.reply for answer in answers.values()])
+        replies = [reply for answer in answers.values() for reply in (answer.reply, *answer.more_replies)]
+        return Gathered(next(iter(states.values())), replies)
 
     def _retry(self, request: Request, shards: Sequence[ShardId], problem: str, delay_us: int) -> None:
         """Discard the answers of `shards`, and ask again. Raises TryAgain if the time is up."""
-        if self._host.now_us() + delay_us + BACKOFF_US_MAX > request.began_us + request.timeout_us:
+        if self._host.now_us() + delay_us + BACKOFF_US_MAX > request.deadline_us:
             raise TryAgain(problem)
         request.retries += 1
         self._discard(request, shards)

@@ -4,7 +4,8 @@
    acknowledged before the query arrived.
 2. The answer names the shard's slots, and holds exactly their documents. While the engine has keys of other
    slots too, queries are filtered (front/search/slot_filter.py). These run one at a time, so that they leave
-   the engine to other commands in between. A query that cannot be filtered waits until those keys are gone.
+   the engine to other commands in between. One more may scan the keys, which takes many short steps. A query
+   that cannot be filtered waits until the foreign keys are gone.
 3. No documents are deleted during the last pause of a slot move, because the target would keep its copies.
 4. With valkey-search, a new primary reports an index as being filled until its queue of writes has been empty
    once. Later writes are acknowledged only after they are indexed.
@@ -27,9 +28,15 @@ from azimuth.cluster.front.search.document_deletion import (
 )
 from azimuth.cluster.front.search.index_state import command_to_check, read_state, without_version
 from azimuth.cluster.front.search.plan import Words
-from azimuth.cluster.front.search.slot_filter import CannotFilter, SlotFilter, keys_in, needs_filter
+from azimuth.cluster.front.search.slot_filter import (
+    CannotFilter,
+    LimitExceeded,
+    SlotFilter,
+    keys_in,
+    needs_filter,
+)
 from azimuth.cluster.node.search.memory import MEMORY_DELAY, NO_MEMORY, TOO_LARGE, SearchMemory
-from azimuth.cluster.node.search.messages import Message, ShardAnswer, ShardDelay, ShardQuery
+from azimuth.cluster.node.search.messages import FILTER_DELAY, Message, ShardAnswer, ShardDelay, ShardQuery
 from azimuth.cluster.types import NodeId
 
 HELD_US: Final = 2_000_000  # a waiting query is dropped unless its sender repeats it within this time
@@ -65,6 +72,7 @@ class _Held:
     query: ShardQuery
     until_us: int
     obstacle: str  # why the query cannot be filtered, if that is known
+    scans: bool  # its filter is known to need a scan
 
 
 @dataclass(slots=True)
@@ -101,54 +109,60 @@ class ShardQueries:
         if not host.is_serving():
             return
         if key in self._running:
-            host.send(sender, ShardDelay(query.number, "is still executing the query"))
+            reason = FILTER_DELAY if self._running[key].filter else "is still executing the query"
+            host.send(sender, ShardDelay(query.number, reason))
         elif not _only_reads(query.words) or not _only_reads(query.expiry_check):
             host.send(sender, ShardAnswer(query.number, (), b"", Err("Not a search command").resp()))
-        elif self._must_wait(query, obstacle := self._held[key].obstacle if key in self._held else ""):
-            if key in self._held:
-                reason = f"is moving slots ({obstacle})" if obstacle else "is moving slots"
+        elif (held := self._held.get(key)) is not None:
+            held.until_us = host.now_us() + HELD_US
+            if reason := self._why_wait(query, held.obstacle, scans=held.scans):
                 host.send(sender, ShardDelay(query.number, reason))
-            self._hold(sender, query, obstacle)
+            else:
+                self.run_held()
+        elif self._why_wait(query):
+            self._hold(sender, query)
         else:
-            self._held.pop(key, None)
             self._execute(sender, query)
 
-    def _hold(self, sender: NodeId, query: ShardQuery, obstacle: str = "") -> None:
+    def _hold(self, sender: NodeId, query: ShardQuery, obstacle: str = "", *, scans: bool = False) -> None:
         self._running.pop((sender, query.number), None)
-        self._held[sender, query.number] = _Held(query, self._host.now_us() + HELD_US, obstacle)
+        self._held[sender, query.number] = _Held(query, self._host.now_us() + HELD_US, obstacle, scans)
 
-    def _must_wait(self, query: ShardQuery, obstacle: str = "") -> bool:
-        host = self._host
-        if query.reads_documents and host.awaits_slots():
-            return True
-        if query.deletes_with_stamp is not None:
-            return host.is_paused_for_move() or (bool(obstacle) and host.has_foreign_keys())
-        if not (host.has_foreign_keys() and needs_filter(query.words)):
-            return False
-        return bool(obstacle) or host.has_valkey_search() or any(one.filter for one in self._running.values())
+    def _why_wait(self, query: ShardQuery, obstacle: str = "", *, scans: bool = False) -> str:
+        """Return why `query` cannot be executed now, or "" if it can."""
+        host, deletes = self._host, query.deletes_with_stamp is not None
+        if (query.reads_documents and host.awaits_slots()) or (deletes and host.is_paused_for_move()):
+            return "is moving slots"
+        if not host.has_foreign_keys():
+            return ""
+        if obstacle:
+            return f"is moving slots ({obstacle})"
+        is_busy = any(one.filter and one.filter.scans == scans for one in self._running.values())
+        return FILTER_DELAY if is_busy and needs_filter(query.words, host.own_slots()) else ""
 
     def run_held(self) -> None:
         """Execute the queries that have waited for a slot move, if that is possible now."""
         for key, held in list(self._held.items()):
             if held.until_us < self._host.now_us() or not self._host.is_serving():
                 del self._held[key]
-            elif not self._must_wait(held.query, held.obstacle):
+            elif not self._why_wait(held.query, held.obstacle, scans=held.scans):
                 del self._held[key]
-                self._execute(key[0], held.query)
+                self._execute(key[0], held.query, scans=held.scans)
 
-    def _execute(self, sender: NodeId, query: ShardQuery) -> None:
+    def _execute(self, sender: NodeId, query: ShardQuery, *, scans: bool = False) -> None:
         run = _Execution(sender, query, self._host.own_slots(), self._host.has_foreign_keys())
         self._running[sender, query.number] = run
         if query.index_name is not None and query.deletes_with_stamp is not None:
             self._prepare_deletion(run, query.index_name, query.deletes_with_stamp, 2 * DELETED_AT_ONCE)
             return
-        if run.had_foreign_keys and needs_filter(query.words):
+        if run.had_foreign_keys and needs_filter(query.words, run.slots):
+            bytes_max = self._host.memory.reply_bytes_max
             try:
-                run.filter = SlotFilter(query.words, query.expiry_check, run.slots)
+                run.filter = SlotFilter(query.words, query.expiry_check, run.slots, bytes_max, scans=scans)
             except CannotFilter as obstacle:
                 self._hold(sender, query, str(obstacle))
                 return
-            self._run(run, run.filter.commands())
+            self._run(run, run.filter.commands)
         else:
             self._run(run, [query.words] if query.words else [])
 
@@ -164,7 +178,7 @@ class ShardQueries:
 
     def _delete(self, run: _Execution, name: bytes, stamp: bytes, count: int, reply: bytes) -> None:
         """Delete documents of the index `name`, given the `reply` to `_prepare_deletion`."""
-        if self._must_wait(run.query) or self._is_outdated(run):
+        if self._why_wait(run.query) or self._is_outdated(run):
             self._hold(run.sender, run.query)
             self.run_held()
             return
@@ -196,7 +210,8 @@ class ShardQueries:
         if (name := query.index_name) is not None:
             waits = self._host.has_valkey_search() and name not in self._caught_up
             known = self._known_states.get(name, b"") if query.words else b""
-            commands.insert(0, command_to_check(name, query.expiry_check, waits_for_queue=waits, known=known))
+            expiry_check = query.expiry_check if words[:1] == query.words[:1] else ()
+            commands = [command_to_check(name, expiry_check, waits_for_queue=waits, known=known), *commands]
         is_guarded = name is not None and valkey_search.is_query(words) and self._host.has_valkey_search()
         if is_guarded:
             commands = valkey_search.guarded(*commands)
@@ -206,6 +221,9 @@ class ShardQueries:
                 self._on_reply(run, is_guarded, error, reply)
             except CannotFilter as obstacle:
                 self._hold(run.sender, query, str(obstacle))
+            except LimitExceeded:  # the sender needs the state too, to check the permissions
+                run.filter = None
+                self._run(run, [], self._host.memory.reply_too_large().resp())
             self.run_held()
 
         self._host.transact(commands, query.protocol, on_reply)
@@ -217,10 +235,11 @@ class ShardQueries:
             self._hold(sender, query)
             return
         if reply == TOO_LARGE and run.filter is not None:
-            raise CannotFilter("the reply and the keys of all matches are too large together")
-        if reply == TOO_LARGE and not error:  # the sender needs the state too, to check the permissions
-            self._run(run, [], host.memory.reply_too_large().resp())
+            run.filter.on_too_large()
+            self._continue_filter(run, run.filter)
             return
+        if reply == TOO_LARGE and not error:
+            raise LimitExceeded
         if reply == NO_MEMORY:
             host.send(sender, ShardDelay(query.number, MEMORY_DELAY))
             return
@@ -243,11 +262,20 @@ class ShardQueries:
                 self._remember_state(query.index_name, content)
             if host.has_valkey_search() and (index := read_state(state)) and not index.is_filling:
                 self._caught_up.add(query.index_name)
-        result = error or bytes(reply[at:])
-        if run.filter is not None and not (result := run.filter.on_replies(state, result)):
-            self._run(run, run.filter.commands())
+        if run.filter is None:
+            host.send(sender, ShardAnswer(query.number, run.slots, state, error or bytes(reply[at:])))
+        elif results := run.filter.on_replies(state, replies.split(bytes(reply))[1][1:]):
+            host.send(sender, ShardAnswer(query.number, run.slots, state, results[0], tuple(results[1:])))
         else:
-            host.send(sender, ShardAnswer(query.number, run.slots, state, result))
+            self._continue_filter(run, run.filter)
+
+    def _continue_filter(self, run: _Execution, rounds: SlotFilter) -> None:
+        """Run the next round of a filtered query. The query begins again later if it must wait for another
+        scan, or needs no filter any more."""
+        if self._why_wait(run.query, scans=rounds.scans) or not self._host.has_foreign_keys():
+            self._hold(run.sender, run.query, scans=rounds.scans)
+        else:
+            self._run(run, rounds.commands)
 
     def _remember_state(self, name: bytes, content: bytes) -> None:
         if len(self._known_states) >= KNOWN_STATES_MAX:

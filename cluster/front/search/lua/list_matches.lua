@@ -1,17 +1,20 @@
--- ARGV: the most matches to list, 1 if expired ones must then be deleted, the index, the query, and options.
--- Returns the reply to FT.SEARCH as one string, which is much shorter than in RESP3.
+-- ARGV: the most matches to list, the index, the query, and options.
+-- Returns the reply to FT.SEARCH as one string, which is much shorter than in RESP3. Expired keys are deleted
+-- and left out, but the total includes them.
 local function search(count)
-  return redis.pcall('FT.SEARCH', ARGV[3], ARGV[4], 'LIMIT', 0, count, 'WITHCOUNT', 'TIMEOUT', 3000,
-    unpack(ARGV, 5))
+  return redis.call('FT.SEARCH', ARGV[2], ARGV[3], 'LIMIT', 0, count, 'WITHCOUNT', 'TIMEOUT', 3000,
+    unpack(ARGV, 4))
 end
-local count_max = tonumber(ARGV[1])
-local found = search(math.min(count_max, 1000))
-if not found.err and found[1] > count_max then
-  return redis.error_reply('ERR meanwhile a query may match at most ' .. count_max .. ' of its documents')
+local found = search(1000)
+if found[1] > tonumber(ARGV[1]) then return redis.error_reply('ERR too many matches') end
+if found[1] >= #found then found = search(found[1]) end
+if not redis.call('INFO', 'keyspace'):find('db0:keys=%d+,expires=[1-9]') then return cmsgpack.pack(found) end
+local existing = {found[1]}
+for first = 2, #found, 100 do
+  local last = math.min(first + 99, #found)
+  local all_exist = redis.call('EXISTS', unpack(found, first, last)) > last - first
+  for at = first, last do
+    if all_exist or redis.call('EXISTS', found[at]) == 1 then existing[#existing + 1] = found[at] end
+  end
 end
-if not found.err and found[1] >= #found then found = search(found[1]) end
-if found.err then return found end
-for at = 2, ARGV[2] == '1' and #found or 0, 4000 do
-  redis.call('EXISTS', unpack(found, at, math.min(at + 3999, #found)))
-end
-return cmsgpack.pack(found)
+return cmsgpack.pack(existing)
