@@ -34,6 +34,7 @@ class Primary:
         self.own_slots, self.now_us = lambda: slots, lambda: 0
         self.transact = lambda *transaction: self.transactions.append(transaction)
         self.send = lambda to, message: self.sent.append(message)
+        self.expect_work = lambda size: None
         self.memory = SimpleNamespace(reply_bytes_max=1 << 20, reply_too_large=lambda: Err("too large"))
 
     def step(self):

@@ -76,6 +76,9 @@ class SearchHost:
     def unavailable(self, text: str) -> ReplyError:
         return ClusterDown(text) if self._context.cluster_enabled else Loading(text)
 
+    def expect_work(self, size: int) -> None:
+        self._lanes.turns.expect(size)
+
     def transact(self, commands: list[Words], protocol: int, on_reply: Callable[[bytes], None]) -> None:
         block = b"".join([_MULTI, *(replies.encode(list(words), 2) for words in commands), _EXEC])
         lane = self._lanes.shared(Route.PRIMARY, protocol, None)

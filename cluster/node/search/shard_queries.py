@@ -41,6 +41,8 @@ from azimuth.cluster.types import NodeId
 
 HELD_US: Final = 2_000_000  # a waiting query is dropped unless its sender repeats it within this time
 KNOWN_STATES_MAX: Final = 1_000  # the states of dropped indexes must not accumulate
+FILTER_COST: Final = 4  # filtering a list of keys takes this many times as long as forwarding it
+WORD_COST_BYTES: Final = 32  # encoding a word of a command takes as long as forwarding so many bytes
 Slots = tuple[tuple[int, int], ...]
 
 
@@ -59,6 +61,10 @@ class ShardQueriesHost(Protocol):
     def awaits_slots(self) -> bool: ...
     def is_paused_for_move(self) -> bool: ...
     def has_valkey_search(self) -> bool: ...
+
+    def expect_work(self, size: int) -> None:
+        """Ask the members to tolerate late heartbeats for as long as forwarding `size` bytes takes."""
+        ...
 
     def transact(self, commands: list[Words], protocol: int, on_reply: Callable[[bytes], None]) -> None:
         """Execute `commands` as one transaction on the primary's engine, with all permissions. `on_reply`
@@ -264,7 +270,9 @@ class ShardQueries:
                 self._caught_up.add(query.index_name)
         if run.filter is None:
             host.send(sender, ShardAnswer(query.number, run.slots, state, error or bytes(reply[at:])))
-        elif results := run.filter.on_replies(state, replies.split(bytes(reply))[1][1:]):
+            return
+        host.expect_work(FILTER_COST * len(reply))
+        if results := run.filter.on_replies(state, replies.split(bytes(reply))[1][1:]):
             host.send(sender, ShardAnswer(query.number, run.slots, state, results[0], tuple(results[1:])))
         else:
             self._continue_filter(run, run.filter)
@@ -275,6 +283,7 @@ class ShardQueries:
         if self._why_wait(run.query, scans=rounds.scans) or not self._host.has_foreign_keys():
             self._hold(run.sender, run.query, scans=rounds.scans)
         else:
+            self._host.expect_work(WORD_COST_BYTES * len(rounds.commands[-1]))
             self._run(run, rounds.commands)
 
     def _remember_state(self, name: bytes, content: bytes) -> None:
