@@ -57,6 +57,8 @@ class Balancing(Part):
             return
         if now_us - self._healthy_since_us < self._backoff.factor(now_us) * after_us:
             return
+        if context.moves.export is not None or context.moves.table.arriving:
+            return  # a failover would restart the copy of the moving slots
         primaries = known_primaries(context)
         if primaries.get(context.shard.id) != context.node_id:
             return  # gossip has named a successor before Raft has

@@ -4,6 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
+from azimuth.cluster.shard.routing.slots import key_slot
+from tests.node.sharded_world import key_of
 from tests.support.node_world import World
 
 pytestmark = pytest.mark.nightly  # tests/az/test_balance.py tests the rule itself
@@ -43,6 +45,20 @@ def test_a_zone_that_comes_back_gets_its_primary_back() -> None:
     before = terms(world)
     world.run(5 * SECOND)
     assert terms(world) == before, "leadership keeps moving"
+
+
+@pytest.mark.parametrize(("source", "target"), [("0001", "0002"), ("0002", "0001")])
+def test_primary_returns_only_after_a_slot_move(source, target):
+    world = Returning(seed=1, shards=3)
+    world.run_until(is_even(world))
+    world.crash(lost := world.primary("0001").id)
+    world.run(2 * SECOND)
+    world.client(world.primary(source)).call("SET", key := key_of(world, source), "x" * 100)
+    export = world.primary(source).node.moves.start({key_slot(key.encode())}, target, bytes_per_s=1)
+    world.start(lost)
+    world.run(6 * SECOND)
+    assert not is_even(world)() and export.cancel()
+    world.run_until(is_even(world))
 
 
 def test_deliberately_moved_primary_stays() -> None:
