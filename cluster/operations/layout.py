@@ -17,7 +17,7 @@ from azimuth.cluster.operations.admin import Admin, Unreachable
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.gossip import MembersRecord
-from azimuth.cluster.shard.routing.members import FIRST_VERSION, decode_nodes, number_of
+from azimuth.cluster.shard.routing.members import FIRST_VERSION, decode_nodes, member_spec, number_of
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import decode_ownership
 from azimuth.cluster.types import NodeId, ShardId
@@ -109,7 +109,7 @@ def _updated_shard(shard: ShardSpec, record: MembersRecord) -> ShardSpec:
     later = [node for node in shard.nodes if number_of(node.id) > members.numbers_used]
     if any(not node.joining for node in later) or (known and record.version == FIRST_VERSION):
         return shard
-    nodes = [replace(known.get(node.id, node), joining=node.joining) for node in members.nodes]
+    nodes = [replace(member_spec(node, known.get(node.id)), joining=node.joining) for node in members.nodes]
     return replace(shard, nodes=(*nodes, *later))
 
 

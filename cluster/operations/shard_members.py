@@ -12,7 +12,7 @@ from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.unfinished import Unfinished
 from azimuth.cluster.raft.messages import Membership
 from azimuth.cluster.shard.routing.member_change import Change, next_step
-from azimuth.cluster.shard.routing.members import Members, decode_nodes, is_same_node, members_of, number_of
+from azimuth.cluster.shard.routing.members import Members, decode_nodes, member_spec, members_of, number_of
 from azimuth.cluster.types import NodeId, ShardId
 
 
@@ -114,10 +114,7 @@ def reported_members(
     nodes = []
     for node in logged.nodes:
         if node.id in membership.members:
-            # Only cluster.toml has the bind and announce settings. But a node that was planned here may have
-            # lost its id to the node of another command.
-            local = configured.get(node.id, node)
-            spec = node if local.joining and not is_same_node(local, node) else local
+            spec = member_spec(node, configured.get(node.id))
             nodes.append(replace(spec, joining=node.id in membership.learners))
     nodes += [node for node in configured.values() if number_of(node.id) > logged.numbers_used]
     healthy = frozenset(answer.node for answer in own if not answer.recovering)

@@ -12,11 +12,13 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots import daily
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.operations.layout import _updated_shard
 from azimuth.cluster.runtime.admin import AdminService
 from azimuth.cluster.runtime.config import ClusterConfig, save
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.security.master_keys import provider_of
 from azimuth.cluster.service.operations import WORK
+from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import FIRST_VERSION, members_of
 from tests.support.topologies import make_topology
 
@@ -82,6 +84,13 @@ def test_sync_replaces_the_addresses_of_nodes_that_never_joined(nodes) -> None:
     nodes.running[-1:] = moved(ADDED.nodes[:2])
     nodes.write_copy(REAL.with_nodes(ADDED.id, moved(ADDED.nodes)))
     assert nodes.run("node", "sync").topology == REAL
+
+
+def test_planned_node_is_replaced_by_the_member_that_has_got_its_id() -> None:
+    (shard,) = ONE_SHARD.shards
+    planned = replace(shard.nodes[2], az=shard.nodes[1].az, journal_only=True, joining=True)
+    record = MembersRecord(shard.id, FIRST_VERSION + 1, members_of(shard.nodes).encode())
+    assert _updated_shard(replace(shard, nodes=(*shard.nodes[:2], planned)), record) == shard
 
 
 def test_sync_corrects_exchanged_addresses(nodes) -> None:

@@ -128,6 +128,17 @@ def is_same_node(one: NodeSpec, other: NodeSpec) -> bool:
     return members_of([one]).encode() == members_of([other]).encode()
 
 
+def member_spec(logged: NodeSpec, configured: NodeSpec | None) -> NodeSpec:
+    """Return the specification of a `logged` member, given the node with its id in cluster.toml.
+
+    Only that file has the bind and announce settings. But a node that was only planned there may have lost
+    its id to the node of another command.
+    """
+    if configured is None or (configured.joining and not is_same_node(configured, logged)):
+        return logged
+    return configured
+
+
 def newcomer_like(gone: NodeSpec, numbers_used: int, *, host: str, port: int, peer_port: int) -> NodeSpec:
     """Return the specification of a new node that replaces the node `gone`. It has the same availability zone
     and the next unused node id."""
