@@ -157,9 +157,10 @@ def test_shard_can_be_added_after_another_directory_has_cancelled_an_addition():
     assert not first_error(sim.operators.run("replica add", lambda it: it.node("0003-001"), other), sim)
 
 
-def test_new_log_of_a_lost_shard_reports_no_slots_until_it_has_learned_their_owners():
+@pytest.mark.parametrize("awaited", [Awaited.FIRST_SHARD, Awaited.ALL_SHARDS])
+def test_new_log_reports_no_slots_until_it_has_learned_their_owners(awaited):
     moves = booted().primary_of("0001").node.inner.moves
-    moves.record = replace(moves.record, awaited=Awaited.ALL_SHARDS)
+    moves.record = replace(moves.record, awaited=awaited)
     assert moves.owned() == []
 
 

@@ -326,6 +326,8 @@ class Session:
         elif snapshot is not None:
             record = decode_record(bytes.fromhex(snapshot.moves)) if snapshot.moves else SlotRecord()
             start, ranges = snapshot.point, [parse_slot_range(text) for text in snapshot.slots]
+            if record.awaited or not (record.version or snapshot.offset):
+                ranges = list(context.shard.slots)  # the snapshot is older than the log's first owners
         else:
             self._on_failed("this node has no snapshot that its log continues")
             return

@@ -12,7 +12,6 @@ from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.shard.log_reader import LogReader
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
-    Awaited,
     Ownership,
     SlotRecord,
     with_first_owners,
@@ -244,8 +243,8 @@ class SlotLedger:
 
     def owned(self) -> list[str]:
         """Return the slot ranges that this shard owns according to its own log, formatted for a manifest."""
-        if self.record.awaited is Awaited.ALL_SHARDS:
-            return []  # the configured slots may have moved before the earlier log was lost
+        if self.record.awaited:
+            return []  # cluster.toml may be wrong, or its slots may have moved before an earlier log was lost
         topology = self.shard_map.topology
         if self.record.first_owners:  # the topology gets them only after a snapshot is installed
             topology = replace(
