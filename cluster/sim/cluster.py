@@ -77,6 +77,7 @@ class SimCluster(Environment):
         self.workloads: dict[str, Workload] = {}
         self.first_ack_after: dict[ShardId, int] = {}
         self.cut_off: set[NodeId] = set()  # the nodes of an isolated minority
+        self.log_only_nodes: set[NodeId] = set()
         self.minority_acked = 0  # replies that the minority sent anyway
         self.acks_from = 1 << 62  # only operations begun from this true time on enter `first_ack_after`
 
@@ -206,6 +207,11 @@ class SimCluster(Environment):
             if machine.is_stopped:
                 machine.is_stopped = False
                 machine.boot()
+
+    def gets_only_log(self, node: NodeId) -> bool:
+        """Return whether a fault keeps operators' requests, and gossip about members and slots, from
+        `node`."""
+        return node in self.log_only_nodes and not self.faults_are_permanent
 
     def members_of(self, shard: ShardId) -> list[Machine]:
         """Return the machines of the voters and learners of `shard`."""

@@ -178,6 +178,8 @@ class Simulation(OperatedCluster):
             self._fail_liveness("the resting keys could not be written although nothing was broken")
         if self.setup.users:
             self._create_users()
+        if self._random_operators is not None:
+            self._random_operators.check_other_cluster()
         if self.config.router and self.is_azimuth:
             self._connect_through_router()
 
@@ -501,8 +503,11 @@ class Simulation(OperatedCluster):
         """Check the users and functions. If the run loses a shard, check them and the slots again after
         that."""
         self._await_no_difference(operators.describe_differences)
-        for shard in operators.choose_losses():
-            if failure := operators.lose_shard(shard):
+        operators.check_wrong_files()
+        losses: list[Callable[[], str]] = [operators.revert_disks] if self.config.reverts_a_shard else []
+        losses += [partial(operators.lose_shard, shard) for shard in operators.choose_losses()]
+        for lose in losses:
+            if failure := lose():
                 self._fail_liveness(failure)
             self._await_replicas()
             self._await_no_difference(lambda: ", ".join(self.owners.left_behind(self.machines_in_order)))

@@ -97,6 +97,5 @@ MUTANTS = (
         old="{slot for slot in self.host.orphans if self.record.ownership.since(slot) is None}:",
         new="set():",
         test=f"{SLOT_JOB_TESTS}test_first_shard_does_not_report_the_slots_of_a_removed_shard",
-        not_swept="`shard remove` first writes the new owners of these slots into the first shard's log",
     ),
 )

@@ -394,6 +394,10 @@ class Safety(Watcher):
             if voter == candidate == node and shard.leaders.get(term) != node:
                 del shard.votes[voter, term]
 
+    def on_first_disk_restored(self, node: NodeId) -> None:
+        """Record that a fault has given `node` a copy of its first log, which shows no sign of a loss."""
+        self._disks[node] = _Disk()
+
     def on_persist(self, process: SimProcess, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Check Raft's Log Matching property for the entries that a node is about to write (invariant 2).
 

@@ -50,10 +50,10 @@ class SharedStateCheck:
         sim.safety.on_proposed.add(self._on_proposed)
         sim.safety.on_committed.add(self._on_committed)
 
-    def on_log_lost(self, shard: ShardId) -> None:
+    def on_log_lost(self, shard: ShardId, *, needs_login: bool) -> None:
         self.records.pop(shard, None)
         self._proposed_users.pop(shard, None)
-        if self._sim.setup.users:
+        if needs_login:
             self._needs_login.add(shard)
 
     def _watch(self, process: SimProcess, node: Node) -> None:

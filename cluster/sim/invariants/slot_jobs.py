@@ -4,7 +4,7 @@
   primary has proposed a record that no longer lists them.
 * A key is restored only into a slot that is arriving.
 * The end of a move is reported only when no decision of that move can commit any more.
-* A node reports, as in a manifest, only slots that its log owns.
+* A node reports, as in a manifest, exactly the slots that its log owns.
 
 An action is compared with the checker's records (slot_log.py) at the node's position in the log. So a deposed
 primary may use an outdated record; nothing that it writes can commit.
@@ -67,6 +67,7 @@ class _NodeJobs:
     def __init__(self, jobs: SlotJobs, process: SimProcess, node: AzimuthNode, log: SlotLog) -> None:
         self._jobs, self._node, self._log = jobs, node.inner, log
         self._sim, self._id, self._shard = process.sim, process.id, process.spec.shard
+        self._configured_slots = slot_mask(process.machine.configured.shard(self._shard).slots)
         self._cleanup_slots: frozenset[Slot] = frozenset()
         self._batches = Counter[str]()  # of the running job of each kind
         self._sent = Counter[MoveId]()  # the number of each move's last request
@@ -79,6 +80,7 @@ class _NodeJobs:
         intercept(moves.engine, "send", self._on_copy)
         intercept(moves, "start", self._on_start)
         intercept(moves, "give", self._on_decision)
+        self._owned = moves.owned
         intercept(moves, "owned", self._on_report)
         intercept(moves, "update_held", self._on_slots_changed)
         intercept(moves, "_sweep", self._on_cleanup)
@@ -148,22 +150,30 @@ class _NodeJobs:
     def _on_slots_changed(self, update: Callable[[], None]) -> None:
         """Check the slots that the node would report now, because a snapshot can begin at any time."""
         update()
-        moves, committed = self._node.moves, self._node.raft.commit_index
-        if moves.record.version > self._log.states_between(committed, committed)[-1].record.version:
-            return  # the node is installing a snapshot, or the checker has yet to see its commit
+        moves = self._node.moves
         if (inputs := (moves.record.version, len(moves.host.orphans))) != self._checked_inputs:
             self._checked_inputs = inputs
-            moves.owned()
+            self._check_matches_record(self._owned())
 
     def _on_report(self, owned: Callable[[], list[str]]) -> list[str]:
-        ranges = owned()
-        reported = slot_mask(map(parse_slot_range, ranges))
-        # Only cluster.toml can tell the slots of a log that does not have their first owners yet.
-        is_misled = self._sim.config.node_files == "edited" and not self._node.moves.record.first_owners
+        ranges, version = owned(), self._node.moves.record.version
+        self._check_matches_record(ranges)
         self._require(
-            lambda it: is_misled or not reported & ~it.owned, "reports slots that its log does not own"
+            lambda it: it.record.version == version, "reports the slots of a record that is not current"
         )
         return ranges
+
+    def _check_matches_record(self, ranges: list[str]) -> None:
+        """Check that `ranges` are exactly the slots that the node's slot record gives to its shard."""
+        node, record = self._node, self._node.moves.record
+        expected = 0 if record.awaited else self._log.owned_in(record.ownership)
+        if not (record.version or node.replica.stream.offset):
+            # A log without a record and without data looks like that of an earlier release, which takes its
+            # slots from cluster.toml.
+            expected = self._configured_slots
+        assert slot_mask(map(parse_slot_range, ranges)) == expected, (
+            f"{self._id} reports other slots than its log owns (29)"
+        )
 
     def _on_decision(self, give: Callable[..., bool], slots: frozenset[Slot], to: ShardId) -> bool:
         is_proposed, export = give(slots, to), self._node.moves.export

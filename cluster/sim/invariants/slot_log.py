@@ -41,6 +41,7 @@ class SlotLog:
         self._shard, self._first_slots = shard, first_slots
         self.lost = lost
         self.awaits_owners = lost is not None  # it has yet to learn which slots the lost log owned
+        self.is_reverted = False  # it is an old copy of the lost log, and nobody has accepted that yet
         self.states = [SlotState(0, SlotRecord(), first_slots)]
         self.index = self.term = 0  # of the last committed entry
         self.decisions: dict[MoveId, int] = {}  # the index of each move's last proposed decision, or 0

@@ -100,6 +100,8 @@ class SlotOwners:
     def _undo_lost_moves(self, shard: ShardId, log: SlotLog) -> None:
         """Return to `shard` the slots whose last moves only its lost log had recorded."""
         log.awaits_owners, known = False, log.last.record.ownership
+        if log.is_reverted:
+            return
         unknown = (slot for change in self._truth.news(known) for slot in change.slots)
         slots = frozenset(filter(log.last.owns, unknown))
         self._truth = self._truth.without(slots).merged(known)
@@ -111,7 +113,7 @@ class SlotOwners:
     def _check_claim(self, shard: ShardId, log: SlotLog, before: SlotState) -> None:
         """Check that the newest record in `log` owns no slot of another log, and gains only slots that were
         arriving. After an accepted loss, they may have arrived in the lost log."""
-        if (gained := log.last.owned & ~before.owned) and log.lost is None:
+        if (gained := log.last.owned & ~before.owned) and (log.lost is None or log.is_reverted):
             incoming = before.record.incoming
             lacking = gained & ~slot_mask(ranges_of(incoming.slots if incoming else ()))
             assert not lacking, f"{shard} claims slot {highest_slot(lacking)}, which was not arriving (15)"

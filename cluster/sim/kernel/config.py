@@ -196,7 +196,9 @@ class SimConfig:
     loses_a_shard: bool = False  # after the clients' last reads, and those operators accept the loss
     node_files: NodeFiles = "current"  # the nodes' cluster.toml; an edited one gives each shard other slots
     upgrading_nodes: tuple[int, ...] = ()  # the numbers of the first nodes that run 0.6.0 until they restart
-    short_lease_percent: float = 0.0  # share of node starts with a shorter lease
+    reverts_a_shard: bool = False  # at the end, a shard starts from copies of its first disks
+    outdated_node_percent: float = 0.0  # share of planned commands with a fault of outdated_nodes.py
+    short_lease_percent: float = 0.0  # share of node starts with a shorter lease and heartbeat
     archive_answer_us: int = 0  # a node without a log waits this long for an empty archive
     spare_azs: tuple[Az, ...] = ()  # AZs in which the faults may replace a member of each shard, in order
     victim: int = 0  # index of the only AZ whose disks may be corrupted or lost

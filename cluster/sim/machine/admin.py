@@ -41,6 +41,13 @@ class SimAdmin(NodeAdmin):
             reply.ClearField("shard_changes")
         return reply
 
+    async def Layout(self, request: admin_pb2.LayoutRequest) -> admin_pb2.LayoutReply:
+        reply = await super().Layout(request)
+        if self._process.machine.runs_previous_release:
+            reply.ClearField("node")
+            reply.ClearField("members")
+        return reply
+
     async def Settings(self, request: admin_pb2.SettingsRequest) -> admin_pb2.SettingsReply:
         if request.changes:
             rows = json.loads(request.changes).items()

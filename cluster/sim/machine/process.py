@@ -132,15 +132,18 @@ class Machine:
             segment_bytes=sim.config.segment_bytes,
             block_bytes=sim.config.chunk_bytes,
         )
-        self._create_empty_log()
+        self.create_empty_log()
 
-    def _create_empty_log(self) -> None:
+    def create_empty_log(self, hard_state: HardState | None = None) -> None:
         """Give the disk the empty log of a voter whose shard has just formed. A run in which the nodes form
         their shards themselves wipes it (sim/faults/first_start.py)."""
         settings = self.startup_settings
         with self.disk.instantly():
             directory = self.data.open_directory(WAL_NAME)
-            WalWriter.open(directory, settings.identity, settings.segment_bytes, keys=self.keys).close()
+            writer = WalWriter.open(directory, settings.identity, settings.segment_bytes, keys=self.keys)
+            if hard_state is not None:
+                writer.write([(hard_state, ())])
+            writer.close()
 
     @property
     def recovering(self) -> bool:

@@ -70,7 +70,7 @@ class Choices:
                     f"node replace {rng.choice(sim.members_of(shard)).id}",
                 ]
             case ["shard", "remove", name]:
-                if len(sim.shards) < SHARDS_MAX and rng.random() < 0.5:
+                if len(sim.shards) < SHARDS_MAX and rng.random() < 0.7:
                     used = max(int(it[:4]) for it in (*sim.shards, *sim.removed))
                     return ["shard add", f"slots move {self._choose_slots(rng)} --to {used + 1:04}"]
                 rivals = [f"slots move {self._choose_slots(rng)} --to {it}" for it in (name, *sim.shards[1:])]
@@ -108,9 +108,11 @@ class Choices:
             case ["shard", "remove"]:
                 empty = [it for it in sim.shards[1:] if not sim.owners.slot_count(it)]
                 added = [it for it in sim.shards if it not in sim.tags]
-                if not empty and sim.shards[-1] in sim.tags and rng.random() < 0.6:
+                if not empty and sim.shards[-1] in sim.tags and rng.random() < 0.2:
                     return ["shard add"]  # that is much cheaper than emptying a shard
                 shard = self._choose_shard(rng, [*empty, *added] or sim.shards[1:])
+                if rng.random() < 0.4:  # the oldest shard may be the first owner of slots
+                    shard = sim.shards[1]
                 ranges = ranges_of(it for it in map(Slot, range(SLOT_COUNT)) if sim.owner(it) == shard)
                 lines = []
                 if (
@@ -124,7 +126,7 @@ class Choices:
                         *(f"slots move {it} --to {sim.shards[0]}" for it in ranges),
                         f"{kind} {shard}",
                     ]
-                empties = not empty and rng.random() < 0.7
+                empties = bool(ranges) and rng.random() < 0.7
                 return [*[f"slots rebalance --without {shard}"] * empties, f"{kind} {shard}"]
             case ["node", "replace"]:
                 members = sim.members_of(self._choose_shard(rng, sim.shards))
@@ -136,6 +138,9 @@ class Choices:
                 ]
             case ["failover"] | ["shard", "accept-loss"]:
                 return [f"{kind} {self._choose_shard(rng, sim.shards)}"]
+            case ["az", "drain"] if rng.random() < 0.7:  # it would be refused while another zone is drained
+                drained = sorted({it.az for it in sim.machines_in_order if it.is_stopped})
+                return [*(f"az undrain {az}" for az in drained), f"{kind} {rng.choice(sim.config.azs)}"]
             case ["az", _]:
                 return [f"{kind} {rng.choice(sim.config.azs)}"]
             case ["user" | "function", _]:

@@ -62,6 +62,8 @@ class Collisions:
         """Prepare the collision that the interruption of `run` names, if any."""
         process = run.process
         run.collides_late = run.line.startswith("slots") and process.rng.random() < 0.4
+        if process.interruption == "raced" and run.line.startswith(("az drain", "shard remove")):
+            process.interruption = "overtaken"  # it stops nodes because of what it has read earlier
         if process.interruption == "overtaken" and not run.collides_late:
             process.on_change.add(lambda number: self._overtake(run))
         elif process.interruption == "abandoned":
@@ -108,7 +110,7 @@ class Collisions:
         dead = rng.sample(followers, min(len(followers), max(0, len(members) - 1) // 2))
         victims = [it for it in followers if it not in dead and it.az == sim.config.azs[sim.config.victim]]
         sim.trace.fault(f"kill {' '.join(it.id for it in dead)}")
-        self._end_after(FAILURE_US, sim.faults.kill(dead, lose_unsynced=False))
+        end_after(sim, FAILURE_US, sim.faults.kill(dead, lose_unsynced=False))
         if victims and all(it.kind != "lose_member" for it in sim.config.faults):
             sim.trace.fault(f"wipe {victims[0].id}")
             sim.world.after(0, sim.faults.wipe(victims[0]))
@@ -133,7 +135,7 @@ class Collisions:
             return nothing
         if entry.kind is EntryKind.SLOTS and draw < 0.85:
             sim.trace.fault(f"isolate shard {shard}")
-            return self._end_after(FAILURE_US, sim.faults.isolate(members))
+            return end_after(sim, FAILURE_US, sim.faults.isolate(members))
         duration_us = FAILURE_US if entry.kind is EntryKind.CONTROL else SLOW_COMMIT_US
         sim.trace.fault(f"disk_stall shard {shard}")
         sim.faults.disk_stall(members, duration_us)
@@ -144,13 +146,14 @@ class Collisions:
             self._sim.trace.fault(f"load {primary.id}")
             Loading(self._sim, primary).go_on(STEP_US_MAX // 30)
 
-    def _end_after(self, duration_us: int, undo: Undo) -> Undo:
-        """Call `undo` after `duration_us`, or when the returned function is called before that."""
-        pending = [undo]
 
-        def end() -> None:
-            if pending and not self._sim.faults_are_permanent:
-                pending.pop()()
+def end_after(sim: SimCluster, duration_us: int, undo: Undo) -> Undo:
+    """Call `undo` after `duration_us`, or when the returned function is called before that."""
+    pending = [undo]
 
-        self._sim.world.after(duration_us, end)
-        return end
+    def end() -> None:
+        if pending and not sim.faults_are_permanent:
+            pending.pop()()
+
+    sim.world.after(duration_us, end)
+    return end

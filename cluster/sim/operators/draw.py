@@ -22,7 +22,8 @@ from azimuth.cluster.sim.operators.choices import GROUPS
 
 SHARE: Final = 0.4  # of all seeds
 DURATION_US: Final = 5_000_000  # at most; the faults end with the last command
-_GROUP_WEIGHTS: Final = {"slots": 2, "shards": 4, "members": 3, "restarts": 1, "shared state": 2}
+ADDITION_US: Final = 2_000_000  # further time for runs that wait for new shards to form
+_GROUP_WEIGHTS: Final = {"slots": 2, "shards": 5, "members": 4, "restarts": 2, "shared state": 3}
 _PHASES: Final = {
     "slots": (*MOVE_PHASES, "decision_proposed", "MoveSlots"),
     "shards": ("ChangeShards", "Introduce", "offer", "decision_proposed", "decision_committed"),
@@ -50,7 +51,7 @@ def draw_operators(config: SimConfig) -> SimConfig:
     is_small = shards == 1 and "shards" not in groups  # the CPU time of a run grows with its nodes
     kinds = rng.sample(("register", "list", "counter", "chain", "set", "transaction"), 2)
     # Without other faults and interruptions, many more commands get to their last steps.
-    has_only_collisions = rng.random() < (0.6 if "shards" in groups else 0.25)
+    has_only_collisions = rng.random() < (0.6 if {"shards", "restarts"} & {*groups} else 0.25)
     is_upgrading = groups[0] in ("members", "restarts") and rng.random() < 0.35
     config = replace(
         config,
@@ -60,7 +61,7 @@ def draw_operators(config: SimConfig) -> SimConfig:
         read_mode=rng.choice(("lease", "lease", "quorum")),
         raft=RaftConfig(tick_ms=20, election_timeout_max_ms=rng.choice((300, 500))),
         workloads=tuple(WorkloadConfig(kind, 1, 10.0, 2) for kind in kinds),
-        duration_us=DURATION_US,
+        duration_us=DURATION_US + (ADDITION_US if "shards" in groups else 0),
         commands=tuple(
             _draw_commands(rng, [kind for group in groups for kind in GROUPS[group]], has_only_collisions)
         ),
@@ -70,7 +71,7 @@ def draw_operators(config: SimConfig) -> SimConfig:
         loses_a_shard=not is_upgrading and rng.random() < (0.8 if "shared state" in groups else 0.15),
         node_files=rng.choice(("current", "outdated", "current" if is_upgrading else "edited")),
         upgrading_nodes=rng.choice(((1,), (2,), (1, 2, 3), (1, 2, 3))) if is_upgrading else (),
-        short_lease_percent=rng.choice((0, 30)),
+        short_lease_percent=rng.choice((0, 30, 30)),
         archive_answer_us=rng.choice((0, 0, 0, 0, 400_000)),
         limits=tuple(
             LoweredLimit(name, rng.choice(it)) for name, it in OPERATOR_LIMITS.items() if rng.random() < 0.9
@@ -82,6 +83,8 @@ def draw_operators(config: SimConfig) -> SimConfig:
         client_delay_us=rng.choice((200, 3_000)),
         primaries_return_after_us=rng.choice((0, 0, 1_000_000)),
         victim=rng.randrange(len(config.azs)),
+        outdated_node_percent=rng.choice((0, 30, 70)),
+        reverts_a_shard=rng.random() < 0.3,
     )
     config = draw_background_work(config, [phase for group in groups for phase in _PHASES[group]])
     return replace(config, faults=()) if has_only_collisions else config
@@ -107,14 +110,15 @@ def _draw_commands(
             "abandoned",
             "abandoned",
         ]
-    if "shard add" in kinds:  # the other commands need a shard without slots
+    begins_with_addition = "shard add" in kinds and rng.random() < 0.5
+    if begins_with_addition:  # many other commands need a shard without slots
         yield PlannedCommand(0, "shard add", 0)
     for operator in range(operators):
         for number in range(rng.randint(10, 20) // operators):
             is_reaction = bool(number) and rng.random() < 0.3
             kind = rng.choice(("repeat", "undo", "undo") if is_reaction else kinds)
             delay_us = int(rng.choice((0, 0, 30_000, 100_000 * operators)) * rng.random())
-            if operator and not number and "shard add" in kinds:
+            if operator and not number and begins_with_addition:
                 delay_us += 700_000  # until that shard is nearly added
             yield PlannedCommand(
                 operator, kind, rng.getrandbits(32), delay_us, rng.choice(interruptions), is_old

@@ -17,6 +17,7 @@ from typing import Final
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.unfinished import Unfinished
+from azimuth.cluster.raft.messages import HardState
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.invariants.lease_changes import watch_lease
 from azimuth.cluster.sim.invariants.shared_state import SharedStateCheck
@@ -27,14 +28,20 @@ from azimuth.cluster.sim.operators.choices import Choices, name_of
 from azimuth.cluster.sim.operators.collisions import Collisions, Run
 from azimuth.cluster.sim.operators.commands import Command, Commands, can_place
 from azimuth.cluster.sim.operators.meetings import meeting_mark
+from azimuth.cluster.sim.operators.outdated_nodes import OutdatedNodes
 from azimuth.cluster.sim.operators.platform import Directory, SimPlatform, give_file
 from azimuth.cluster.sim.operators.process import KILLED, CommandProcess
 from azimuth.cluster.sim.operators.runner import Operators
 from azimuth.cluster.sim.operators.stale_requests import StaleRequests
+from azimuth.cluster.sim.operators.wrong_files import (
+    check_sync,
+    files_of_other_cluster,
+    files_with_wrong_addresses,
+)
 from azimuth.cluster.sim.preload import Go
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.sim.workloads.history import Violation
-from azimuth.cluster.types import ShardId
+from azimuth.cluster.types import ShardId, Term
 
 FALSE_SUCCESS: Final = "false_success"
 MEETING_US: Final = 100_000  # a command that starts this soon after another's end has met it
@@ -52,6 +59,8 @@ class RandomOperators:
         self._choices = Choices(sim)
         self._collisions = Collisions(sim, self._choices, self._start_rival)
         self._stale_requests = StaleRequests(operators)
+        self._outdated_nodes = OutdatedNodes(sim, self._stale_requests, self._kill_moves)
+        self._fault_ends: dict[int, Undo] = {}  # for the planned command of each operator
         self._shared = SharedStateCheck(sim)
         self._surviving_libraries: set[str] = set()  # unacknowledged, but on a shard that was not lost
         self._runs: list[Run] = []
@@ -65,6 +74,11 @@ class RandomOperators:
         sim.on_topology_changed.add(self._poll_goals)
         if sim.config.short_lease_percent:
             sim.safety.on_node_created.add(watch_lease)
+
+    def check_other_cluster(self) -> None:
+        """Check that another cluster's commands are refused. Call this before faults upgrade any node."""
+        for file in files_of_other_cluster(self._sim):
+            check_sync(self._operators, file, self._await)
 
     # -- under faults --
 
@@ -82,6 +96,7 @@ class RandomOperators:
         return not self._queues
 
     def _schedule_next(self, operator: int) -> None:
+        self._fault_ends.pop(operator, nothing)()
         if queue := self._queues.get(operator):
             planned = queue.popleft()
             self._sim.world.after(planned.delay_us, partial(self._continue, planned, None))
@@ -92,11 +107,16 @@ class RandomOperators:
         """Run the remaining `lines` of `planned` in turn, or choose them first."""
         if lines is None:
             lines = self._choices.choose(planned.kind, random.Random(planned.pick))
+            self._fault_ends[planned.operator] = self._outdated_nodes.begin(lines)
         if lines and planned.operator in self._queues:
             run = self._start(lines[0], self._directories[planned.operator], planned)
             run.process.on_exit.add(partial(self._after, run, planned, lines[1:]))
         else:
             self._schedule_next(planned.operator)
+
+    def _kill_moves(self) -> None:
+        for run in [it for it in self._runs if it.line.startswith("slots") and it.process.is_alive]:
+            run.process.kill()
 
     def _after(self, run: Run, planned: PlannedCommand, lines: list[str]) -> None:
         """Continue with `lines` after the end of `run`. An abandoned command is repeated or undone first."""
@@ -251,6 +271,11 @@ class RandomOperators:
         for line in (found.undo if is_blocked and found.undo else found.finish).split(" && "):
             yield self._run(line.removeprefix("azimuth "), directory)
 
+    def check_wrong_files(self) -> None:
+        """Check that `node sync` corrects wrong addresses. All nodes must know the last members."""
+        for file in files_with_wrong_addresses(self._sim):
+            check_sync(self._operators, file, self._await)
+
     def choose_losses(self) -> list[ShardId]:
         """Return the shards that lose all their disks at the end of the run, one after another."""
         sim, rng = self._sim, random.Random(f"lost shards {self._sim.config.seed}")
@@ -264,18 +289,14 @@ class RandomOperators:
         others = [it for it in sim.machines_in_order if it.shard != shard]
         if not others or shard in sim.removed:
             return ""
+        changes_members = rng.random() < 0.3  # in both logs, whose member lists then compete
+        if changes_members and (failure := self._replace_member(shard, rng)):
+            return failure
         reconnect = self._load_library_partly(shard, rng)
         sim.trace.fault(f"shard {shard} loses all its disks")
-        for machine in (it for it in sim.machines.values() if it.shard == shard):
-            machine.is_stopped = True
-            machine.end(Ending.POWER)
-            machine.wipe()
-        self._go(MEETING_US, lambda: False)  # its last messages arrive
-        assert sim.safety is not None
-        sim.safety.begin_log(sim.topology.shard(shard))
-        sim.owners.accept_loss(shard)
+        self._wipe(shard)
         self._operators.check.unaccepted_losses[shard] = sim.world.now
-        self._shared.on_log_lost(shard)
+        self._shared.on_log_lost(shard, needs_login=sim.setup.users)
         reconnect()
         sim.start_stopped_members()
         if rng.random() < 0.3:  # they have the state that the lost shard needs
@@ -296,7 +317,62 @@ class RandomOperators:
                 "" if sim.primary_of(shard) or shard in sim.removed else self._run(line, self._directories[0])
             )
 
-        return self._retry(accept) or self.finish()
+        failure = self._retry(accept) or self.finish()
+        return failure or (self._replace_member(shard, rng) if changes_members else "")
+
+    def _replace_member(self, shard: ShardId, rng: random.Random) -> str:
+        """Replace a random member of `shard`, if it still exists. Returns the failure, or ""."""
+        if not (members := self._sim.members_of(shard)):
+            return ""
+        failure = self._retry(
+            partial(self._repeat, f"node replace {rng.choice(members).id}", self._directories[0])
+        )
+        self._go(MEETING_US, lambda: False)  # the other shards store the new members
+        return failure
+
+    def _wipe(self, shard: ShardId) -> None:
+        """Stop the nodes of `shard`, empty their disks, and make the checkers expect a new log."""
+        sim = self._sim
+        for machine in (it for it in sim.machines.values() if it.shard == shard):
+            machine.is_stopped = True
+            machine.end(Ending.POWER)
+            machine.wipe()
+        self._go(MEETING_US, lambda: False)  # its last messages arrive
+        assert sim.safety is not None
+        sim.safety.begin_log(sim.topology.shard(shard))
+        sim.owners.accept_loss(shard)
+
+    def revert_disks(self) -> str:
+        """Restart a shard that has received slots from copies of its first disks, and accept the loss of
+        those slots' keys. Returns the failure, or "". Only a shard with its first members has such copies."""
+        sim, rng = self._sim, random.Random(f"reverted disks {self._sim.config.seed}")
+        shards = [
+            shard
+            for shard in sim.shards[1:]
+            if self._operators.check.record_of(shard).ownership.moved_to(shard)
+            and sim.members_of(shard) == [it for it in sim.machines.values() if it.shard == shard]
+            and len({it.configured.shard(shard).nodes for it in sim.members_of(shard)}) == 1
+        ]
+        if not shards:
+            return ""
+        shard = rng.choice(shards)
+        sim.trace.fault(f"shard {shard} starts from its first disks")
+        self._wipe(shard)
+        self._shared.on_log_lost(shard, needs_login=False)  # those disks are older than the users
+        log = sim.owners.log_of(shard)
+        log.is_reverted = True
+        for machine in sim.members_of(shard):
+            machine.create_empty_log(HardState(Term(1), None))
+            assert sim.safety is not None
+            sim.safety.on_first_disk_restored(machine.id)
+        sim.start_stopped_members()
+        if not self._go(COMMAND_US, lambda: not log.awaits_owners):
+            return f"shard {shard} does not learn the owners of slots after a start from its first disks"
+        self._go(OUTAGE_US, lambda: False)
+        log.is_reverted = False
+        failure = self._retry(partial(self._run, f"shard accept-loss {shard}", self._directories[0]))
+        is_complete = log.last.owned == sim.owners.slots_of(shard)
+        return failure or ("" if is_complete else f"shard {shard} lacks slots after `accept-loss` (36)")
 
     def _load_library_partly(self, lost: ShardId, rng: random.Random) -> Undo:
         """Load a library that one of the shards misses, if a third one will survive the loss of the shard
@@ -327,6 +403,9 @@ class RandomOperators:
                 return f"{machine.id} lacks the last users (38)"
             if {it.id for it in node.inner.topology.nodes} != {it.id for it in self._sim.topology.nodes}:
                 return f"{machine.id} knows the wrong members (38)"
+            roster = node.inner.roster
+            if roster.changed_members_version > roster.version_at(node.raft.membership_index):
+                return f"{machine.id} has a member list of a lost log, which can hide later changes (38)"
             if slot_mask(node.inner.shard_map.slots_of(machine.shard)) != self._sim.owners.slots_of(
                 machine.shard
             ):

@@ -21,7 +21,7 @@ from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.slot_ownership import ShardStep
 from azimuth.cluster.sim.invariants.member_requests import LeaderView
 from azimuth.cluster.sim.invariants.slot_log import highest_slot
-from azimuth.cluster.sim.machine.process import SimProcess
+from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.operators.runner import Operators, ignore
 from azimuth.cluster.sim.operators.transport import answer
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
@@ -50,6 +50,13 @@ class StaleRequests:
         for node, method, request in self._check.requests:
             if method == "AcceptLoss" and (process := self._sim.machines[node].process) and process.node:
                 process.guarded(partial(self._send, process, method, request))
+
+    def repeat_all(self, receiver: Machine) -> None:
+        """Send all earlier requests for the shard of `receiver` to that node, unless the faults have
+        ended."""
+        for node, method, request in () if self._sim.faults_are_permanent else self._check.requests:
+            if self._sim.machines[node].shard == receiver.shard and receiver.process and receiver.node:
+                receiver.process.guarded(partial(self._send, receiver.process, method, request))
 
     def _on_interval(self) -> None:
         if not self._sim.faults_are_permanent:

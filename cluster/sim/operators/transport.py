@@ -78,7 +78,7 @@ class SimTransport(Admin):
     def _listener(self, node: NodeId) -> SimProcess | None:
         """Return the process of `node` if it listens at the address that this client has for it."""
         machine, address = self._sim.machines.get(node), self.addresses[node]
-        if machine is None or machine.node is None:
+        if machine is None or machine.node is None or self._sim.gets_only_log(node):
             return None
         return machine.process if address == f"{machine.spec.host}:{machine.spec.peer_port}" else None
 

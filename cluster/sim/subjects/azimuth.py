@@ -56,7 +56,9 @@ def _draw_raft_config(process: SimProcess) -> RaftConfig:
     """Return the Raft settings of `process`. Each start draws again whether its file has a shorter lease."""
     config, raft = process.sim.config, process.sim.raft_config(process.spec)
     if config.short_lease_percent and process.rng.random() * 100 < config.short_lease_percent:
-        return replace(raft, lease_ms=raft.heartbeat_ms + raft.tick_ms + 10)
+        return replace(
+            raft, lease_ms=raft.heartbeat_ms + raft.tick_ms + 10, heartbeat_ms=raft.heartbeat_ms * 3 // 4
+        )
     return raft
 
 
