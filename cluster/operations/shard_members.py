@@ -74,7 +74,8 @@ class ShardMembers:
     def unsaved_goal(self, saved: Topology) -> Goal | None:
         """Return the committed change whose new voters `saved` still lists as joining, or None."""
         configured = [node for node in saved.nodes if node.shard == self.leader.shard]
-        came = tuple(node for node in configured if node.joining and node.id in self.membership.voters)
+        planned = {node.id for node in configured if node.joining}
+        came = tuple(node for node in self.voters if node.id in planned)  # they may be another command's
         gone = tuple(node for node in configured if not node.joining and self.was_removed(node.id))
         return Goal(came, gone) if came else None
 

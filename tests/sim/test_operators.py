@@ -1,15 +1,20 @@
 """Test the simulated operators: they run the real commands, and their checks can fail."""
 
 from dataclasses import replace
+from unittest.mock import MagicMock
 
 import pytest
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.node.archive.session import Session
 from azimuth.cluster.operations import replace_node
 from azimuth.cluster.operations.cancel_moves import cancel_moves
+from azimuth.cluster.operations.find_unfinished import unfinished_operations
+from azimuth.cluster.operations.replicas import change_replicas
 from azimuth.cluster.operations.shards import add_shard, remove_shard
 from azimuth.cluster.runtime.net.codec import decode_message, encode_message
+from azimuth.cluster.shard.archive.writer import ShardWriter
 from azimuth.cluster.shard.routing.slot_ownership import Awaited
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_config
@@ -162,6 +167,45 @@ def test_new_log_reports_no_slots_until_it_has_learned_their_owners(awaited):
     moves = booted().primary_of("0001").node.inner.moves
     moves.record = replace(moves.record, awaited=awaited)
     assert moves.owned() == []
+
+
+@pytest.mark.nightly
+def test_archive_gets_the_first_slots_although_its_snapshot_is_older_than_their_record(monkeypatch):
+    sim, snapshots, initial = Simulation(replace(SMALL, shards=2, resting_keys=0, functions=False)), [], []
+    reconnect = sim.faults.isolate(sim.members_of("0001"))
+    sim._boot()
+    primary = sim.primary_of("0002")
+    node = primary.node.inner
+    assert sim.go(SECOND, lambda: node.moves.record.awaited)
+    primary.process.guarded(lambda: node.snapshots.take(lambda it, why: snapshots.append(it)))
+    assert sim.go(SECOND, lambda: snapshots) and not snapshots[0].slots
+    reconnect()
+    assert sim.go(5 * SECOND, lambda: node.moves.record.first_owners)
+    session = MagicMock(_context=node, _snapshots=node.snapshots)
+    monkeypatch.setattr(ShardWriter, "begin", lambda it, **options: initial.extend(options["initial_slots"]))
+    Session._begin_generation(session, snapshots[0].index)
+    session._run.call_args.args[0](None)
+    assert initial == ["8192-16383"]
+
+
+@pytest.mark.nightly
+def test_status_names_no_replacement_whose_new_id_another_command_has_used():
+    def replace_until_first_request(platform):
+        platform.process.on_change.add(lambda number: job.kill())
+        replace_node.replace_node(platform, replica.id, ignore)
+
+    def read_status(platform):
+        assert unfinished_operations(platform, platform.admin().statuses(platform.node_ids())) == []
+
+    sim = booted(primaries_return_after_us=0)
+    sim.go(SECOND)
+    replica = next(it for it in sim.machines_in_order if not (it.spec.journal_only or it.node.leads))
+    other = Directory("other", sim.topology)
+    job = sim.operators.run("node replace", replace_until_first_request, other)
+    assert first_error(job, sim) and other.topology.node("0001-004").joining
+    removal = sim.operators.run("replica remove", lambda it: change_replicas(it, "0001", -1, None, ignore))
+    assert not first_error(removal, sim)
+    assert not first_error(sim.operators.run("status", read_status, other), sim)
 
 
 @pytest.mark.ci
