@@ -242,3 +242,15 @@ def test_command_says_that_its_file_may_be_outdated_if_no_node_of_the_shard_answ
 @pytest.mark.parametrize("seed", [42000158, 42000197], ids=["edited file", "refused replacement"])
 def test_node_is_replaced_despite_what_its_directory_says(seed):
     assert Simulation(draw_config(seed)).run().violations == []
+
+
+@pytest.mark.nightly
+def test_new_member_replays_first_owners_that_its_file_no_longer_has():
+    sim = booted(shards=2)
+    sim.go(SECOND)
+    assert not first_error(sim.planned.move([SlotRange(8192, 16383)], "0001"), sim)
+    assert not first_error(
+        sim.operators.run("shard remove", lambda it: remove_shard(it, "0002", ignore)), sim
+    )
+    job = sim.operators.run("node replace", lambda it: replace_node.replace_node(it, "0001-002", ignore))
+    assert not first_error(job, sim) and not sim.violations

@@ -166,12 +166,12 @@ class _NodeJobs:
     def _check_matches_record(self, ranges: list[str]) -> None:
         """Check that `ranges` are exactly the slots that the node's slot record gives to its shard."""
         node, record = self._node, self._node.moves.record
-        expected = 0 if record.awaited else self._log.owned_in(record.ownership)
+        allowed = [0 if record.awaited else self._log.owned_in(record.ownership)]
         if not (record.version or node.replica.stream.offset):
             # A log without a record and without data looks like that of an earlier release, which takes its
             # slots from cluster.toml.
-            expected = self._configured_slots
-        assert slot_mask(map(parse_slot_range, ranges)) == expected, (
+            allowed.append(self._configured_slots)
+        assert slot_mask(map(parse_slot_range, ranges)) in allowed, (
             f"{self._id} reports other slots than its log owns (29)"
         )
 
