@@ -1,5 +1,6 @@
 """The garbage collection with which a process frees its closed clients."""
 
+from itertools import count
 from unittest.mock import Mock
 
 import pytest
@@ -35,6 +36,21 @@ def test_process_near_its_bound_collects_garbage_although_no_client_has_closed(m
         resident_bytes[0] = BUDGET_BYTES * quarters // 4
         release.check()
     assert events == [BUDGET_BYTES * 7 // 4]
+
+
+@pytest.mark.parametrize(("has_closed_surplus", "collections"), [(False, 1), (True, 2)])
+def test_only_connections_that_did_not_fit_are_collected_without_delay(
+    monkeypatch, has_closed_surplus, collections
+):
+    monkeypatch.setattr(clients, "_resident_bytes", resident := Mock(return_value=0))
+    monkeypatch.setattr(clients, "time", Mock(monotonic=count().__next__))
+    monkeypatch.setattr(clients.gc, "collect", collect := Mock())
+    budget = MemoryBudget(BUDGET_BYTES, Mock(), NullLog(), int)
+    release, budget.has_closed_surplus = clients.MemoryRelease(budget, Mock(), Mock()), has_closed_surplus
+    for factor in (2, 3):
+        budget.closed_clients, resident.return_value = 1, factor * BUDGET_BYTES
+        release.check()
+    assert collect.call_count == collections
 
 
 @pytest.mark.parametrize(

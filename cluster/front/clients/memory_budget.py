@@ -131,6 +131,7 @@ class MemoryBudget:
         self.peak_bytes = 0  # of `held_bytes`, since the runtime last reset it
         self.evicted = 0  # clients since the node started
         self.closed_clients = 0  # since the runtime last reset it
+        self.has_closed_surplus = False  # since the headroom was exhausted
         self.flow = FlowControl()
         self.on_measured = Subscribers[[]]()
         self.native_core: Core | None = None  # set by the native path
@@ -422,6 +423,7 @@ class MemoryBudget:
     def _evict_surplus(self) -> None:
         """Disconnect the newest sessions if connections have exhausted the headroom."""
         if self.headroom.free_bytes + self.held_bytes >= 0:
+            self.has_closed_surplus = False
             return
         surplus, self._connections = self.measure_connections().surplus, self._connections._replace(surplus=0)
         for session in list(islice(reversed(self._sessions), surplus)):
@@ -429,6 +431,7 @@ class MemoryBudget:
                 self._log.warning(
                     "client_evicted", reason=TOO_MANY, client=session.client_id, address=session.address
                 )
+                self.has_closed_surplus = True
                 self._evict(session)
 
     def _evict_largest(self, sessions: list[Session], bytes_max: int, reason: str) -> None:

@@ -115,9 +115,11 @@ class MemoryRelease:
     def _collect_garbage(self, *, is_urgent: bool) -> None:
         """Free the sessions of closed clients. They are reference cycles, which the garbage collector would
         find only after millions of allocations. So are the lost links of open clients, which are collected
-        only if that `is_urgent`."""
+        only if that `is_urgent`. Connections that were closed for lack of memory are freed without delay."""
         began_s = time.monotonic()
-        if (self._budget.closed_clients or is_urgent) and began_s >= self._next_collection_s:
+        is_needed = self._budget.closed_clients > 0 and self._budget.has_closed_surplus
+        may_begin = is_needed or began_s >= self._next_collection_s
+        if (self._budget.closed_clients or is_urgent) and may_begin:
             self._before_collection(self._budget.closed_clients)
             self._budget.closed_clients = 0
             gc.collect()

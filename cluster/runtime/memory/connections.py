@@ -35,6 +35,8 @@ HANDSHAKE_BYTES: Final = 44 * KB  # of a connection during its TLS handshake
 WORK_BYTES_MAX: Final = 96 << 20
 FEW_CONNECTIONS_SHARE: Final = 4  # connections that take less than 1/4 of the budget restrict no command
 WORK_HEADROOM_SHARE: Final = 16  # connections leave 1/16 of the headroom for commands and replies
+# The costs are estimates. So each byte that a process takes from its reserve counts this often against them.
+LACK_FACTOR: Final = 4
 BUDGET_BYTES_MIN: Final = 16 << 20  # a smaller budget is no bound, so it allows as many connections as this
 REFUSED_HANDSHAKES_MAX: Final = 16  # beyond the limit, so that a TLS client can receive the error
 LOG_INTERVAL_US: Final = 60_000_000
@@ -124,7 +126,9 @@ class ConnectionMemory:
         if size < budget_bytes // FEW_CONNECTIONS_SHARE:
             return Connections(count, size)
         command_bytes_max = (2 * budget_bytes - min(size, self._bytes_max)) // self._kind.command_copies
-        fitting = max(self.count_max, self._budget.headroom.total_bytes // self._socket_bytes)
+        free_bytes, total_bytes = self._budget.headroom
+        lacking_bytes = max(0, -free_bytes - self._budget.held_bytes)
+        fitting = max(self.count_max, (total_bytes - LACK_FACTOR * lacking_bytes) // self._socket_bytes)
         surplus = 0 if self._fits_budget(-self._kind.loopback_reserve) else limit.with_session - fitting
         return Connections(count, size, command_bytes_max, max(0, surplus))
 

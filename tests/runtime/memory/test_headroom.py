@@ -78,8 +78,10 @@ def test_connections_beyond_the_budget_are_refused_or_closed_only_without_headro
     assert not limit.check("10.0.0.1")
     assert not give(world, 25 * MB, other_bytes=24 * MB).evicted
     assert "add memory" in limit.check("10.0.0.1")
-    assert give(world, 25 * MB, other_bytes=26 * MB).evicted == 5
+    assert give(world, 25 * MB, other_bytes=25 * MB + KB).evicted == 5
     assert [client.call("PING") for client in clients[:15]] == [b"PONG"] * 15
+    assert give(world, 25 * MB, other_bytes=26 * MB).evicted == 8, "they cost more than was estimated"
+    assert give(world, 25 * MB, other_bytes=50 * MB).evicted == 11, "those within the budget stay"
 
 
 def test_headroom_follows_the_process_its_engine_and_other_programs(monkeypatch) -> None:
