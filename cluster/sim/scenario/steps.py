@@ -41,6 +41,7 @@ from azimuth.cluster.sim.scenario.schema import (
 from azimuth.cluster.types import NodeId, ShardId
 
 TRANSFER_US_MAX = 10_000_000  # a later change of primary is not attributed to a `transfer` step
+PLANNING_US_MAX = 30_000_000  # an `empty` step that has begun no move lasts up to this much longer
 
 _NO_PROGRESS: Mapping[Action, str] = {
     "transfer": "the primary did not change",
@@ -264,7 +265,13 @@ class StepRunner:
         return done, applied.undo
 
     def _end(self, done: StepDone, undo: Undo, due_us: int) -> None:
-        if self._scene.is_open:
+        # On a busy machine, the command's checks before its first move can outlast the step.
+        is_planning = (
+            done.step.action == "empty" and done.is_running and done.why_no_effect and not done.error
+        )
+        if is_planning and self._scene.now_us() < due_us + PLANNING_US_MAX:
+            self._scene.after(done.step.lasts_ms * 1000, lambda: self._end(done, undo, due_us))
+        elif self._scene.is_open:
             self._scene.await_turn(done.step, done.nodes)
             undo()
             self._mark_over(done)

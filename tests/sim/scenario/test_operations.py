@@ -122,6 +122,17 @@ def test_operation_whose_undo_fails_is_unfinished(monkeypatch, action, target, u
     assert (outcome.status, outcome.detail) == ("unfinished", "it could not be undone: refused")
 
 
+@pytest.mark.ci
+def test_emptying_begins_a_move_although_its_checks_outlast_the_step(monkeypatch):
+    def rebalance_late(platform, *arguments, rebalance=operations.rebalance_slots, **options):
+        platform.clock.sleep(0.3)
+        rebalance(platform, *arguments, **options)
+
+    monkeypatch.setattr(operations, "rebalance_slots", rebalance_late)
+    (outcome,) = run(step(10, "empty", "shard:0002", for_ms=200), ms=1500)[1].result.steps
+    assert outcome.status == "done", outcome
+
+
 def test_connection_that_a_stopping_node_refuses_leaves_no_operation_in_doubt(monkeypatch):
     refused = []
 
