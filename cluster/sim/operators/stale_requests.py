@@ -6,7 +6,9 @@ cheap, so a run sends hundreds, at intervals and after commits:
 - copies of the requests that its commands have sent earlier, to the current leader;
 - random changes of members that break exactly one rule, so that no second check can hide a missing one;
 - rarely, the cancellation of a node that a command has planned, but not requested yet;
-- moves to a shard that is being removed, and removals of a shard that has slots.
+- moves to a shard that is being removed, and removals of a shard that has slots;
+- in some runs, the first step of a removal, to a shard that is moving slots. It names a shard without nodes,
+  as for a cancelled addition, so that it costs nothing.
 """
 
 import random
@@ -21,6 +23,7 @@ from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.slot_ownership import ShardStep
 from azimuth.cluster.sim.invariants.member_requests import LeaderView
 from azimuth.cluster.sim.invariants.slot_log import highest_slot
+from azimuth.cluster.sim.kernel.phases import ReachedPhase
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.operators.runner import Operators, ignore
 from azimuth.cluster.sim.operators.transport import answer
@@ -30,6 +33,7 @@ from azimuth.cluster.types import NodeId, ShardId
 INTERVAL_US: Final = 150_000
 PLANS: Final = 15  # drawn at a time
 UNUSED_PORT: Final = 9_000
+UNUSED_SHARD_NUMBERS: Final = range(9_000, 10_000)
 
 
 class StaleRequests:
@@ -38,11 +42,14 @@ class StaleRequests:
         self._check = operators.check
         self._rng = random.Random(f"stale requests {sim.config.seed}")
         self._copy_chance = self._rng.choice((0, 0.1, 0.5))
+        self._removal_rng = random.Random(f"stale removals {sim.config.seed}")
 
     def start(self) -> None:
         """Send requests until the faults of the run end."""
         assert self._sim.safety is not None
         self._sim.safety.on_committed.add(self._on_committed)
+        if self._removal_rng.random() < 0.15:
+            self._sim.phases.on_reached.add(self._on_reached)
         self._on_interval()
 
     def repeat_acceptances(self) -> None:
@@ -66,6 +73,18 @@ class StaleRequests:
     def _on_committed(self, shard: ShardId, entry: Entry) -> None:
         if entry.kind is EntryKind.MEMBERSHIP or self._rng.random() < 0.1:
             self._sim.world.after(0, partial(self._visit, shard))
+
+    def _on_reached(self, phase: ReachedPhase) -> None:
+        if phase.target is not None and phase.name != "copy" and self._removal_rng.random() < 0.1:
+            self._sim.world.after(0, partial(self._begin_removal, phase.shard))
+
+    def _begin_removal(self, shard: ShardId) -> None:
+        """Make only `shard` close an unused shard id."""
+        leader, closed = self._sim.leader_of(shard), str(self._removal_rng.choice(UNUSED_SHARD_NUMBERS))
+        if leader is not None and leader.process is not None and not self._sim.faults_are_permanent:
+            self._sim.trace.fault(f"shard {shard} is asked to close shard {closed}")
+            request = admin_pb2.ChangeShardsRequest(step=ShardStep.CLOSE, shard=closed)
+            leader.process.guarded(partial(self._send, leader.process, "ChangeShards", request))
 
     def _visit(self, shard: ShardId) -> None:
         leader = self._sim.leader_of(shard)
