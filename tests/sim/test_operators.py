@@ -16,6 +16,7 @@ from azimuth.cluster.operations.shards import add_shard, remove_shard
 from azimuth.cluster.runtime.net.codec import decode_message, encode_message
 from azimuth.cluster.shard.archive.writer import ShardWriter
 from azimuth.cluster.shard.routing.slot_ownership import Awaited
+from azimuth.cluster.shard.slot_moves.context import SlotLedger
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.kernel.config import PlannedCommand, PlannedFault, SimConfig
@@ -239,9 +240,24 @@ def test_command_says_that_its_file_may_be_outdated_if_no_node_of_the_shard_answ
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("seed", [42000158, 42000197], ids=["edited file", "refused replacement"])
-def test_node_is_replaced_despite_what_its_directory_says(seed):
-    assert Simulation(draw_config(seed)).run().violations == []
+def test_new_member_is_replaced_from_an_outdated_directory_with_an_unfinished_replacement():
+    sim = booted(primaries_return_after_us=0)
+    other = Directory("other", sim.topology, notes={"node replace": {"0001": 0}})
+    assert not first_error(sim.planned.replace(sim.machines_in_order[2:]), sim)
+    job = sim.operators.run(
+        "node replace", lambda it: replace_node.replace_node(it, "0001-004", ignore), other
+    )
+    assert not first_error(job, sim)
+
+
+@pytest.mark.nightly
+def test_reported_slots_come_from_the_record_before_the_topology_has_its_first_owners():
+    sim = booted(shards=2)
+    node = sim.primary_of("0001").node.inner
+    owners = (("0001", SlotRange(0, 9)), ("0002", SlotRange(10, 16383)))
+    ledger = SlotLedger(node.moves.host, node.shard_map, "0001")
+    ledger.record = replace(ledger.record, first_owners=owners)
+    assert ledger.owned() == ["0-9"]
 
 
 @pytest.mark.nightly
