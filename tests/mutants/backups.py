@@ -3,7 +3,9 @@
 from tests.mutants import Mutant
 
 SNAPSHOTS = "cluster/control/snapshots/"
-COPIES = "tests/node/test_histories.py"
+COPIES = (
+    "tests/node/test_histories.py::test_one_copy_archives_all_shards_and_no_time_mixes_the_copies_unnoticed"
+)
 SEQUENCES = (
     "tests/control/snapshots/test_backup_sequences.py::"
     "test_whatever_was_reported_as_saved_restores_with_the_newest_key"

@@ -138,6 +138,10 @@ def test_one_copy_archives_all_shards_and_no_time_mixes_the_copies_unnoticed():
         restored.add((b"first" in log, b"second" in log, plan.incomplete))
     assert restored == {(False, False, ""), (True, False, ""), (True, True, MIXED_COPIES), (False, True, "")}
 
+    write_to_shards(first, "resumed")  # the former owner was only paused
+    first.run(SECOND)
+    assert not has(store, "resumed")
+
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("returning", [["0002"], ["0001", "0002"]])
