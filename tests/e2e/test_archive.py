@@ -12,7 +12,7 @@ import redis
 from azimuth.cluster.control.archive.times import parse_time, time_text
 from azimuth.cluster.control.local.launcher import Launcher
 from tests.e2e.copies import flushes
-from tests.e2e.point_in_time import pass_a_second, restored
+from tests.e2e.point_in_time import compact_log, pass_a_second, restored
 from tests.support import modules
 from tests.support.programs import azimuth, run_azimuth
 from tests.support.running_cluster import RunningCluster
@@ -70,10 +70,11 @@ def test_plain_cluster_is_restored_from_a_bucket_with_databases_and_shifted_expi
     boto3.client("s3").create_bucket(Bucket="archive-of-plain")
     store, old = "s3://archive-of-plain/prefix", make_cluster(plain=True)
     with redis.Redis(*old.addresses[0], db=3) as client:
-        for _ in range(3):  # so that the archive needs a base, after which the stream is in database 3
-            client.incr("early")
-            old.admin.snapshot(old.primary(), lambda reply: None)
+        client.incr("early", 3)
+        compact_log(old, client)  # after the base snapshot, the stream is in database 3
         azimuth(old.launcher.directory, "snapshot", "schedule", "--archive-days", "2", "--store", store)
+        s3 = boto3.client("s3")
+        wait_until(lambda: ".base" in str(s3.list_objects_v2(Bucket="archive-of-plain")), "archiving begins")
         pass_a_second()
         client.hset("hash", mapping={"short": 1, "long": 2})
         client.execute_command("HPEXPIRE", "hash", 600_000, "FIELDS", 1, "short")
@@ -216,9 +217,9 @@ def test_module_data_and_indexes_are_restored_from_the_base_and_the_log(
     old = make_cluster(plain=True, modules=modules.ALL)
     with redis.Redis(*old.addresses[0]) as client:
         client.execute_command("FT.CREATE", "index", "ON", "JSON", "SCHEMA", "$.n", "AS", "n", "NUMERIC")
-        for number in range(3):  # so that the archive needs a base
+        for number in range(3):
             client.execute_command("JSON.SET", f"base{number}", "$", json.dumps({"n": number}))
-            old.admin.snapshot(old.primary(), lambda reply: None)
+        compact_log(old, client)
         azimuth(old.launcher.directory, "snapshot", "schedule", "--archive-days", "1", "--store", str(store))
         pass_a_second()
         client.execute_command("JSON.NUMINCRBY", "base1", "$.n", 10)
