@@ -35,7 +35,7 @@ from azimuth.cluster.operations.cluster_status import describe_states, lacks_fun
 from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_and_verify
 from azimuth.cluster.operations.failover import check_shard
 from azimuth.cluster.operations.find_primary import find_primary
-from azimuth.cluster.operations.layout import introduce, read_records
+from azimuth.cluster.operations.layout import introduce, nodes_with_shared_address, read_records
 from azimuth.cluster.operations.modules import (
     await_modules,
     check_can_add_shard,
@@ -95,6 +95,17 @@ class Removed:
 # -- adding ------------------------------------------------------------------------------------------------
 
 
+class _AddressTaken(ConfigError):
+    """An interrupted addition cannot be finished, because a node has got an address of its `shard`."""
+
+    def __init__(self, shard: ShardSpec) -> None:
+        super().__init__(
+            f"another node has got an address of the unfinished shard {shard.id}: run `azimuth shard remove "
+            f"{shard.id}`, then add a shard again"
+        )
+        self.shard = shard
+
+
 def add_shard(
     platform: Platform,
     on_progress: Progress,
@@ -116,7 +127,12 @@ def add_shard(
     begin = platform.clock.monotonic()
     _check_can_change(platform)
     with platform.locked(on_progress):
-        shard, supervised = plan_shard(platform, shard_id, hosts or {})
+        try:
+            shard, supervised = plan_shard(platform, shard_id, hosts or {})
+        except _AddressTaken as taken:
+            with platform.admin() as admin:
+                _cancel_if_address_is_taken(platform, admin, taken.shard, on_progress)
+            raise
         nodes = [node.id for node in shard.nodes]
         if shard not in platform.topology.shards:
             _check_not_following(platform)
@@ -208,6 +224,8 @@ def plan_shard(platform: Platform, shard_id: str | None, hosts: Hosts) -> tuple[
                 shard = _plan(platform, reserved.id, hosts) if hosts else reserved
                 if wanted not in (None, reserved.id) or _members(shard) != _members(reserved):
                     raise still_being_added(reserved.id)
+                if nodes_with_shared_address([*topology.nodes, *shard.nodes]):
+                    raise _AddressTaken(shard)
             topology = replace(topology, shards=(*topology.shards, shard))
         else:
             # A new node that answers proves nothing: an interrupted command may have started it here.

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -53,3 +54,15 @@ def test_addition_is_cancelled_if_another_shard_has_logged_one_of_its_addresses(
         shards._cancel_if_address_is_taken(SimpleNamespace(topology=TOPOLOGY), admin, new, print)
     assert removed == ["0003"]
     assert replace(learner, joining=True) in shards.read_other_nodes(admin, TOPOLOGY, new.id)
+
+
+def test_repeated_addition_is_cancelled_if_a_node_has_got_its_address_meanwhile(monkeypatch):
+    new, taken = make_topology(shards=3).shards[2], TOPOLOGY.nodes[0]
+    first = replace(new.nodes[0], host=taken.host, port=taken.port)
+    reserved = replace(new, slots=(), nodes=(first, *new.nodes[1:]))
+    for name in ("_check_can_change", "ask", "check_can_commit_steps", "check_can_add_shard", "remove_shard"):
+        monkeypatch.setattr(shards, name, MagicMock())
+    monkeypatch.setattr(shards, "_reserved", lambda platform, admin: reserved)
+    with pytest.raises(AzimuthError, match="was cancelled: add a shard again"):
+        shards.add_shard(platform := MagicMock(topology=TOPOLOGY), print, shard_id="0003")
+    shards.remove_shard.assert_called_once_with(platform, "0003", print)
