@@ -231,6 +231,7 @@ class NodeAdmin:
         if request.incarnation not in (0, self._node.settings.incarnation):
             return admin_pb2.AcceptLossReply(has_restarted=True)
         self._node.bootstrap.accept_loss()
+        self._node.history.is_loss_accepted = True
         return admin_pb2.AcceptLossReply()
 
     async def Access(self, request: admin_pb2.AccessRequest) -> admin_pb2.AccessReply:

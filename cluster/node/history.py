@@ -5,6 +5,8 @@
 2. A sequencer's version is committed here before it is used (shard/sequencer.py).
 3. After the loss of all disks, other shards may hold a member list whose version is an index of the lost log.
    The leader then commits a higher epoch, and its members again, so that its own lists supersede that one.
+4. After a start from older disks, other shards may know a leader of a later term, and ignore the real one.
+   Once the loss is accepted, the shard continues above that term. Before that, the newer disks may return.
 """
 
 from collections.abc import Callable, Mapping
@@ -34,6 +36,7 @@ class HistoryLog(Part):
         self._proposed = (Term(0), HistoryRecord())  # all that this node has proposed in that term
         self._waiting: dict[str, Callable[[], None]] = {}  # by subject
         self._paused_until_us = 0
+        self.is_loss_accepted = False  # an operator has sent that to this process
 
     @property
     def encoded(self) -> str:
@@ -76,6 +79,14 @@ class HistoryLog(Part):
         if not self._may_propose():
             return
         raft, roster = self._context.raft, self._context.roster
+        if (
+            self.is_loss_accepted
+            and not self._context.moves.missing
+            and self._is_hidden_by_lost_leader(now_us)
+        ):
+            raft.step_down_above(self._context.shard_map.term(self._context.shard.id))
+            self._context.touch()
+            return
         version = roster.changed_members_version
         if not self.record.history_id:
             self._propose(HistoryRecord())
@@ -89,6 +100,14 @@ class HistoryLog(Part):
             with suppress(ValueError):  # another change is in progress, which has the same effect
                 raft.change_membership(replace(raft.membership, outgoing=frozenset(), details=details))
                 self._context.touch()
+
+    def _is_hidden_by_lost_leader(self, now_us: int) -> bool:
+        """Return whether gossip names a leader of a lost log in place of this one. A valid lease proves that
+        the current log has no newer leader."""
+        context, raft, shard = self._context, self._context.raft, self._context.shard.id
+        term, named = context.shard_map.term(shard), context.shard_map.last_leader(shard)
+        is_hidden = term > raft.term or (term == raft.term and (named is None or named.id != raft.node_id))
+        return is_hidden and raft.lease_valid(now_us)
 
     def version(self, subject: str) -> Version:
         return self.record.version(subject)

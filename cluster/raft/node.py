@@ -381,6 +381,12 @@ class RaftNode(RaftState):
             self.clock.advance_to(now_us)
             self._require_leadership().update_timing()
 
+    def step_down_above(self, term: Term) -> None:
+        """Make this leader a follower in the term after `term`, which must not be older than its own."""
+        self._require_leadership()
+        assert term >= self.term, "a term never decreases"
+        self._raise_term(Term(term + 1))
+
     def has_caught_up(self, peer: NodeId) -> bool:
         """Return whether this member is the leader, and `peer` is responsive and has been sent every entry
         (Raft thesis 4.2.1)."""

@@ -270,3 +270,16 @@ def test_new_member_replays_first_owners_that_its_file_no_longer_has():
     )
     job = sim.operators.run("node replace", lambda it: replace_node.replace_node(it, "0001-002", ignore))
     assert not first_error(job, sim) and not sim.violations
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("failovers", [1, 3])
+def test_other_shards_find_the_primary_of_a_shard_whose_older_disks_are_accepted(failovers):
+    sim = booted(shards=2, primaries_return_after_us=0, commands=(PlannedCommand(0, "node sync", 1),))
+    assert not first_error(sim.planned.move([SlotRange(0, 0)], "0002"), sim)
+    for _ in range(failovers):
+        sim.faults.transfer(sim.primary_of("0002"))
+        sim.go(SECOND)
+    assert not sim._random_operators.revert_disks()
+    first = sim.primary_of("0001").node.inner
+    assert sim.go(5 * SECOND, lambda: first.primary_of("0002") == sim.primary_id_of("0002"))
