@@ -36,13 +36,13 @@ class Application:
         self._checked = 0  # the number of attempts that belong to earlier faults
 
     @contextmanager
-    def running(self, notes: str) -> Iterator[None]:
+    def running(self, notes: str, labels: dict[str, str] | None = None) -> Iterator[None]:
         """Create the user and the pod, with the sidecar in Helm's `notes`, and collect the pod's output."""
         release = self.release
         access = "--access=~app:* +@all -@dangerous"
         release.azimuth("user", "create", "app", access, "--password-file=-", stdin=self.password)
         release.kubectl("create", "configmap", "client", f"--from-file={client.__file__}")
-        release.cluster.create(self._pod(notes))
+        release.cluster.create(self._pod(notes, labels or {}))
         release.kubectl("wait", "--for=condition=Ready", "--timeout=10m", f"pod/{POD}")
         follow = [f"--namespace={release.namespace}", "logs", "--follow", POD, "--container=client"]
         with (
@@ -55,7 +55,7 @@ class Application:
             finally:
                 kubectl.kill()
 
-    def _pod(self, notes: str) -> dict[str, Any]:
+    def _pod(self, notes: str, labels: dict[str, str]) -> dict[str, Any]:
         spec = yaml.safe_load(sidecar_in(notes))["spec"]
         (router,) = spec["initContainers"]
         router["resources"]["limits"] = {"memory": router["resources"]["requests"]["memory"]}
@@ -74,7 +74,7 @@ class Application:
         ]
         spec["volumes"].append({"name": "client", "configMap": {"name": "client"}})
         spec["nodeSelector"] = dict(self.release.cluster.application_labels)
-        metadata = {"name": POD, "namespace": self.release.namespace}
+        metadata = {"name": POD, "namespace": self.release.namespace, "labels": labels}
         return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
     def call(self, function: Callable[..., Any], *arguments: object) -> Any:

@@ -6,11 +6,13 @@ the user `app`.
 
 import json
 import os
+import re
 import socket
 import ssl
 import sys
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from itertools import cycle
 
 import redis
@@ -20,6 +22,8 @@ from redis.retry import Retry
 
 NODE_PORT = 7001
 SIDECAR_HOST, SIDECAR_PORT = "127.0.0.1", 6379
+METRICS_PORT = 9122
+KEYS_PER_TAG = 100
 AUTHORITY = "/tls/ca.crt"
 COUNTERS = 6  # enough for a key in each of three shards
 COUNT_INTERVAL_S = 0.03
@@ -77,6 +81,41 @@ def have_certificates_for(name: str, *hosts: str) -> bool:
     except OSError:
         return False
     return True
+
+
+def write_keys(count: str) -> None:
+    """Write `count` keys that are spread over the slots."""
+    client = connect()
+    for tag in range(int(count) // KEYS_PER_TAG):
+        client.mset(_values_of(tag))
+
+
+def count_right_keys(count: str) -> int:
+    """Return how many of the `count` keys of `write_keys` have their values."""
+    client = connect(decode_responses=True)
+    groups = map(_values_of, range(int(count) // KEYS_PER_TAG))
+    return sum(len(it.items() & zip(it, client.mget(list(it)), strict=True)) for it in groups)
+
+
+def _values_of(tag: int) -> dict[str, str]:
+    return {f"app:{{{tag}}}:{number}": f"{tag:025}{number:025}" for number in range(KEYS_PER_TAG)}
+
+
+def count_zone_reads(key: str, reads: str, zone: str) -> int:
+    """Increment `key`, and check it on another connection, `reads` times. Returns how many reads the sidecar
+    has sent to `zone` meanwhile."""
+    writer, reader, before = connect(), connect(), _reads_in(zone)
+    for _ in range(int(reads)):
+        assert writer.incr(key) == int(reader.get(key)), "a read is stale"
+    return _reads_in(zone) - before
+
+
+def _reads_in(zone: str) -> int:
+    with closing(HTTPConnection(SIDECAR_HOST, METRICS_PORT, timeout=60)) as connection:
+        connection.request("GET", "/metrics")
+        metrics = connection.getresponse().read().decode()
+    samples = re.findall(rf'(?m)^azimuth_router_reads_total\S*zone="{zone}"\S* (\S+)', metrics)
+    return round(sum(map(float, samples)))
 
 
 def fill_memory() -> int:
