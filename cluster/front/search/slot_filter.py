@@ -45,7 +45,7 @@ from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.types import SLOT_COUNT
 
 KEYS_MAX: Final = 250_000  # of a list or a batch, which then blocks the engine for about a second
-BATCH_BYTES_MAX: Final = 16 << 20
+BATCH_KEY_BYTES_MAX: Final = 16 << 20
 SCAN_KEYS: Final = 10_000
 FETCHED_HITS_MAX: Final = 10_000
 SPARE_HITS: Final = 16
@@ -269,7 +269,7 @@ class SlotFilter:
                 self._check_can_select(unselectable)
             batch += keys
             batch_bytes += len(names)
-            if cursor == b"0" or len(batch) >= KEYS_MAX or batch_bytes >= BATCH_BYTES_MAX:
+            if cursor == b"0" or len(batch) >= KEYS_MAX or batch_bytes >= BATCH_KEY_BYTES_MAX:
                 results += yield from self._query_batch(batch)
                 batch, batch_bytes = [], 0
                 if results[-1][:1] == b"-":
