@@ -54,7 +54,7 @@ MUTANTS = (
         file="cluster/shard/slot_moves/copier.py",
         old="if is_followed or expires_ms",
         new="if expires_ms",
-        test=_WITH_CLIENTS,
+        test="tests/node/test_slot_copy.py::test_followed_key_does_not_expire_at_the_target_before_the_pause",
     ),
     Mutant(
         why="the values of the copy are not compared",

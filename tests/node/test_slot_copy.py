@@ -72,6 +72,17 @@ def test_renewed_key_survives_its_expiry_at_the_target_after_a_failed_pause(foll
     assert client.call("PEXPIRETIME", "{b}list") == 1 << 42
 
 
+def test_followed_key_does_not_expire_at_the_target_before_the_pause(monkeypatch):
+    monkeypatch.setattr(copier, "FOLLOWED_BYTES", 1)
+    move = Move()
+    move.stall_at(has_writes)
+    move.client.call("PEXPIRE", "{b}list", 2_000)
+    move.stall_at(has_writes)
+    assert move.client.call("PEXPIREAT", "{b}list", 1 << 42) == 1
+    move.world.run(3 * SECOND)
+    assert move.finish().call("LLEN", "{b}list") == 1 and not move.export.left
+
+
 @pytest.mark.parametrize(
     ("damage", "expiry"), [("changed", ()), ("changed", ("EX", 3600)), ("missing", ()), ("extra", ())]
 )
