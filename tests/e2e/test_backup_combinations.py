@@ -111,6 +111,12 @@ def test_restore_point_of_a_flushall_has_all_keys(make_cluster, short_path):
         assert_holds(new, "saved")
 
 
+def writes_to_node(connection, commands):
+    """Return whether `commands` are a batch for a node. Modules that are imported late also get the patched
+    `ask_raw`, and call it for temporary engines."""
+    return "port" in connection.get_connection_kwargs() and bool(commands) and commands[0][0] == b"MSETNX"
+
+
 def test_key_by_key_restore_continues_after_a_failover_inside_a_batch(make_cluster, monkeypatch):
     cluster, killed, ask_raw = make_cluster(shards=1, **SMALL), [], shard_link.ask_raw
     fill(cluster, "saved")
@@ -119,7 +125,11 @@ def test_key_by_key_restore_continues_after_a_failover_inside_a_batch(make_clust
         client.flushall()
 
     def kill_after_some_writes(connection, commands):
-        if commands[0][0] == b"MSETNX" and not killed and ask_raw(connection, commands[:3]) == [1, 1, 1]:
+        if (
+            writes_to_node(connection, commands)
+            and not killed
+            and ask_raw(connection, commands[:3]) == [1, 1, 1]
+        ):
             killed.append(cluster.primary())
             cluster.launcher.kill(killed)
         return ask_raw(connection, commands)
@@ -142,8 +152,7 @@ def test_import_by_a_restricted_user_repeats_only_the_writes_that_a_failover_has
     azimuth(cluster, "user", "create", "app", "--access", "~* +@all -@dangerous", "--password-file", password)
 
     def delete_written_keys_and_kill(connection, commands):
-        is_node = "port" in connection.get_connection_kwargs()  # and not the engine that checks permissions
-        if is_node and commands[0][0] == b"MSETNX":
+        if writes_to_node(connection, commands):
             sent.append([words for words in commands if words[0] == b"MSETNX"])
             if len(sent) == 1:
                 assert ask_raw(connection, [commands[0], (b"DEL", *commands[0][1::2])])[0] == 1
