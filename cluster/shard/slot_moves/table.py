@@ -14,7 +14,7 @@ from azimuth.cluster.types import ShardId, Slot
 
 
 class SlotState(Enum):
-    """What a slot is to one node. Clients may see and change only the keys of slots that are served."""
+    """The state of a slot on one node. Clients may see and change only the keys of slots that are served."""
 
     OWNED = "owned"
     LEAVING = "leaving"
@@ -69,7 +69,7 @@ class SlotTable:
         return bool(self.arriving or self.left_over) or self.is_behind
 
     def state_of(self, slot: Slot) -> SlotState:
-        """Return what `slot` is to this node. A received slot is arriving until the engine has all its
+        """Return the state of `slot` on this node. A received slot is arriving until the engine has all its
         keys."""
         if slot in self.arriving or slot in self.incomplete:
             return SlotState.ARRIVING
