@@ -16,6 +16,7 @@ Differs = Callable[[Replies, Replies, int], bool]  # the original's replies, a c
 
 EXPIRY_MARGIN_MS: Final = 1_000  # an engine reads its clock a moment before or after the key
 HYPERLOGLOG_MAGIC: Final = b"HYLL"
+WINDOW_ELEMENTS_MAX: Final = 1_000
 PENDING_ENTRIES_MAX: Final = 1_000  # in one window
 DUMP_TRAILER_BYTES: Final = 10  # the RDB version and a checksum
 # Equal values have equal DUMP payloads only without compression, because LZF starts from uninitialized
@@ -140,6 +141,7 @@ class Scope(NamedTuple):
     # A replica also has the original's consumer groups and removes expired fields with it, but may encode a
     # HyperLogLog differently. Any other copy was rebuilt by commands, which cannot set all of a group.
     is_replica: bool
+    window_elements_max: int = WINDOW_ELEMENTS_MAX
 
 
 class Value(NamedTuple):

@@ -7,8 +7,6 @@ from typing import Final, Literal
 from azimuth.cluster.value_types import comparison
 from azimuth.cluster.value_types.comparison import Read, Scope, Splitter, Steps, Value, WholeRead, Window
 
-WINDOW_ELEMENTS_MAX: Final = 1_000
-
 
 @dataclass(frozen=True, slots=True)
 class ValueType:
@@ -77,7 +75,7 @@ def compare_value(key: bytes, scope: Scope) -> Steps:
     if kind.length_command:
         (reply,) = yield Read([(kind.length_command, key)])
         length = reply if isinstance(reply, int) else 0
-    count = max(1, min(WINDOW_ELEMENTS_MAX, scope.window_bytes * length // (size or 1)))
+    count = max(1, min(scope.window_elements_max, scope.window_bytes * length // (size or 1)))
     yield from kind.windows(Value(key, length, count), scope)
     has_length_window = kind.length_command and kind is not STRING  # each window of a string has its length
     if has_length_window and (scope.is_replica or not kind.elements_expire):

@@ -1,6 +1,7 @@
-"""Moves the large values that need a second pass over the snapshot (rdb/exact_copy.py) between real nodes."""
+"""Moves large values between real nodes, also those that need a second pass over the snapshot."""
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -32,3 +33,31 @@ def test_trimmed_stream_and_bloom_filter_above_64_mb_move_exactly(make_cluster):
         before = read()
         assert azimuth_json(cluster, "slots", "move", str(key_slot(b"b")), "--to", "0002")["moved"] == 1
         assert read() == before and any(before[2])
+
+
+def test_large_values_of_each_type_pass_the_comparison_while_they_are_written(make_cluster):
+    cluster, rng = make_cluster(shards=2, replicas=0), random.Random(1)
+    with cluster.client() as client, ThreadPoolExecutor(1) as pool:
+
+        def add(prefix, count):
+            names = [rng.randbytes(500).hex() for _ in range(count)]
+            client.append(f"{prefix}string", "".join(names))
+            client.lpush(f"{prefix}list", *names)
+            client.sadd(f"{prefix}set", *names)
+            client.zadd(f"{prefix}zset", {name: rng.choice([-0.0, rng.random()]) for name in names})
+            client.xadd(f"{prefix}stream", dict.fromkeys(names, 1))
+            for key in (f"{prefix}hash", f"{prefix}expiring"):
+                client.hset(key, mapping=dict.fromkeys(names, 1))
+                client.hincrby(key, "counter")
+            client.hpexpire(f"{prefix}expiring", rng.randrange(1, 20_000), names[0])
+
+        add("{b}unwritten-", 500)
+        for _ in range(10):
+            add("{b}", 500)
+        move = pool.submit(azimuth_json, cluster, "slots", "move", str(key_slot(b"b")), "--to", "0002")
+        length = 5_000
+        while not move.done():
+            add("{b}", 1)
+            length += 1
+        assert move.result()["moved"] == 1
+        assert client.llen("{b}list") == client.scard("{b}set") == client.zcard("{b}zset") == length

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves import copier, source
+from azimuth.cluster.shard.slot_moves import copier, source, verifier
 from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MovePiece, MoveRequest
 from azimuth.cluster.shard.slot_moves.source import Phase
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
@@ -99,6 +99,22 @@ def test_wrong_copy_is_reported_and_the_source_keeps_its_data(damage, expiry):
 
     move.target.engine.exec = execute_and_damage
     assert move.finish().call("GET", "{b}text") == b"x" * 100
+    assert move.export.left and "differs from the original" in move.export.trouble
+
+
+def test_large_value_with_the_right_length_and_a_wrong_element_is_reported(monkeypatch):
+    monkeypatch.setattr(verifier, "UNMEASURED_BYTES_MAX", 0)
+    monkeypatch.setattr(verifier, "DIGEST_BYTES_MAX", 0)
+    move = Move()
+    execute = move.target.engine.exec
+
+    def execute_and_damage(lane):
+        replies, move.target.engine.exec = execute(lane), execute
+        move.target.engine._db.data[b"{b}list"][0] = b"2"
+        return replies
+
+    move.target.engine.exec = execute_and_damage
+    assert move.finish().call("LRANGE", "{b}list", 0, -1) == [b"1"]
     assert move.export.left and "differs from the original" in move.export.trouble
 
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves import copier, requests, source, writes
+from azimuth.cluster.shard.slot_moves import copier, requests, source, verifier, writes
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
 
 pytestmark = pytest.mark.nightly
@@ -78,6 +78,25 @@ def test_other_slots_writes_do_not_throttle_a_slot_during_the_copy_of_a_large_ke
     snapshot.is_stalled = False
     world.run_until(lambda: moves.export is None)
     assert world.client(world.primary(SECOND_SHARD)).call("LRANGE", "{b}list", 0, -1) == [b"1", b"2", b"3"]
+
+
+@pytest.mark.parametrize("copied", [b"2", b"3"])
+def test_key_from_a_snapshot_is_compared_while_a_client_writes_it(copied, monkeypatch):
+    monkeypatch.setattr(copier, "SNAPSHOT_BYTES", 1)
+    monkeypatch.setattr(verifier, "WINDOW_ELEMENTS_MAX", 1)
+    world = with_shards()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    client.call("RPUSH", "{b}list", 1, 2)
+    snapshot = SlowSnapshot(moves.host.offsets()[0])
+    snapshot.unread[1] = copied
+    monkeypatch.setattr(moves.host, "read_snapshot", lambda keys: snapshot)
+    export = moves.start({key_slot(b"b")}, SECOND_SHARD)
+    world.run_until(lambda: len(snapshot.unread) < 2)
+    snapshot.is_stalled = False
+    while moves.export is not None:
+        client.call("RPUSH", "{b}list", 4)
+        world.run(SECOND // 1000)
+    assert ("differs from the original" in export.trouble) == bool(export.left) == (copied != b"2")
 
 
 def test_large_key_that_clients_keep_replacing_needs_only_one_snapshot(monkeypatch):

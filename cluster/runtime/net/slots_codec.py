@@ -13,7 +13,6 @@ from azimuth.cluster.runtime.pb import raft_pb2 as pb
 from azimuth.cluster.shard.routing.slot_ownership import MoveId, checked_shard_id, decode_ownership
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.shard.slot_moves.messages import (
-    DIGEST,
     MoveAnswer,
     MoveBody,
     MoveGiven,
@@ -25,16 +24,13 @@ from azimuth.cluster.shard.slot_moves.messages import (
     SlotMessage,
     SlotUpdate,
 )
+from azimuth.cluster.shard.slot_moves.reads import is_allowed
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot, Term
-from azimuth.cluster.value_types.table import VALUE_TYPES
 
 HOLDS_SHARED_STATE = False
 
 NUMBER_MAX: Final = 1 << 62
 TEXT_MAX: Final = 500
-_READS: Final = frozenset(
-    {b"EXISTS", b"SCAN", b"TYPE", *(kind.length_command for kind in VALUE_TYPES.values())}
-)
 
 
 def encode(message: SlotMessage, out: pb.Message) -> None:
@@ -133,7 +129,7 @@ def _piece(piece: pb.MovePiece) -> MovePiece:
         raise ValueError("a piece of a slot move has something else than commands")
     if any(write[0] == b"RESTORE" and not any(write[3:4]) for write in writes):
         raise ValueError("a piece of a slot move has a RESTORE without a payload")
-    if any(read[0] not in _READS and read[:2] != DIGEST for read in reads):
+    if not all(map(is_allowed, reads)):
         raise ValueError("a piece of a slot move has an unknown read")
     return MovePiece(writes, reads, _number(piece.memory_bytes), piece.is_last)
 

@@ -27,6 +27,7 @@ FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from 
 SNAPSHOT_BYTES: Final = 4 << 20  # the first copy of a larger key comes from a snapshot
 DIRTY_KEYS_MAX: Final = 50_000  # more are copied before a scan continues
 THROTTLE_LEVEL_MAX: Final = 4
+LONG_ELEMENT_BYTES: Final = 4 << 10
 READ_FIELDS_MAX: Final = 100  # in one read
 ABSENT, NO_EXPIRY = -2, -1  # replies to PEXPIRETIME
 
@@ -73,6 +74,8 @@ class Copier:
         self.engine, self.target, self.slots = engine, target, slots
         self.writes = Writes(host, slots)
         self.large: Sizes = {}  # to be read from the next snapshot
+        # The keys that were built by commands and not compared since, with the sizes of their long elements.
+        self.rebuilt: dict[bytes, list[int]] = {}
         self.largest_bytes = 0  # of the keys that were read with DUMP
         self._host, self._progress, self._bytes_per_s = host, progress, bytes_per_s
         self._allowed_us = host.now_us()  # when the rate limit allows the bytes that have been copied
@@ -182,7 +185,7 @@ class Copier:
         """Copy the dirty keys and fields. With `follows`, begin to follow the larger ones of those keys."""
         yield from self.copy_again(list(self.writes.dirty), follows=follows)
         for key in list(self.writes.dirty_fields):
-            yield from self._copy_fields(key, list(self.writes.dirty_fields.pop(key, ())))
+            yield from self.copy_fields(key, list(self.writes.dirty_fields.pop(key, ())))
         yield from self._copy_large()
 
     def copy_again(self, keys: Sequence[bytes], *, follows: bool) -> Steps:
@@ -264,7 +267,7 @@ class Copier:
             is_temporary=key not in self._whole,
         )
 
-    def _copy_fields(self, key: bytes, fields: Sequence[bytes]) -> Steps:
+    def copy_fields(self, key: bytes, fields: Sequence[bytes]) -> Steps:
         """Replace `fields` of a followed hash at the target, with their expiry times."""
         for at in range(0, len(fields), READ_FIELDS_MAX):
             some = fields[at : at + READ_FIELDS_MAX]
@@ -323,6 +326,7 @@ class Copier:
         writes.mark_copied(keys)
         writes.followed.update(dict.fromkeys(keys, False))
         yield from self._write((b"UNLINK", key) for key in keys)
+        self.rebuilt.update((key, []) for key in keys)
         writes.begin_postponing()
         while (commands := (yield from snapshot.read())) is not None:
             progress.steps += 1
@@ -331,6 +335,8 @@ class Copier:
                 if name == b"HPEXPIREAT" or (name == b"RESTORE" and has_expiring_fields(command[3])):
                     writes.followed[command[1]] = True
                 size = memory_of(command)
+                if max(map(len, command)) > LONG_ELEMENT_BYTES and command[1] in keys:
+                    self.rebuilt[command[1]] += (it for it in map(len, command) if it > LONG_ELEMENT_BYTES)
                 allocated = 0 if name == b"UNLINK" else preallocated.pop(command[1], 0)
                 yield from self.target.write([tuple(command)], max(size, allocated))
                 yield from self._count(size)

@@ -26,6 +26,7 @@ from azimuth.cluster.shard.slot_moves.effects import (
 )
 from azimuth.cluster.shard.slot_moves.engine_link import EngineCall, EngineLink, errors_in
 from azimuth.cluster.shard.slot_moves.messages import PIECES_IN_FLIGHT_MAX, Command, MoveAnswer, MovePiece
+from azimuth.cluster.shard.slot_moves.reads import summaries
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.types import NodeId
 
@@ -174,7 +175,7 @@ class Pieces:
         self._host.call_later(0, self.resume)
 
     def _checked_replies(self, piece: MovePiece, call: EngineCall) -> list[Any]:
-        """Return the replies to the reads of `piece`, with None for an error. Raises MoveFailed if a write
+        """Return the summaries of the replies to the reads of `piece`. Raises MoveFailed if a write
         has failed, or if the engine may have evicted an arriving key."""
         if not call.has_run:
             raise MoveFailed("its engine is busy with a script", is_temporary=True)
@@ -195,8 +196,7 @@ class Pieces:
             int(info.get(name, 0)) for name in ("maxmemory", "used_memory", "mem_not_counted_for_evict")
         )
         self._free_bytes = limit - used + uncounted if limit else None
-        reads = replies[len(replies) - len(piece.reads) :]
-        return [None if isinstance(reply, hiredis.ReplyError) else reply for reply in reads]
+        return summaries(piece.reads, replies[len(replies) - len(piece.reads) :])
 
     def _has_expired(self, command: Command) -> bool:
         """Return whether `command` restores a hash whose fields have all expired, which the engine

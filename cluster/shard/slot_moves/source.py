@@ -245,7 +245,7 @@ class Export:
         for attempt in range(PAUSES_MAX):
             hold_us = self._hold_us or HOLD_US << min(attempt // 2, HOLD_DOUBLINGS_MAX)
             hold_us += HOLD_ROUND_TRIPS * host.round_trip_us
-            yield from self._catch_up(copy, hold_us)
+            yield from self._catch_up(copy, verifier, hold_us)
             if (yield from self._pause(copy, verifier, hold_us)):
                 yield from self._tell()
                 return
@@ -261,7 +261,7 @@ class Export:
             "with a longer --pause-ms"
         )
 
-    def _catch_up(self, copy: Copier, hold_us: int) -> Steps:
+    def _catch_up(self, copy: Copier, verifier: Verifier, hold_us: int) -> Steps:
         """Copy the latest writes in rounds, until another round would not shorten the pause."""
         host, target, last_us = self._host, self._target, 0
         while not host.maybe_end_read_leases():
@@ -270,6 +270,7 @@ class Export:
             began_us, written = host.now_us(), target.written
             yield from copy.advance_to_engine()
             yield from copy.copy_dirty(follows=True)
+            yield from verifier.compare_rebuilt()
             yield from target.drain()
             round_us = host.now_us() - began_us
             if round_us <= SHORT_ROUND_US or target.written - written <= SHORT_ROUND_COMMANDS:

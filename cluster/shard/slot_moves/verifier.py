@@ -1,16 +1,21 @@
 """Compares the target's copy with the source's keys before a slot move is decided.
 
 Each shard scans its keys once more while the slots are served. Both must have the same names, and the same
-digest for each name. A value whose digest would block the engine is compared by its length. Dirty keys are
-left out, because they are copied afterwards; RESTORE verifies their payloads' checksums. Followed keys are
-compared in the last pause.
+digest for each name. A value whose digest would block the engine is compared by the checksums of its windows
+(value_types/comparison.py). Dirty keys are left out, because they are copied afterwards; RESTORE verifies
+their payloads' checksums.
+
+A key from a snapshot is compared while it is followed: the target reads each window after exactly those
+effects that the source had executed. The lengths of all followed keys are compared in the last pause.
 
 Expiry explains some differences, and so does an engine that loads a number in another form. So a key that
 differs is copied again. If that changes the target's digest in a way that expiry cannot, the move fails.
 """
 
+from bisect import bisect_right
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any, Final
 
 from azimuth.cluster.rdb.encoding import quoted
@@ -19,12 +24,20 @@ from azimuth.cluster.shard.slot_moves import copier
 from azimuth.cluster.shard.slot_moves.context import MoveFailed, Steps
 from azimuth.cluster.shard.slot_moves.copier import ABSENT, NO_EXPIRY, Copier, batches_of
 from azimuth.cluster.shard.slot_moves.messages import DIGEST, Command
-from azimuth.cluster.value_types.table import value_type
+from azimuth.cluster.shard.slot_moves.reads import is_allowed, summaries, without_errors
+from azimuth.cluster.value_types.comparison import Read, Scope, next_step
+from azimuth.cluster.value_types.table import compare_value, value_type
 
 DIGEST_BYTES_MAX: Final = 256 << 10
 UNMEASURED_BYTES_MAX: Final = 512  # if no key is larger, a whole step of a scan is digested at once
 DIFFERENCES_MAX: Final = 1_000  # more are examined before the scan continues
-_NO_KEY: Final = ([b"0" * 40], 0, b"none")  # as a digest, a length and a type
+WINDOW_MEAN_BYTES: Final = 1 << 20
+WINDOW_ELEMENTS_MAX: Final = 4_000
+WINDOW_LONG_BYTES_MAX: Final = 16 << 20  # of the long elements in a window, unless it has only one
+WINDOW_ATTEMPTS: Final = 5
+_NO_KEY: Final = ([b"0" * 40], 0, b"none")  # as a digest, a length or checksum, and a type
+
+_Continues = Generator[int | None, None, bool]  # steps that return whether a key's next window is needed
 
 
 class Verifier:
@@ -51,10 +64,21 @@ class Verifier:
                 cursor, keys = scanned[0]
                 theirs = b"" if cursor == b"0" else cursor
                 yield from self._find_extra_keys(keys_in(self._copy.slots, keys))
-            if len(self._differences) > DIFFERENCES_MAX or len(self._writes.dirty) > copier.DIRTY_KEYS_MAX:
-                yield from self._examine_differences()
-                yield from self._copy.copy_backlog()
+            yield from self._limit_backlog()
         yield from self._examine_differences()
+        yield from self.compare_rebuilt()
+
+    def compare_rebuilt(self) -> Steps:
+        """Compare the keys that have been copied from a snapshot since the last call."""
+        while self._copy.rebuilt:
+            key, long_sizes = self._copy.rebuilt.popitem()
+            yield from self._compare_windows(key, self._compare_followed_window, long_sizes)
+
+    def _limit_backlog(self) -> Steps:
+        """Examine the differences and copy the dirty keys, if there are many of either."""
+        if len(self._differences) > DIFFERENCES_MAX or len(self._writes.dirty) > copier.DIRTY_KEYS_MAX:
+            yield from self._examine_differences()
+            yield from self._copy.copy_backlog()
 
     def _clean(self, keys: Sequence[bytes]) -> list[bytes]:
         """Return those of `keys` that have not been written since they were copied."""
@@ -70,6 +94,60 @@ class Verifier:
             yield from self._compare([(*DIGEST, *batch)])
         if large:
             yield from self._compare((yield from self._length_reads(large)))
+        for key in large:
+            yield from self._compare_windows(key, self._compare_clean_window)
+
+    def _compare_windows(
+        self,
+        key: bytes,
+        compare: Callable[[bytes, list[Command]], _Continues],
+        long_sizes: Sequence[int] = (),
+    ) -> Steps:
+        """Call `compare` with the reads of each window of `key`. The elements that have `long_sizes` may be
+        neighbours, so they limit the number of elements in every window."""
+        fitting = bisect_right(list(accumulate(sorted(long_sizes, reverse=True))), WINDOW_LONG_BYTES_MAX)
+        count = WINDOW_ELEMENTS_MAX if fitting == len(long_sizes) else min(fitting, WINDOW_ELEMENTS_MAX)
+        scope = Scope(WINDOW_MEAN_BYTES, has_field_expiry=False, is_replica=False, window_elements_max=count)
+        steps, replies = compare_value(key, scope), None
+        while (step := next_step(steps, replies)) is not None:
+            reads, replies = list(map(tuple, step.commands)), None
+            if isinstance(step, Read):
+                replies = without_errors((yield from self._engine.read(reads)).replies)
+            elif not all(is_allowed(read) and read[:2] != DIGEST for read in reads):
+                return  # a module's value, which has arrived in one payload with a checksum
+            elif not (yield from compare(key, reads)):
+                return
+            yield from self._limit_backlog()
+
+    def _compare_clean_window(self, key: bytes, reads: list[Command]) -> _Continues:
+        yield from self._compare(reads)
+        yield from self._copy.advance_to_engine()
+        return bool(self._clean([key]))
+
+    def _compare_followed_window(self, key: bytes, reads: list[Command]) -> _Continues:
+        """Compare a window of a key that clients may be writing. A difference fails the move, unless a write
+        between the reads or the expiry of a field can explain it."""
+        copy, target, followed = self._copy, self._target, self._writes.followed
+        for _ in range(WINDOW_ATTEMPTS):
+            call = yield from self._engine.read([*reads, (b"EXISTS", key)])
+            ours, theirs = summaries(reads, call.replies[:-1]), list[Any]()
+            yield from copy.advance(call.begin)
+            written = target.written
+            yield from copy.advance(call.end)
+            if key not in followed or not call.replies[-1]:
+                return False
+            if target.written == written and not followed[key]:
+                yield from target.send_piece(reads, partial(_require_equal, [key] * len(reads), ours))
+                return True
+            yield from target.send_piece(reads, theirs.extend)
+            yield from target.drain()
+            if ours == theirs:
+                return True
+            if followed[key] and reads[0][0] == b"HMGET":
+                yield from copy.copy_fields(key, reads[0][2:])
+                return True
+        self._writes.mark_dirty([key])
+        return False
 
     def _length_reads(self, keys: Sequence[bytes]) -> Generator[int | None, None, list[Command]]:
         call = yield from self._engine.read([(b"TYPE", key) for key in keys])
@@ -77,7 +155,7 @@ class Verifier:
         return list(zip(names, keys, strict=True))
 
     def _compare(self, reads: Sequence[Command]) -> Steps:
-        ours = (yield from self._engine.read(reads)).replies
+        ours = summaries(reads, (yield from self._engine.read(reads)).replies)
         yield from self._target.send_piece(reads, partial(self._note_differences, reads, ours))
 
     def _note_differences(self, reads: Sequence[Command], ours: Sequence[Any], theirs: Sequence[Any]) -> None:

@@ -7,7 +7,7 @@ import pytest
 from azimuth.cluster.runtime.consistency import compare
 from azimuth.cluster.runtime.consistency.compare import Mismatch
 from azimuth.cluster.runtime.consistency.engine_reads import is_allowed
-from azimuth.cluster.value_types.table import WINDOW_ELEMENTS_MAX
+from azimuth.cluster.value_types.comparison import WINDOW_ELEMENTS_MAX
 from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support.stock_engine import stock_engine, valkey_binary
 
