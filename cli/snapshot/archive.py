@@ -53,6 +53,7 @@ def archive_json(archive: "ArchiveSummary") -> dict[str, Any]:
             for after_ms, until_ms, reason in archive.incomplete
         ],
         "undecryptable": list(archive.undecryptable),
+        "kept_because": list(archive.kept_because),
     }
 
 
@@ -75,6 +76,8 @@ def print_archives(archives: Sequence["ArchiveSummary"]) -> None:
                 f"  shard {', '.join(loss.shards)} lost all disks after {time_text(loss.restorable_ms)}: "
                 "later times lack the data from before, so that time is kept at any age"
             )
+        for reason in archive.kept_because:
+            click.echo(f"  {reason}")
         for after_ms, until_ms, reason in archive.incomplete:
             until = "" if until_ms is None else f" until {time_text(until_ms)}"
             click.echo(f"  incomplete data after {time_text(after_ms)}{until}: {reason}")

@@ -89,6 +89,11 @@ class Admin(ABC):
         request = admin_pb2.ArchiveRequest(pause_writes=pause_writes)
         return self._call_all(nodes, "Archive", request, 1.0)
 
+    def verify_archive(self, nodes: Sequence[NodeId], time_ms: int) -> dict[NodeId, admin_pb2.ArchiveReply]:
+        """Make the primary among `nodes` replay its archive up to `time_ms`, and return the state of the
+        nodes that answer. The caller must repeat the request until a reply has the result."""
+        return self._call_all(nodes, "Archive", admin_pb2.ArchiveRequest(verify_ms=time_ms), 3.0)
+
     def transfer(
         self, node: NodeId, to: NodeId | None = None, timeout_s: float = 5.0
     ) -> admin_pb2.TransferReply:

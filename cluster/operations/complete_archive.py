@@ -75,6 +75,24 @@ def complete_and_verify(
     return time_ms
 
 
+def verify_on_primary(admin: Admin, shard: ShardSpec, time_ms: int) -> None:
+    """Have the primary of `shard` replay its archive up to `time_ms`, as a restore does. Raises
+    ArchiveIncomplete if that fails, or if that node stops being the primary."""
+    nodes, silence = [node.id for node in shard.nodes], Deadline(NO_PRIMARY_S_MAX, clock=admin.clock)
+    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S, clock=admin.clock)  # the node ends a replay that hangs
+    while not silence.has_passed:
+        for node, reply in admin.verify_archive(nodes, time_ms).items():
+            if reply.verified:
+                return
+            if reply.failure:
+                raise ArchiveIncomplete(f"{node} cannot replay it: {reply.failure}")
+            if reply.active:  # a replay that kills its node must not be repeated on the others
+                nodes = [node]
+                silence.extend()
+        waiter.sleep()
+    raise ArchiveIncomplete(f"shard {shard.id} lost its primary during the verification")
+
+
 class _Watch:
     """The progress of one shard's archive, as its nodes report it."""
 

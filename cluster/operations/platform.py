@@ -174,10 +174,6 @@ class Platform(ABC):
         """Name the scheduled backups that are off with `settings`, by default with those in cluster.toml."""
         return []
 
-    def verify_archive(self, shard: ShardId, time_ms: int) -> None:
-        """Replay the archive of `shard` up to `time_ms`, as a restore does. Raises AzimuthError."""
-        return
-
     def forget_shard(self, shard: ShardId) -> None:
         """Delete the records that a removed shard with the id `shard` has left in this directory."""
         self.store_founders(shard, {}, lost=False)

@@ -19,6 +19,7 @@ A shard id is never reused. A node would mistake the old shard's terms or slots 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
 from azimuth.cluster.engine.info import in_databases, parse_info
@@ -32,7 +33,11 @@ from azimuth.cluster.node.shard_changes import (
 from azimuth.cluster.operations.address_claims import nodes_to_withdraw, read_other_nodes
 from azimuth.cluster.operations.admin import Admin, Unreachable, ask
 from azimuth.cluster.operations.cluster_status import describe_states, lacks_functions, primary_of
-from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_and_verify
+from azimuth.cluster.operations.complete_archive import (
+    ArchiveIncomplete,
+    complete_and_verify,
+    verify_on_primary,
+)
 from azimuth.cluster.operations.failover import check_shard
 from azimuth.cluster.operations.find_primary import find_primary
 from azimuth.cluster.operations.layout import introduce, nodes_with_shared_address, read_records
@@ -570,11 +575,7 @@ def _close_and_archive(platform: Platform, admin: Admin, shard: ShardSpec, on_pr
     # An interrupted attempt has stopped the nodes only after it had completed the archive.
     was_closed = shard.id in _first_record(platform, admin).closed
     archives &= not (was_closed and platform.load_notes().get(REMOVE, {}).get(shard.id))
-
-    def verify(time_ms: int) -> None:
-        if not platform.supervised(node.id for node in shard.nodes):  # only they may have access to the store
-            platform.verify_archive(shard.id, time_ms)
-
+    verify = partial(verify_on_primary, admin, shard)
     try:
         if archives and all(it.shard != shard.id for it in statuses):
             raise ArchiveIncomplete(f"the log archive is incomplete (no node of shard {shard.id} answers)")

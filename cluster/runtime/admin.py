@@ -248,7 +248,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
                     moves = decode_record(bytes.fromhex(snapshot.moves)).in_old_format()
                     snapshot = replace(snapshot, moves=moves.encode().hex())
                 public = replace(snapshot, access="", members="", members_index=0, following="", history="")
-                yield admin_pb2.SnapshotReply(manifest=public.encode())
+                history = self._process.node.history.encoded
+                yield admin_pb2.SnapshotReply(manifest=public.encode(), history=history)
                 position = 0
                 while chunk := await asyncio.to_thread(file.read, position, CHUNK_BYTES):
                     position += len(chunk)

@@ -24,6 +24,7 @@ from azimuth.cluster.node import Node
 from azimuth.cluster.node.archive.session import ArchiveSetup
 from azimuth.cluster.node.psync.replication_id import loss_setting
 from azimuth.cluster.node.setting_names import WRITE_STOP
+from azimuth.cluster.runtime.child_command import run_child
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.security.node_keys import NodeKeys
 from azimuth.cluster.runtime.settings.live import LiveSettings
@@ -136,11 +137,12 @@ class WorkerProcess:
 class ProcessArchive:
     """The link between a node's archiver and its process: settings, status and admin requests."""
 
-    def __init__(self, node: Node, settings: LiveSettings, directory: Path, keys: NodeKeys | None) -> None:
-        """Apply the archive settings now and after each change. `directory` holds cluster.toml."""
+    def __init__(self, node: Node, settings: LiveSettings, config_path: Path, keys: NodeKeys | None) -> None:
+        """Apply the archive settings now and after each change."""
         self._node = node
         self._settings = settings
-        self._directory = directory
+        self._config_path, self._directory = config_path, config_path.parent
+        self._verifications: dict[int, asyncio.Task[str]] = {}  # by the time that each replays
         self._keys = keys
         self._loop = asyncio.get_running_loop()
         self._applied = (0, "")
@@ -148,7 +150,7 @@ class ProcessArchive:
         node.cluster_settings.observers.append(self._apply)
         self._apply()
         self._watch = StoreWatch(
-            node.cluster_settings, lambda: settings.config, directory, self._adopt_bucket
+            node.cluster_settings, lambda: settings.config, self._directory, self._adopt_bucket
         )
         self._loop.call_soon(self._watch.poll)
 
@@ -205,7 +207,8 @@ class ProcessArchive:
             found.append(
                 f"shard {shard} lost all its disks and has started again empty, and the log archive has its "
                 f"data until {until}: check that its volumes are mounted; else run `azimuth snapshot restore "
-                f"--to-time latest`, or `azimuth shard accept-loss {shard}`"
+                f"--to-time latest`, or `azimuth shard accept-loss {shard}`. This also follows a start "
+                "from old disks, or a takeover of the archive from another copy of the cluster"
             )
         return [problem for problem in found if problem]
 
@@ -237,6 +240,8 @@ class ProcessArchive:
 
     def answer(self, request: admin_pb2.ArchiveRequest) -> admin_pb2.ArchiveReply:
         """Make the archive catch up for the next seconds, and report how far it reaches."""
+        if request.verify_ms:
+            return self._poll_verification(request.verify_ms)
         node, archiver = self._node, self._node.archiver
         if archiver.is_enabled:
             if request.pause_writes:  # also while writes are refused, because only a pause stops expiry
@@ -254,6 +259,21 @@ class ProcessArchive:
             failures=archiver.failures,
             failure=archiver.failure or archiver.marker.failure,
         )
+
+    def _poll_verification(self, time_ms: int) -> admin_pb2.ArchiveReply:
+        """Return the result of the replay up to `time_ms` once, or start that replay. Only one runs at a
+        time, because each needs the memory of a shard."""
+        if not self._node.archiver.is_active:
+            return admin_pb2.ArchiveReply()
+        if time_ms in self._verifications and self._verifications[time_ms].done():
+            failure = self._verifications.pop(time_ms).exception()
+            return admin_pb2.ArchiveReply(active=True, verified=not failure, failure=str(failure or ""))
+        if all(task.done() for task in self._verifications.values()):
+            worker = self._worker_config(self._applied[1])
+            argv = [sys.executable, "-P", "-m", "azimuth.cluster.control.archive.deletion"]
+            argv += [str(self._config_path), worker.store, worker.key_provider, worker.shard, str(time_ms)]
+            self._verifications[time_ms] = self._loop.create_task(run_child(argv))
+        return admin_pb2.ArchiveReply(active=True)
 
     async def flush(self) -> None:
         """Store the committed log before a primary without a successor exits. Gives up after a moment."""

@@ -7,7 +7,6 @@ checks again: an existing snapshot is not repeated, and an interrupted snapshot 
 
 import asyncio
 import json
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -15,17 +14,15 @@ from contextlib import suppress
 from datetime import UTC, date, datetime
 from pathlib import Path
 
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.runtime.child_command import run_child
 from azimuth.cluster.runtime.config import SnapshotSettings
 from azimuth.cluster.runtime.settings.stores import store_setting
-from azimuth.cluster.runtime.valkey.binary import GUARD, guarded, used_s
 from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import Log, NodeId
 
 POLL_S = 5.0
 RETRY_S_MIN, RETRY_S_MAX = 15.0, 600.0  # the delay doubles after each failed snapshot
-STALL_S = 90.0  # a child that neither reports progress nor computes for this long is hung
-WORK_FRACTION = 0.01  # of that time; a waiting child uses less
-OUTPUT_BYTES = 64 << 10
 
 
 class DailySnapshots:
@@ -94,36 +91,14 @@ class DailySnapshots:
     async def _make(self, day: date, settings: SnapshotSettings) -> None:
         schedule = [settings.daily_at, str(settings.retention_days), settings.store, self._store_identity()]
         try:
-            process = await asyncio.create_subprocess_exec(
-                *guarded([*self._argv, *schedule]),
-                stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-            )
-        except OSError as error:
-            self._failed(f"it cannot be started: {error.strerror}")
+            last = await run_child([*self._argv, *schedule])
+        except AzimuthError as error:
+            self._failed(str(error))
             return
-        try:
-            output = (await _output_of(process)).decode(errors="replace").strip()
-            code = await process.wait()
-        except TimeoutError:
-            with suppress(ProcessLookupError):
-                process.kill()
-            with suppress(TimeoutError):  # a process that waits for a hung disk ends later
-                await asyncio.wait_for(process.wait(), POLL_S)
-            self._failed(f"it made no progress for {STALL_S:g} s")
-            return
-        except asyncio.CancelledError:
-            process.kill()
-            raise
-        last = output.splitlines()[-1] if output else "no output"
-        if code == 0:
-            self._done, self._last_failure, self._backoff_s = day, "", 0.0
-            with suppress(ValueError):  # the last line may be a warning instead of JSON
-                last = json.loads(last)
-            self._log.info("daily_snapshot", **(last if isinstance(last, dict) else {"said": last}))
-        else:
-            self._failed(last)
+        self._done, self._last_failure, self._backoff_s = day, "", 0.0
+        with suppress(ValueError):  # the last line may be a warning instead of JSON
+            last = json.loads(last)
+        self._log.info("daily_snapshot", **(last if isinstance(last, dict) else {"said": last}))
 
     def _failed(self, reason: str) -> None:
         self.failed += 1
@@ -131,21 +106,3 @@ class DailySnapshots:
         self._backoff_s = min(max(RETRY_S_MIN, 2 * self._backoff_s), RETRY_S_MAX)
         self._not_before_s = time.monotonic() + self._backoff_s
         self._log.warning("daily_snapshot_failed", reason=reason)
-
-
-async def _output_of(process: asyncio.subprocess.Process) -> bytes:
-    """Read the output of `process` to its end, and return the last part. Raises TimeoutError if the process
-    neither prints nor computes for `STALL_S`."""
-    assert process.stdout is not None
-    output = b""
-    while True:
-        before_s = used_s(process.pid)
-        try:
-            data = await asyncio.wait_for(process.stdout.read(OUTPUT_BYTES), STALL_S)
-        except TimeoutError:
-            if used_s(process.pid) - before_s < WORK_FRACTION * STALL_S:
-                raise
-            continue
-        if not data:
-            return output
-        output = (output + data)[-OUTPUT_BYTES:]

@@ -440,7 +440,7 @@ class NodeProcess:
             lambda: self.topology, self._binary, [one.file for one in self.modules], self.node.migration
         )
         self.replication = MigrationAdmin(self.node, links)
-        self.archive = ProcessArchive(self.node, self.settings, self._config_path.parent, self.keys)
+        self.archive = ProcessArchive(self.node, self.settings, self._config_path, self.keys)
         if self.engine is not None:
             self._crash_loop = CrashLoop(self.engine)
             self.checker = ConsistencyChecker(

@@ -122,6 +122,11 @@ def test_restore_spans_an_added_shard_a_lost_zone_a_crash_and_a_removed_shard(
     old.again()
     write("one again")
     azimuth(directory, "slots", "move", "0-999", "--to", "0001")
+    base = max(store.glob("archive.*/0002/*/*.base"))
+    intact = base.read_bytes()
+    base.write_bytes(bytes(len(intact)))
+    assert "cannot replay it" in run_azimuth(directory, "shard", "remove", "0002").stderr
+    base.write_bytes(intact)
     azimuth(directory, "shard", "remove", "0002")
     old.launcher = Launcher(directory)
     azimuth(directory, "down")

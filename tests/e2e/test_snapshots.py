@@ -337,6 +337,8 @@ def test_a_running_cluster_takes_its_daily_snapshot_by_itself(make: Callable[...
     assert [each.name for each in sets] == sorted({event["name"] for event in events})
     assert [each.keys for each in verify_set(store, sets[0].name, None, no_report)] == [10]
     assert store.folders("") == [each.name for each in sets]
+    (piece,) = sets[0].pieces
+    assert sets[0].lineage and piece.history and not piece.snapshot.history  # older releases refuse the last
 
 
 def test_a_user_gets_a_snapshot_of_what_is_committed_now(cluster: SmallLogs) -> None:

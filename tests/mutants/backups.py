@@ -82,4 +82,11 @@ MUTANTS = (
         new="        if True:",
         test=COPIES,
     ),
+    Mutant(
+        why="a copy of a cluster that has compacted its log continues the history of another copy",
+        file="cluster/node/archive/session.py",
+        old="return end.conflict_id not in (0, *self._node.copy_ids.known)",
+        new="return False",
+        test="tests/node/test_histories.py::test_second_copy_of_a_cluster_archives_only_after_the_first_has_stopped",
+    ),
 )

@@ -13,6 +13,8 @@ from azimuth.cluster.shard.archive.histories import history_changes
 from azimuth.cluster.shard.archive.plan import MIXED_COPIES, plan_restore, restorable_ranges
 from azimuth.cluster.shard.archive.replay import ReplayReader
 from azimuth.cluster.shard.archive.writer import ShardWriter
+from azimuth.cluster.shard.archive.writer_records import list_conflicts
+from azimuth.cluster.shard.log_reader import LogPositionGone, LogReader
 from azimuth.cluster.sim.archive.store import MemoryStore
 from tests.node.archiving import archive_to, write
 from tests.node.forming_world import SECOND, FormingWorld
@@ -46,8 +48,8 @@ def has(store, value):
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("copied", ["while stopped", "while running", "without disks"])
-def test_second_copy_of_a_cluster_archives_only_after_the_first_has_stopped(copied):
+@pytest.mark.parametrize("copied", ["while stopped", "while running", "without disks", "and compacted"])
+def test_second_copy_of_a_cluster_archives_only_after_the_first_has_stopped(copied, monkeypatch):
     store, worlds = MemoryStore(), {"first": FormingWorld(), "second": FormingWorld(seed=1)}
     first, second = worlds.values()
     archive_to(store, first)
@@ -71,7 +73,20 @@ def test_second_copy_of_a_cluster_archives_only_after_the_first_has_stopped(copi
     assert writing == "first" or copied != "without disks"
     assert OTHER_COPY in waiting.primary().node.archiver.problem()
     assert not worlds[writing].primary().node.archiver.problem()
+    owner_id = worlds[writing].primary().node.archiver._node.copy_ids.known[-1]
+    assert list_conflicts(store, first.topology.cluster_id) == [owner_id]
 
+    if copied == "and compacted":
+        catalog = Catalog(store, first.topology.cluster_id)
+        end = catalog.tail_header(catalog.shards["0001"][-1]).end
+
+        def check(reader):
+            if reader.position == end:
+                raise LogPositionGone("compacted")
+
+        monkeypatch.setattr(LogReader, "check", check)
+        while waiting.primary().node.replica.stream.index <= end.index:
+            write(waiting)
     waiting.run_until(lambda: has(store, f"{name} 11"))
     assert len(list(history_changes(Catalog(store, first.topology.cluster_id), "0001"))) == 1
 

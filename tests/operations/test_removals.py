@@ -11,6 +11,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.shard_changes import ShardStep, take_step
 from azimuth.cluster.operations import shards, waiting
+from azimuth.cluster.runtime.pb.admin_pb2 import ArchiveReply
 from azimuth.cluster.shard.slot_moves import source
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, stop, with_shards
 from tests.support.sleep_clock import SleepClock
@@ -217,8 +218,9 @@ def test_archive_is_completed_although_the_request_for_the_layout_times_out(monk
     monkeypatch.setattr(
         "azimuth.cluster.operations.complete_archive.complete_archive", complete := MagicMock()
     )
+    admin.verify_archive = MagicMock(return_value={"0002-001": ArchiveReply(verified=True)})
     shards.remove_shard(launcher, SECOND_SHARD, print)
-    assert complete.call_count == 2  # before and after the closing
+    assert complete.call_count == admin.verify_archive.call_count == 2  # before and after the closing
 
 
 @pytest.mark.parametrize("completion", [shards.ArchiveIncomplete("full"), [1000]])
@@ -231,7 +233,9 @@ def test_shard_can_get_slots_again_if_its_archive_cannot_be_completed_or_verifie
     monkeypatch.setattr(
         "azimuth.cluster.operations.complete_archive.complete_archive", MagicMock(side_effect=completion)
     )
-    launcher.verify_archive.side_effect = ConfigError("damaged")
+    launcher.supervised = list
+    replies = [{"0002-001": ArchiveReply(active=True, failure=failure)} for failure in ("", "damaged")]
+    admin.verify_archive = MagicMock(side_effect=replies)
     with pytest.raises(ConfigError, match="archive is incomplete"):
         shards.remove_shard(launcher, SECOND_SHARD, print)
     launcher.delete_node.assert_not_called()

@@ -5,7 +5,7 @@ from datetime import date
 
 import pytest
 
-from azimuth.cluster.runtime import daily_snapshot
+from azimuth.cluster.runtime import child_command, daily_snapshot
 from azimuth.cluster.runtime.config import SnapshotSettings
 from azimuth.cluster.types import NullLog
 
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.process
 
 
 def test_child_that_neither_prints_nor_computes_is_ended(tmp_path, monkeypatch):
-    monkeypatch.setattr(daily_snapshot, "STALL_S", 0.3)
+    monkeypatch.setattr(child_command, "STALL_S", 0.3)
     settings = SnapshotSettings(retention_days=1)
     daily = daily_snapshot.DailySnapshots(lambda: settings, tmp_path, tmp_path, "n", lambda: True, NullLog())
     daily._argv = ["/bin/sh", "-c", "exec sleep 600"]

@@ -1,5 +1,10 @@
-"""Checks a log archive before a command deletes a shard's nodes, or the archive itself."""
+"""Checks a log archive before a command deletes a shard's nodes, or the archive itself.
 
+A primary (runtime/archive.py) runs this module as a child process with the arguments of `verify_shard`,
+because the command may have no access to the store or the master key.
+"""
+
+import sys
 import time
 from functools import partial
 from pathlib import Path
@@ -13,9 +18,11 @@ from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node.archive.takeover import FLUSHES_OVERDUE
 from azimuth.cluster.operations.progress import Progress
-from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.runtime.child_command import Heartbeat
+from azimuth.cluster.runtime.config import load
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.shard.archive.catalog import Catalog
@@ -30,9 +37,10 @@ OVERDUE_MS: Final = FLUSHES_OVERDUE * ArchivePolicy().flush_us // 1000
 POLL_S: Final = 2.0
 
 
-def verify_shard(location: str, config: ClusterConfig, directory: Path, shard: ShardId, time_ms: int) -> None:
+def verify_shard(config_path: Path, location: str, key_provider: str, shard: ShardId, time_ms: int) -> None:
     """Replay the archive of `shard` up to `time_ms` in a temporary engine. A restore of that time would skip
-    a shard without slots. `directory` holds cluster.toml. Raises AzimuthError."""
+    a shard without slots. Raises AzimuthError."""
+    config = load(config_path)
     catalog = Catalog(RepositoryStore(open_repository(location)), config.topology.cluster_id)
     plan = partial(plan_shard_replay, shard=shard, time_ms=time_ms)
     try:
@@ -40,13 +48,13 @@ def verify_shard(location: str, config: ClusterConfig, directory: Path, shard: S
     except NotRestorable:  # a listing can miss a segment that is being replaced
         catalog.refresh()
         replay = with_relisting(catalog, plan)
-    keys = open_keys(catalog.store, catalog.cluster_id, config.encryption)
-    binary, modules = find_engine(config.engine_path), find_modules(config.modules, directory)
+    keys = open_keys(catalog.store, catalog.cluster_id, key_provider)
+    binary, modules = find_engine(config.engine_path), find_modules(config.modules, config_path.parent)
     reader = ReplayReader(catalog, replay, keys, check_engine(binary))
     with TemporaryDirectory(prefix="azimuth-restore-") as name:
         (empty := Path(name, "empty.rdb")).write_bytes(EMPTY_RDB)
         with loaded(binary, DataFile(empty), f"the archive of shard {shard}", modules=modules) as scratch:
-            replay_into(scratch.client, reader, replay.offset, lambda count: None)
+            replay_into(scratch.client, reader, replay.offset, Heartbeat())
 
 
 def watch_for_writer(store: ArchiveStore, cluster_id: str, on_progress: Progress) -> bool:
@@ -65,3 +73,10 @@ def watch_for_writer(store: ArchiveStore, cluster_id: str, on_progress: Progress
         now_ms = time.time_ns() // 1_000_000
         writes |= last_writes(store, cluster_id)
     return True
+
+
+if __name__ == "__main__":
+    try:
+        verify_shard(Path(sys.argv[1]), sys.argv[2], sys.argv[3], ShardId(sys.argv[4]), int(sys.argv[5]))
+    except AzimuthError as error:
+        sys.exit(str(error))

@@ -1,9 +1,9 @@
 """Finds the log archives in a store, and the times that each can restore."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from typing import Final, NamedTuple, TypeVar
 
 from azimuth.cluster.control.archive.keys import check_needs_no_key, read_key
@@ -11,13 +11,14 @@ from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.node.archive.archiver import LAG_MS_MAX
 from azimuth.cluster.shard.archive.catalog import Catalog, list_cluster_ids, read_cluster_info
-from azimuth.cluster.shard.archive.histories import history_changes
+from azimuth.cluster.shard.archive.histories import history_changes, may_be_other_copy
 from azimuth.cluster.shard.archive.layout import ClusterInfo
 from azimuth.cluster.shard.archive.objects import (
     ArchiveDamaged,
     ArchiveObjectMissing,
 )
 from azimuth.cluster.shard.archive.plan import last_slot_owners, restorable_ranges
+from azimuth.cluster.shard.archive.writer_records import conflict_record, list_conflicts
 
 RELISTINGS: Final = 5
 RANGES_SHOWN: Final = 5
@@ -54,6 +55,7 @@ class ArchiveSummary:
     losses: tuple[Loss, ...] = ()
     incomplete: tuple[IncompletePeriod, ...] = ()  # the newest ones, sorted by their beginning
     undecryptable: tuple[str, ...] = ()  # the generations whose key was lost
+    kept_because: tuple[str, ...] = ()  # the times that do not expire, besides those before `losses`
 
     @property
     def label(self) -> str:
@@ -117,9 +119,29 @@ def summarize(catalog: Catalog) -> ArchiveSummary:
             losses=_losses(catalog, ranges),
             incomplete=_incomplete_periods(catalog),
             undecryptable=tuple(catalog.undecryptable),
+            kept_because=tuple(_describe_kept_times(catalog)),
         )
     except ArchiveDamaged as error:
         return ArchiveSummary(cluster, [], damage=str(error))
+
+
+def _describe_kept_times(catalog: Catalog) -> Iterator[str]:
+    """Describe the times that do not expire because they may be those of another copy of the cluster."""
+    for copy_id in list_conflicts(catalog.store, catalog.cluster_id):
+        yield (
+            f"two copies of the cluster have run, so the times before {time_text(copy_id)} are kept until "
+            f"you delete {conflict_record(catalog.cluster_id, copy_id)} in the store"
+        )
+    for shard, generations in catalog.shards.items():
+        ended = [change.last for change in history_changes(catalog, shard)]
+        for earlier, later in pairwise(each for each in generations if each.max_ms):
+            if earlier not in ended and may_be_other_copy(
+                shard, catalog.tail_header(earlier), catalog.tail_header(later)
+            ):
+                yield (
+                    f"shard {shard} may have continued from a copy of its disks after "
+                    f"{time_text(earlier.max_ms)}, so that time is kept at any age"
+                )
 
 
 def _losses(catalog: Catalog, ranges: list[tuple[int, int]]) -> tuple[Loss, ...]:

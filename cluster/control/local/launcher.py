@@ -53,7 +53,6 @@ from azimuth.cluster.control.modules import configured_modules
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.operations.progress import Progress
-from azimuth.cluster.operations.settings import effective_values
 from azimuth.cluster.runtime import fork_server
 from azimuth.cluster.runtime.config import check_survives_a_zone
 from azimuth.cluster.runtime.delayed_start import describe_delay
@@ -65,7 +64,7 @@ from azimuth.cluster.runtime.system.socket_directory import remove_socket_direct
 from azimuth.cluster.runtime.valkey.modules import versions_of
 from azimuth.cluster.shard.modules import Versions
 from azimuth.cluster.shard.settings import Values
-from azimuth.cluster.types import Az, NodeId, ShardId
+from azimuth.cluster.types import Az, NodeId
 
 ENDED_AT_ONCE = "ended at once"  # stands in for the start time of a process that exited immediately
 LAUNCHED = '{"event": "launched"'  # prefix of the first log line of each incarnation of a node
@@ -108,12 +107,6 @@ class Launcher(ClusterDirectory):
         snapshots = config_with(self.config, settings).snapshots
         days = {"log archive": snapshots.archive_days, "daily snapshot": snapshots.retention_days}
         return [backup for backup, kept_days in days.items() if not kept_days]
-
-    def verify_archive(self, shard: ShardId, time_ms: int) -> None:
-        from azimuth.cluster.control.archive.deletion import verify_shard  # slow to import
-
-        store = config_with(self.config, effective_values(self)).snapshots.store_in(self.directory)
-        verify_shard(store, self.config, self.directory, shard, time_ms)
 
     def installed_modules(self) -> Versions:
         return versions_of(configured_modules(self))

@@ -7,17 +7,21 @@ one of the cluster's automatic snapshots expires if all of this holds:
 1. It is older than `retention_days`.
 2. There are that many newer ones, so that a wrong clock cannot expire them all at once.
 3. Each of its shards is *superseded*: a complete and undamaged automatic snapshot has the same history of
-   that shard at a later position. So the last snapshot of a shard that was lost or removed stays.
+   that shard at a later position, and has the older snapshot in its lineage (lineage.py). So the last
+   snapshot of a shard that was lost or removed stays, and so does that of each copy of the cluster.
 """
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import cache
+from functools import cache, partial
+from itertools import count
 from typing import Final
 
 from azimuth.cluster.control.snapshots.catalog import (
+    Piece,
     Report,
     SnapshotSet,
     delete_set,
@@ -25,13 +29,13 @@ from azimuth.cluster.control.snapshots.catalog import (
     list_sets,
     load_set,
 )
-from azimuth.cluster.control.snapshots.create import AsksNodes, Source, create_set
+from azimuth.cluster.control.snapshots.create import Source, create_set
 from azimuth.cluster.control.snapshots.data_files import open_key
+from azimuth.cluster.control.snapshots.lineage import ChangesSettings, extend_lineage, read_lineage
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.shard.history import HistoryRecord, decode
-from azimuth.cluster.shard.snapshot.manifest import Snapshot
 
 DAY_CHARS: Final = len("2026-12-31")
 
@@ -47,18 +51,19 @@ class Automatic:
     deleted: list[str]
 
 
-def automatic_name(config: ClusterConfig, now: datetime, *, with_id: bool = False) -> str:
-    """Return the name of the day's snapshot. `with_id` is for a store in which another cluster has the same
-    name, as a restored one does."""
+def automatic_name(config: ClusterConfig, now: datetime, number: int = 0) -> str:
+    """Return the name of the day's snapshot. `number` counts the names that others have taken: clusters with
+    the same name, such as a restored one, or copies of this cluster."""
     topology = config.topology
-    cluster = f"{topology.name[:40]}.{topology.cluster_id[:16]}" if with_id else topology.name
-    return f"automatic.{cluster}-{now.astimezone(UTC):%Y-%m-%d}"
+    cluster = f"{topology.name[:40]}.{topology.cluster_id[:16]}" if number else topology.name
+    suffix = f".{number}" if number > 1 else ""
+    return f"automatic.{cluster}{suffix}-{now.astimezone(UTC):%Y-%m-%d}"
 
 
 def create_automatic(
     store: SnapshotRepository,
     source: Source,
-    admin: AsksNodes,
+    admin: ChangesSettings,
     report: Report,
     now: datetime,
     encryption: str = "",
@@ -76,11 +81,20 @@ def create_automatic(
         return Automatic(name, None, f"not due before {settings.daily_at} UTC", [])
     listing = list_sets(store)
     there = {each.name: each for each in listing.sets}
-    if name in there and there[name].cluster_id != config.topology.cluster_id:
-        name = automatic_name(config, now, with_id=True)
+    first = config.topology.shards[0]
+
+    def is_own(found: SnapshotSet) -> bool:
+        lineage = read_lineage(admin, first) if found.lineage else None
+        return found.cluster_id == config.topology.cluster_id and (
+            lineage is None or found.lineage[-1] in lineage
+        )
+
+    names = (automatic_name(config, now, number) for number in count())
+    name = next(each for each in names if each not in there or is_own(there[each]))
     made, why = None, "there already"
     if name not in there:
-        made, why = create_set(store, name, source, admin, report, now, encryption), ""
+        commit_lineage = partial(extend_lineage, admin, first)
+        made, why = create_set(store, name, source, admin, report, now, encryption, commit_lineage), ""
     if incomplete := (made or there[name]).incomplete:
         return Automatic(name, made, why or f"incomplete, so no older one is deleted ({incomplete})", [])
 
@@ -141,7 +155,7 @@ def may_end_earlier_history(
     """Return whether `found` is the last snapshot of a history that its cluster is not known to continue.
     `sets` are all snapshots of that cluster, oldest first. `current` has the shards' known history ids."""
     shards = _shards_not_superseded(found, sets)
-    saved = {piece.snapshot.shard: _history_of(piece.snapshot).history_id for piece in found.pieces}
+    saved = {piece.snapshot.shard: _history_of(piece).history_id for piece in found.pieces}
     return any(found != sets[-1] or saved[shard] != current.get(shard) for shard in shards)
 
 
@@ -158,26 +172,27 @@ def _shards_not_superseded(
     """Return the shards with data in `found` that none of `others` has at a later position of the same
     history. The clock orders only snapshots of the same position."""
     return [
-        own.shard
-        for own in (piece.snapshot for piece in found.pieces)
-        if own.slots and own.offset
+        own.snapshot.shard
+        for own in found.pieces
+        if own.snapshot.slots and own.snapshot.offset
         if not any(
-            _is_same_history(own, piece.snapshot)
-            and (own.offset, found.created_ms) < (piece.snapshot.offset, other.created_ms)
+            _is_same_history(own, piece)
+            and (own.snapshot.offset, found.created_ms) < (piece.snapshot.offset, other.created_ms)
             and is_undamaged(other)
             for other in others
+            if not (found.lineage and other.automatic) or found.lineage[-1] in other.lineage
             for piece in other.pieces
         )
     ]
 
 
-def _history_of(manifest: Snapshot) -> HistoryRecord:
-    return decode(bytes.fromhex(manifest.history)) if manifest.history else HistoryRecord()
+def _history_of(piece: Piece) -> HistoryRecord:
+    return decode(bytes.fromhex(piece.history)) if piece.history else HistoryRecord()
 
 
-def _is_same_history(one: Snapshot, other: Snapshot) -> bool:
-    """Return whether two manifests are of the same log. One from before an upgrade has no history id."""
-    if one.shard != other.shard:
+def _is_same_history(one: Piece, other: Piece) -> bool:
+    """Return whether two pieces are of the same log. One from before an upgrade has no history id."""
+    if one.snapshot.shard != other.snapshot.shard:
         return False
     a, b = _history_of(one), _history_of(other)
     return a.history_id == b.history_id if a.history_id and b.history_id else a.origin_id == b.origin_id
@@ -198,5 +213,6 @@ def _has_its_checksums(store: SnapshotRepository, found: SnapshotSet, provider: 
 def _named_before(names: Iterable[str], config: ClusterConfig, day: datetime) -> list[str]:
     """Filter `names` to this cluster's automatic snapshots that are dated before `day`. The cluster and the
     date are read from the name."""
-    limits = automatic_name(config, day), automatic_name(config, day, with_id=True)
-    return [name for name in names for it in limits if name[:-DAY_CHARS] == it[:-DAY_CHARS] and name < it]
+    plain, with_id = (re.escape(automatic_name(config, day, it)[: -DAY_CHARS - 1]) for it in (0, 1))
+    own, date = rf"({plain}|{with_id}(\.\d+)?)-", automatic_name(config, day)[-DAY_CHARS:]
+    return [name for name in names if re.fullmatch(own, name[:-DAY_CHARS]) and name[-DAY_CHARS:] < date]

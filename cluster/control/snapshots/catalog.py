@@ -86,6 +86,7 @@ class Piece:
 
     file: str  # object key relative to "NAME/"
     snapshot: Snapshot
+    history: str = ""  # shard/history.py in hex; not in `snapshot`, because a restore begins a new history
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +100,7 @@ class SnapshotSet:
     pieces: tuple[Piece, ...]  # sorted by shard
     key: WrappedKey | None = None  # key of the data files; None if they are unencrypted
     incomplete: str = ""  # why the cluster's data were incomplete, such as an unfinished copy of a source
+    lineage: tuple[str, ...] = ()  # of an automatic snapshot (lineage.py); its own id is the last
 
     @property
     def size(self) -> int:
@@ -124,13 +126,16 @@ class SnapshotSet:
             "format": FORMAT_VERSION,
             **self._encryption(),
             **({"incomplete": self.incomplete} if self.incomplete else {}),
+            **({"lineage": " ".join(self.lineage)} if self.lineage else {}),
             "name": self.name,
             "cluster_name": self.cluster_name,
             "cluster_id": self.cluster_id,
             "created_ms": self.created_ms,
             "engine_version": self.engine_version,
             "shards": [
-                {"file": piece.file, "manifest": json.loads(piece.snapshot.encode())} for piece in self.pieces
+                {"file": piece.file, "manifest": json.loads(piece.snapshot.encode())}
+                | ({"history": piece.history} if piece.history else {})
+                for piece in self.pieces
             ],
         }
         record["sha256"] = checksum(record, "sha256")
@@ -198,6 +203,7 @@ def _decode_set(name: str, data: bytes) -> SnapshotSet:
         pieces,
         encryption,
         str(record.get("incomplete", "")),
+        tuple(str(record.get("lineage", "")).split()),
     )
     check_pieces(found)
     return found
@@ -216,7 +222,7 @@ def _decode_piece(record: object) -> Piece:
         raise SnapshotInvalid("the manifest names a shard without a file")
     if not _FILE.fullmatch(file):
         raise SnapshotInvalid(f"the manifest names the impossible file {file[:80]!r}")
-    return Piece(file, decode(json.dumps(record.get("manifest")).encode()))
+    return Piece(file, decode(json.dumps(record.get("manifest")).encode()), str(record.get("history", "")))
 
 
 def check_pieces(found: SnapshotSet) -> None:

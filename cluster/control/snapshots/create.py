@@ -24,7 +24,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Final, Protocol
@@ -100,11 +100,12 @@ def create_set(
     report: Report,
     now: datetime,
     encryption: str = "",
+    commit_lineage: Callable[[], tuple[str, ...]] = tuple,
 ) -> SnapshotSet:
     """Take a snapshot of all shards, store it as `name` and return its manifest.
 
-    `encryption` overrides the cluster's key provider. Raises AzimuthError on failure, and then stores
-    nothing.
+    `encryption` overrides the cluster's key provider. `commit_lineage` is called once all data are stored.
+    Raises AzimuthError on failure, and then stores nothing.
     """
     check_any_name(name)
     config = source.config
@@ -119,7 +120,7 @@ def create_set(
         for shard in config.topology.shards:
             with _received(source.directory, config, shard, keys, admin, report) as (snapshot, path, reason):
                 incomplete.append(reason)
-                piece = Piece(f"{attempt}/{shard.id}.rdb", snapshot)
+                piece = Piece(f"{attempt}/{shard.id}.rdb", replace(snapshot, history=""), snapshot.history)
                 put_piece(store, name, piece, path, report)
                 pieces.append(piece)
         if _last_import_id(config, admin) != last_import and not any(incomplete):
@@ -135,6 +136,7 @@ def create_set(
             join_reasons(incomplete),
         )
         check_whole(found)
+        found = replace(found, lineage=commit_lineage())
         publish(store, found)
         if not encryption and key is not None:
             found = follow_rotation(store, found, load(source.config_path).encryption)
@@ -321,7 +323,7 @@ class _Receiver:
         if kind == "progress":
             self.report(f"{self.label}: {reply.progress.phase}", reply.progress.done, reply.progress.total)
         elif kind == "manifest":
-            self.manifest = decode(reply.manifest)
+            self.manifest = replace(decode(reply.manifest), history=reply.history)
         elif kind == "chunk":
             if self.manifest is None or self.size + len(reply.chunk) > self.manifest.size:
                 raise SnapshotInvalid(f"{self.label}: the node sent more than its manifest says")

@@ -9,7 +9,6 @@ prints empty lines, which show the node that it makes progress.
 import json
 import os
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -23,6 +22,7 @@ from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.rewrap import follow_rotation
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations.layout import current_topology
+from azimuth.cluster.runtime.child_command import Heartbeat
 from azimuth.cluster.runtime.config import ClusterConfig, load
 from azimuth.cluster.runtime.security.tls import caller
 
@@ -38,18 +38,6 @@ class ConfiguredCluster:
     config_path: Path
     directory: Path
     half_restored: str = ""  # a node sees an unfinished restore only by the mark in the shards' logs
-
-
-class _Heartbeat:
-    """A `Report` that prints an empty line, at most once a second."""
-
-    def __init__(self) -> None:
-        self._next_s = 0.0
-
-    def __call__(self, what: str, done: int, total: int) -> None:
-        if time.monotonic() >= self._next_s:
-            self._next_s = time.monotonic() + 1
-            print(flush=True)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -73,7 +61,7 @@ def main(argv: Sequence[str]) -> int:
                 store,
                 ConfiguredCluster(config, path, scratch),
                 admin,
-                _Heartbeat(),
+                Heartbeat(),
                 datetime.now(UTC),
                 override,
             )

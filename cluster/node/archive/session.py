@@ -5,7 +5,8 @@ it, the session begins a new generation from the oldest snapshot that the log do
 the worker is outstanding at a time, so a slow store holds back only the session's log reader.
 
 If the log has another history than the archive, the shard has lost all its disks and has started again. The
-new generation is then marked as a new history (shard/archive/histories.py).
+new generation is then marked as a new history (shard/archive/histories.py). So is a generation after a gap,
+if another running copy of the cluster has written the end of the archive.
 
 A session changes nothing while another copy of the cluster may be writing the archive (takeover.py).
 """
@@ -228,7 +229,7 @@ class Session:
         if self._writes is None:
             self._writes, self._writes_read_us = writes, self._now_us()
         elif self._writes != writes:
-            self._on_failed(OTHER_COPY)
+            self._run(ShardWriter.record_conflict, lambda _: self._on_failed(OTHER_COPY))
             return
         else:
             self.is_waiting = True
@@ -392,8 +393,16 @@ class Session:
                 if reader.has_caught_up or reader.offset >= end:
                     break
         except LogPositionGone as gone:
+            end_read = self._defective_end or self._newest_end
+            if end_read and end_read.position == reader.position and self._is_of_other_copy(end_read):
+                return entries, gone if isinstance(gone, DataReplaced) else OtherLog(OTHER_COPY)
             return entries, gone
         return entries, None
+
+    def _is_of_other_copy(self, end: ArchiveEnd) -> bool:
+        """Return whether two copies of the cluster have run, and this one is not known to have written
+        `end`."""
+        return end.conflict_id not in (0, *self._node.copy_ids.known)
 
     def _on_log_ended(self, gone: LogPositionGone, progress: Progress) -> None:
         if isinstance(gone, DataReplaced):

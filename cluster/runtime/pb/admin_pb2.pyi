@@ -232,14 +232,16 @@ class SnapshotProgress(_message.Message):
     def __init__(self, phase: _Optional[str] = ..., done: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
 
 class SnapshotReply(_message.Message):
-    __slots__ = ("progress", "manifest", "chunk")
+    __slots__ = ("progress", "manifest", "chunk", "history")
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     MANIFEST_FIELD_NUMBER: _ClassVar[int]
     CHUNK_FIELD_NUMBER: _ClassVar[int]
+    HISTORY_FIELD_NUMBER: _ClassVar[int]
     progress: SnapshotProgress
     manifest: bytes
     chunk: bytes
-    def __init__(self, progress: _Optional[_Union[SnapshotProgress, _Mapping]] = ..., manifest: _Optional[bytes] = ..., chunk: _Optional[bytes] = ...) -> None: ...
+    history: str
+    def __init__(self, progress: _Optional[_Union[SnapshotProgress, _Mapping]] = ..., manifest: _Optional[bytes] = ..., chunk: _Optional[bytes] = ..., history: _Optional[str] = ...) -> None: ...
 
 class AccessRequest(_message.Message):
     __slots__ = ("action", "fields")
@@ -538,13 +540,15 @@ class AcceptLossReply(_message.Message):
     def __init__(self, has_restarted: _Optional[bool] = ...) -> None: ...
 
 class ArchiveRequest(_message.Message):
-    __slots__ = ("pause_writes",)
+    __slots__ = ("pause_writes", "verify_ms")
     PAUSE_WRITES_FIELD_NUMBER: _ClassVar[int]
+    VERIFY_MS_FIELD_NUMBER: _ClassVar[int]
     pause_writes: bool
-    def __init__(self, pause_writes: _Optional[bool] = ...) -> None: ...
+    verify_ms: int
+    def __init__(self, pause_writes: _Optional[bool] = ..., verify_ms: _Optional[int] = ...) -> None: ...
 
 class ArchiveReply(_message.Message):
-    __slots__ = ("enabled", "active", "archived_ms", "settled_ms", "backlog_done", "failures", "failure")
+    __slots__ = ("enabled", "active", "archived_ms", "settled_ms", "backlog_done", "failures", "failure", "verified")
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     ARCHIVED_MS_FIELD_NUMBER: _ClassVar[int]
@@ -552,6 +556,7 @@ class ArchiveReply(_message.Message):
     BACKLOG_DONE_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     active: bool
     archived_ms: int
@@ -559,7 +564,8 @@ class ArchiveReply(_message.Message):
     backlog_done: int
     failures: int
     failure: str
-    def __init__(self, enabled: _Optional[bool] = ..., active: _Optional[bool] = ..., archived_ms: _Optional[int] = ..., settled_ms: _Optional[int] = ..., backlog_done: _Optional[int] = ..., failures: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
+    verified: bool
+    def __init__(self, enabled: _Optional[bool] = ..., active: _Optional[bool] = ..., archived_ms: _Optional[int] = ..., settled_ms: _Optional[int] = ..., backlog_done: _Optional[int] = ..., failures: _Optional[int] = ..., failure: _Optional[str] = ..., verified: _Optional[bool] = ...) -> None: ...
 
 class WrittenKeysRequest(_message.Message):
     __slots__ = ("offset",)

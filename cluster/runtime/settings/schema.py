@@ -18,6 +18,7 @@ from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.node.setting_names import (
     ALLOWED_COMMANDS,
     AUTO_HANDOVER,
+    DAILY_LINEAGE,
     PARAMETER_PREFIX,
     PREFERRED_REGION,
     STORE_PREFIX,
@@ -139,7 +140,7 @@ def with_changes(config: ClusterConfig, changes: Changes) -> ClusterConfig:
         try:
             if name in SETTINGS:
                 config = SETTINGS[name].write(config, value)
-            elif name.startswith((STORE_PREFIX, UNFINISHED_PREFIX)):
+            elif name == DAILY_LINEAGE or name.startswith((STORE_PREFIX, UNFINISHED_PREFIX)):
                 continue  # it has no place in the configuration
             elif not is_iam_key(name):
                 raise ConfigError(f"{name[:80]!r} is not a setting of this version")

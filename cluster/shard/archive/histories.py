@@ -42,3 +42,12 @@ def is_other_history(
     # Headers may have no history. A log that is archived from its start again must repeat the earlier times.
     starts_again = later.segments[0].start == 0 and later.min_ms > earlier.max_ms
     return starts_again and (before is None or before.owns_slots(shard))
+
+
+def may_be_other_copy(shard: ShardId, before: SegmentHeader | None, after: SegmentHeader | None) -> bool:
+    """Return whether the owner of the archive changed between two consecutive generations, whose last
+    segments have the headers `before` and `after`. After a gap, a copy of the cluster cannot be told from the
+    original after a restart of all nodes."""
+    if not (before and after and before.copies and after.copies and before.owns_slots(shard)):
+        return False
+    return all(each.copy_id != before.copies[-1].copy_id for each in after.copies)

@@ -3,6 +3,7 @@
     archive.CLUSTER_ID/cluster                                    `ClusterInfo`
     archive.CLUSTER_ID/key                                        the wrapped key, if the archive is encrypted
     archive.CLUSTER_ID/writers/owner/NUMBER                       the owner record (writer_records.py)
+    archive.CLUSTER_ID/writers/conflicts/COPY_ID                  a conflict record (writer_records.py)
     archive.CLUSTER_ID/writers/SHARD/NUMBER                       a writer record (writer_records.py)
     archive.CLUSTER_ID/SHARD/GENERATION/START-END-MIN-MAX-N.log   a segment: the effects `[START, END)`
     archive.CLUSTER_ID/SHARD/GENERATION/OFFSET-HASH-I.part        part I of a base snapshot's RDB file

@@ -1,7 +1,9 @@
 """Deletes the objects of a shard's archive that no time within the retention period needs.
 
 The last restorable time of each history is kept at any age, and so is its last time with complete data. A
-restore needs all shards, so each shard also keeps these times of the others.
+restore needs all shards, so each shard also keeps these times of the others. The same holds if another copy
+of the cluster may have begun the next generation. A conflict record (writer_records.py) keeps all earlier
+times.
 
 A generation is listed from its beginning, and only up to the first segment that has not expired. The work is
 divided into steps of one request, so that the log can be archived in between.
@@ -11,10 +13,11 @@ from collections.abc import Iterator
 from itertools import takewhile
 
 from azimuth.cluster.shard.archive.catalog import Generation, list_shards
-from azimuth.cluster.shard.archive.histories import is_other_history
+from azimuth.cluster.shard.archive.histories import is_other_history, may_be_other_copy
 from azimuth.cluster.shard.archive.layout import Base, Segment, SegmentHeader
 from azimuth.cluster.shard.archive.objects import ArchiveStore
 from azimuth.cluster.shard.archive.pages import Page, generation_folders, list_end, list_pages, read_tail
+from azimuth.cluster.shard.archive.writer_records import list_conflicts
 
 
 class KeptTimes:
@@ -25,9 +28,11 @@ class KeptTimes:
         self._store = store
         self._margin_ms = margin_ms
         self._times_ms: list[int] = []
+        self._conflicts_ms: list[int] = []
         self.search = self._search(cluster_id)  # must be exhausted first; yields after each generation
 
     def _search(self, cluster_id: str) -> Iterator[None]:
+        self._conflicts_ms = list_conflicts(self._store, cluster_id)
         for shard in list_shards(self._store, cluster_id):
             later: tuple[Generation, SegmentHeader] | None = None
             needs_end = True
@@ -36,8 +41,9 @@ class KeptTimes:
                 if (header := read_tail(self._store, generation)) is None:
                     self._times_ms.append(generation.max_ms)  # its history is unknown
                 elif generation.max_ms:
-                    needs_end |= later is not None and is_other_history(
-                        shard, generation, later[0], header, later[1]
+                    needs_end |= later is not None and (
+                        is_other_history(shard, generation, later[0], header, later[1])
+                        or may_be_other_copy(shard, header, later[1])
                     )
                     needs_end = (
                         needs_end
@@ -61,8 +67,9 @@ class KeptTimes:
     def needed_objects(self, generation: Generation) -> set[str]:
         """Return the names of the objects in `generation` that the kept periods need."""
         needed = set[str]()
-        for time_ms in self._times_ms:
-            first_ms, last_ms = time_ms - self._margin_ms, time_ms + self._margin_ms
+        periods = [(it, it) for it in self._times_ms] + [(0, it) for it in self._conflicts_ms[-1:]]
+        for from_ms, until_ms in periods:
+            first_ms, last_ms = from_ms - self._margin_ms, until_ms + self._margin_ms
             within = [
                 it
                 for it in generation.segments

@@ -38,7 +38,7 @@ from azimuth.cluster.shard.archive.objects import (
     encode_object,
     read_fields,
 )
-from azimuth.cluster.shard.archive.pages import generation_folders, list_end, read_tail
+from azimuth.cluster.shard.archive.pages import generation_folders, list_end, list_pages, read_tail
 from azimuth.cluster.shard.archive.pruning import KeptTimes, prune_generation
 from azimuth.cluster.shard.archive.timeline import Timeline
 from azimuth.cluster.shard.archive.writer_records import (
@@ -46,6 +46,7 @@ from azimuth.cluster.shard.archive.writer_records import (
     OWNER_CHANGED,
     WriterRecord,
     WriterRecords,
+    conflict_record,
     last_writes,
 )
 from azimuth.cluster.shard.log_reader import LOG_START
@@ -102,6 +103,7 @@ class ArchiveEnd(NamedTuple):
     owns_slots: bool
     defect: str  # why `append` cannot continue here, so that a new generation is needed; "" if it can
     origin_id: int
+    conflict_id: int  # the copy id of its writer if that has a conflict record, and otherwise 0
 
 
 class LastWriter(NamedTuple):
@@ -214,6 +216,12 @@ class ShardWriter:
         """Return what `resume` has found about the previous writer."""
         return self._last_writer
 
+    def record_conflict(self) -> None:
+        """Store a conflict record for the owner that `resume` has found, if there is an owner."""
+        if owner_id := self._last_writer.owner_id:
+            name = conflict_record(self._cluster.cluster_id, owner_id)
+            self._store.create(name, encode_object(name, {}))
+
     def take_over(self, record: WriterRecord, origin_id: int) -> None:
         """Make the next write store `record` first, and fail if another writer has followed `last_writer`.
         A record with a new copy id also becomes the owner record, and one without an id is not stored.
@@ -226,11 +234,23 @@ class ShardWriter:
         replaced."""
         if not self._copy_id:
             return
-        if not self._owners.maybe_confirm():
+        is_new_owner = self._owners.wanted is not None
+        # The former owner can add segments until the record exists, and this log may not contain them.
+        if is_new_owner and self._has_later_segment():
+            raise AzimuthError(OWNER_CHANGED)
+        if not self._owners.maybe_confirm() or (is_new_owner and self._has_later_segment()):
             raise AzimuthError(OWNER_CHANGED)
         self._confirmed_copy_id = self._copy_id
         if not self._records.maybe_confirm():
             raise AzimuthError("another primary has taken over, or its writer record was deleted")
+
+    def _has_later_segment(self) -> bool:
+        """Return whether another writer has extended the generation that this one continues."""
+        return self._stored is not None and any(
+            isinstance(each, Segment) and each.end > self._stored.end
+            for page, _ in list_pages(self._store, self._folder, self._stored.start)
+            for each in page
+        )
 
     def find_earlier_history(self) -> ArchiveEnd | None:
         """Return the end of the next older history, for a log that does not continue the last one that was
@@ -245,8 +265,15 @@ class ShardWriter:
         return None
 
     def _end_of(self, generation: Generation, header: SegmentHeader, defect: str) -> ArchiveEnd:
+        copy_id = header.copies[-1].copy_id if header.copies else 0
+        has_conflict = copy_id and self._store.read(conflict_record(self._cluster.cluster_id, copy_id), 1)
         return ArchiveEnd(
-            header.end, generation.max_ms, header.owns_slots(self._shard), defect, header.origin_id
+            header.end,
+            generation.max_ms,
+            header.owns_slots(self._shard),
+            defect,
+            header.origin_id,
+            copy_id if has_conflict else 0,
         )
 
     def _continue(self, generation: Generation, header: SegmentHeader) -> str:

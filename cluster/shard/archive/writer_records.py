@@ -4,6 +4,9 @@ Before a primary stores anything, it creates its shard's record with the next nu
 can do. Unless its copy owns the archive already, it first creates the next *owner record* in the same way,
 with a new *copy id*. It checks before each segment that neither has a later record, so a new owner stops all
 shards of the former one. node/archive/takeover.py decides whether a primary may begin.
+
+A copy that sees another one write stores a *conflict record* with the owner's copy id. That id is the time at
+which the owner took over. The earlier times may be the waiting copy's only backup, so they no longer expire.
 """
 
 from collections.abc import Mapping
@@ -19,6 +22,7 @@ from azimuth.cluster.shard.archive.pages import generation_folders, list_end, re
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
 
 OWNER: Final = "owner"  # takes the place of the shard in the names of the owner records
+CONFLICTS: Final = "conflicts"  # the same for the conflict records
 OWNER_CHANGED: Final = "the owner of the archive must be determined again"
 
 
@@ -47,7 +51,7 @@ class WriterRecords:
 
     def read_newest(self) -> WriterRecord | None:
         """Return the newest record, which `wanted` will follow. Returns None if there is no readable one."""
-        self._number = max(self._numbers(), default=0)
+        self._number = max(_numbers_in(self._store, self._folder), default=0)
         with suppress(ArchiveDamaged):
             fields = read_fields(self._store, self._name(self._number))
             return WriterRecord(
@@ -75,7 +79,7 @@ class WriterRecords:
         name, fields = self._name(self._number), {**record._asdict(), "position": asdict(record.position)}
         if not self._store.create(name, encode_object(name, fields)):
             return False
-        numbers = self._numbers()
+        numbers = _numbers_in(self._store, self._folder)
         with suppress(AzimuthError):  # pruning reports a store that refuses to delete
             for number in numbers[:-1]:
                 self._store.delete(self._name(number))
@@ -84,12 +88,22 @@ class WriterRecords:
     def _exists(self, number: int) -> bool:
         return self._store.read(self._name(number), 1) is not None
 
-    def _numbers(self) -> list[int]:
-        names = (name.removeprefix(self._folder) for name in self._store.names(self._folder))
-        return sorted(int(name) for name in names if name.isdecimal())
-
     def _name(self, number: int) -> str:
         return f"{self._folder}{number:09d}"
+
+
+def conflict_record(cluster_id: str, copy_id: int) -> str:
+    return f"{writers_folder(cluster_id, CONFLICTS)}{copy_id}"
+
+
+def list_conflicts(store: ArchiveStore, cluster_id: str) -> list[int]:
+    """Return the ascending copy ids of the owners beside which another copy of the cluster has run."""
+    return _numbers_in(store, writers_folder(cluster_id, CONFLICTS))
+
+
+def _numbers_in(store: ArchiveStore, folder: str) -> list[int]:
+    names = (name.removeprefix(folder) for name in store.names(folder))
+    return sorted(int(name) for name in names if name.isdecimal())
 
 
 def last_writes(store: ArchiveStore, cluster_id: str) -> frozenset[tuple[int, int]]:

@@ -1,6 +1,7 @@
 """Commands check a log archive before they delete it or its shard. The nodes run in memory."""
 
 from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -52,13 +53,13 @@ def test_archive_of_another_cluster_is_deleted_only_if_that_has_stopped(
 def test_verification_of_a_shard_finds_a_damaged_segment_and_a_missing_base(archived, tmp_path, monkeypatch):
     world, store, generation = archived
     save(ClusterConfig(world.topology), tmp_path / "cluster.toml")
-    monkeypatch.setattr("azimuth.cluster.control.local.launcher.effective_values", lambda _: None)
     monkeypatch.setattr(deletion, "check_engine", lambda _: "model 9.1.0")
-    launcher, segment = Launcher(tmp_path), tmp_path / "snapshots" / generation.tail.name
-    launcher.verify_archive("0001", generation.max_ms)
+    verify = partial(deletion.verify_shard, tmp_path / "cluster.toml", store.location, "")
+    segment = tmp_path / "snapshots" / generation.tail.name
+    verify("0001", generation.max_ms)
     segment.write_bytes(segment.read_bytes().replace(b"saved", b"other"))
     with pytest.raises(AzimuthError, match=segment.name):
-        launcher.verify_archive("0001", generation.max_ms)
+        verify("0001", generation.max_ms)
     store.delete_many([generation.bases[0].name])
     with pytest.raises(AzimuthError, match="lacks a base snapshot"):
-        launcher.verify_archive("0001", generation.max_ms)
+        verify("0001", generation.max_ms)

@@ -112,7 +112,7 @@ def test_the_only_history_is_listed_once(tmp_path, monkeypatch) -> None:
     archived(3, store=RepositoryStore(repository))
     monkeypatch.setattr(RepositoryStore, "names", lambda store, at: listed.append(at) or names(store, at))
     choice = choose_time(repository, "latest", None, Launcher(tmp_path / "none"), None)
-    assert (choice.plan.time_ms, listed) == (3_000, ["archive.c1/0001/"])
+    assert (choice.plan.time_ms, listed.count("archive.c1/0001/")) == (3_000, 1)
 
 
 @pytest.mark.parametrize(("to_time", "is_after_loss"), [("latest", True), ("1970-01-01T00:00:04Z", False)])

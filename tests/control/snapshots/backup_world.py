@@ -107,7 +107,7 @@ class BackupWorld(FakeNodes):
             11, library_record(self.library_version), *(key_record(*it) for it in self.data(shard).items())
         )
         origin, offset = self.node(shard)._origin(), self.node(shard).replica.commit_offset
-        fields = {name: getattr(origin, name) for name in ("slots", "moves", "history")}
+        fields = {name: getattr(origin, name) for name in ("slots", "moves")}
         manifest = replace(self.manifest(node, data), offset=offset, digest=NO_DIGEST, **fields)
-        on_reply(SnapshotReply(manifest=manifest.encode()))
+        on_reply(SnapshotReply(manifest=manifest.encode(), history=origin.history))
         on_reply(SnapshotReply(chunk=data))

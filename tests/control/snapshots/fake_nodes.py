@@ -16,6 +16,7 @@ from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.settings import Settings
 from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings, save
 from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.shard.settings import SettingsRecord
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.types import Az, NodeId
 from tests.support.statuses import node_status
@@ -66,10 +67,22 @@ class FakeNodes:
         self.with_mismatches: set[NodeId] = set()  # primaries whose consistency check has found any
         self.offsets: dict[NodeId, int] = {}  # offset that each node's snapshot covers; 100 by default
         self.histories: dict[str, bytes] = {}  # the encoded history record of each shard that has one
+        self.record = SettingsRecord()
+        self.is_old_release = False  # it refuses settings that it does not know
         self.change: ReplyHook = lambda node, replies: replies
 
     def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]:
         return {node: self._status(node) for node in nodes if node not in self.dead}
+
+    def settings(self, nodes, timeout_s=1.0):
+        reply = admin_pb2.SettingsReply(accepts_changes=True, record=self.record.encode())
+        return {node: reply for node in nodes if node not in self.dead}
+
+    def change_settings(self, node, changes):
+        if not self.is_old_release:
+            values = {name: value for name, (_, value) in changes.items()}
+            self.record = self.record.merged(self.record.successors(values, 0))
+        return admin_pb2.SettingsReply(accepted=not self.is_old_release)
 
     def _status(self, node: NodeId) -> NodeStatus:
         serving = "primary" if node.endswith("001") else "replica"
@@ -91,7 +104,9 @@ class FakeNodes:
     def _replies(self, node: NodeId) -> Iterator[admin_pb2.SnapshotReply]:
         data = f"data of shard {node[:4]}".encode()
         yield admin_pb2.SnapshotReply(progress=admin_pb2.SnapshotProgress(phase="replaying", done=1, total=2))
-        yield admin_pb2.SnapshotReply(manifest=self.manifest(node, data).encode())
+        yield admin_pb2.SnapshotReply(
+            manifest=self.manifest(node, data).encode(), history=self.histories.get(node[:4], b"").hex()
+        )
         yield admin_pb2.SnapshotReply(chunk=data[:4])
         yield admin_pb2.SnapshotReply(chunk=data[4:])
 
@@ -99,7 +114,6 @@ class FakeNodes:
         shard = next(each for each in self.topology.shards if any(n.id == node for n in each.nodes))
         return Snapshot(
             cluster_id=self.topology.cluster_id, shard=shard.id,
-            history=self.histories.get(shard.id, b"").hex(),
             slots=tuple(map(str, shard.slots)), index=7, term=1,
             offset=self.offsets.get(node, 100), stream_crc32c=5, digest="0" * 40,
             engine_version="Valkey 9.1.2", size=len(data),

@@ -402,7 +402,8 @@ def test_automatic_snapshots_of_another_cluster_with_the_same_name_are_kept(
     topology = replace(other.topology, cluster_id="f" * 16)
     save(replace(other.config, topology=topology), other.config_path)
     other = Launcher(other.directory)
-    first, again = (create_automatic(store, other, FakeNodes(other), no_report, NOW) for _ in range(2))
+    other_nodes = FakeNodes(other)
+    first, again = (create_automatic(store, other, other_nodes, no_report, NOW) for _ in range(2))
     assert (first.made.name, again.why) == (f"automatic.demo.{'f' * 16}-2026-11-29", "there already")
     assert len(list_sets(store).sets) == 2
 

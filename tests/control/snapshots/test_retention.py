@@ -1,5 +1,6 @@
 """Which daily snapshots expire after a loss of disks, an upgrade, damage, or with a wrong clock."""
 
+from copy import copy
 from datetime import timedelta
 from pathlib import Path
 
@@ -22,7 +23,7 @@ def take(tmp_path, store):
     nodes = FakeNodes(launcher)
 
     def take(history, *days):
-        nodes.histories["0002"] = history
+        nodes.histories["0002"], nodes.is_old_release = history, history == OLD_RELEASE
         for day in days:
             create_automatic(store, launcher, nodes, no_report, NOW + timedelta(days=day))
         return [round((it.created_ms / 1000 - NOW.timestamp()) / 86_400) for it in list_sets(store).sets]
@@ -54,3 +55,18 @@ def test_damaged_snapshot_does_not_supersede_an_older_one(take, store):
 
 def test_clock_that_is_far_ahead_does_not_expire_all_snapshots(take):
     assert take(FIRST, 0, 1, 1000) == [1, 1000]
+
+
+def test_each_copy_of_a_cluster_takes_its_own_snapshots_and_keeps_the_last_of_the_others(tmp_path, store):
+    launcher = make_launcher(tmp_path / "cluster", snapshots=SnapshotSettings(retention_days=1))
+
+    def take(nodes, day):
+        return create_automatic(store, launcher, nodes, no_report, NOW + timedelta(days=day)).made
+
+    take(original := FakeNodes(launcher), 0)
+    copies = [copy(original), copy(original), original]
+    last = [take(nodes, 1) for nodes in copies]
+    assert all(last) and not any(take(nodes, 1) for nodes in copies)
+    last[0] = take(copies[0], 10)
+    sets = list_sets(store).sets
+    assert set(sets) == set(last) and all(why_kept(each, sets) for each in sets)

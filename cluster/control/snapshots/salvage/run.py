@@ -13,7 +13,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from azimuth.cluster.az.topology import ShardSpec
@@ -252,7 +252,7 @@ class _Salvage:
                 incomplete.append(copy.history.incomplete_reason(manifest.slots))
                 if not pieces:  # a snapshot must cover all slots
                     manifest = with_more_slots(manifest, own, slots.uncovered)
-                pieces.append(Piece(f"{attempt}/{copy.shard}.rdb", manifest))
+                pieces.append(Piece(f"{attempt}/{copy.shard}.rdb", replace(manifest, history="")))
                 catalog.put_piece(store, name, pieces[-1], file.path, self._report)
                 file.path.unlink()
             pieces.sort(key=lambda piece: piece.snapshot.shard)
