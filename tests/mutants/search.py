@@ -54,11 +54,11 @@ MUTANTS = (
         test=FILTERING + "test_query_is_repeated_if_foreign_keys_overtake_it",
     ),
     Mutant(
-        why="a filtered query uses an outdated list of keys",
+        why="a filtered query misses rows whose positions have changed",
         file="cluster/front/search/slot_filter.py",
-        old="& keys) >= needed",
-        new="& keys) >= 0",
-        test=FILTERING + "test_nearest_documents_are_found_if_the_listed_ones_are_deleted",
+        old="if len(found) == len(page.positions) or",
+        new="if found or",
+        test=FILTERING + "test_page_is_complete_although_its_positions_change_after_every_round",
     ),
     Mutant(
         why="DD deletes arriving documents",

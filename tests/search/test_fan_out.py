@@ -302,22 +302,22 @@ def test_query_without_memory_fails_with_the_cause(world, place):
 
 
 @pytest.mark.parametrize("filtering_s", [10, 130])
-def test_filtering_shard_gets_two_more_minutes_and_may_answer_in_batches(world, filtering_s):
+def test_filtering_shard_gets_two_more_minutes(world, filtering_s):
     def on_query(sender, query):
-        answer = ShardAnswer(query.number, world.owners["c"], state, b"c1", (b"c2",))
+        answer = ShardAnswer(query.number, world.owners["c"], state, b"c")
         is_done = world.now > filtering_s * 1_000_000
         world.send(sender, answer if is_done else ShardDelay(query.number, messages.FILTER_DELAY))
 
     state = msgpack.packb([b"idx", b"1", [b"doc:"], False, 100])
     world.shards["c"].queries.on_query = on_query
     if filtering_s < 120:
-        assert world.ask() == ["a", "b", "c1", "c2"]
+        assert world.ask() == ["a", "b", "c"]
     else:
         assert world.ask().startswith("-TRYAGAIN Shard c is moving slots")
     assert world.memory.held_bytes == 0
 
 
-def test_answer_without_batches_has_the_fields_that_older_releases_read():
+def test_answer_has_the_fields_that_older_releases_read():
     assert msgpack.unpackb(messages.encode(ShardAnswer(7, (), b"", b"r"))) == [1, 1, 7, [], b"", b"r"]
 
 

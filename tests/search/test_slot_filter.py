@@ -11,8 +11,9 @@ from azimuth.cluster.front.search.plan import RetryWithPlan
 from azimuth.cluster.node.search.memory import TOO_LARGE
 from azimuth.cluster.node.search.messages import FILTER_DELAY, ShardQuery
 from azimuth.cluster.node.search.shard_queries import ShardQueries
+from azimuth.cluster.shard.routing.slots import keys_in
 from tests.search.engines import Shards, as_words
-from tests.search.random_queries import assert_error, check_aggregate, check_search, commands_to_fill
+from tests.search.random_queries import assert_error, check_aggregate, check_search, commands_to_fill, rows_of
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
 
@@ -45,10 +46,10 @@ class Primary:
         on_reply(TOO_LARGE if len(reply) > self.memory.reply_bytes_max else reply)
 
     def finish(self):
-        """Run all transactions, and return the last answer's replies."""
+        """Run all transactions, and return the last answer's reply in a list."""
         while self.transactions:
             self.step()
-        return [(answer := self.sent.pop()).reply, *answer.more_replies] if self.sent else []
+        return [self.sent.pop().reply] if self.sent else []
 
     def result(self):
         """Run all transactions, and return the merged and decoded result."""
@@ -103,16 +104,9 @@ def small_batches(monkeypatch):
     monkeypatch.setattr(slot_filter, "SCAN_KEYS", 20)
 
 
-@pytest.fixture
-def no_extra_hits(monkeypatch):
-    monkeypatch.setattr(slot_filter, "FETCHED_HITS_MAX", 0)
-
-
 @pytest.mark.nightly
-@pytest.mark.parametrize("limit", ["small_batches", "no_extra_hits"])
 @pytest.mark.parametrize("seed", seeds(2, 4))
-def test_results_beyond_a_limit_equal_those_of_one_engine(engines, request, limit, seed):
-    request.getfixturevalue(limit)
+def test_results_of_batches_equal_those_of_one_engine(engines, small_batches, seed):
     test_results_equal_those_of_one_engine(engines, seed)
 
 
@@ -132,12 +126,13 @@ def test_results_equal_those_of_one_engine(engines, seed):
     assert_error(shards.call("FT.SEARCH idx @rank:[1"), "Syntax error")
 
 
-def test_nearest_documents_are_found_if_the_listed_ones_are_deleted(primary, no_extra_hits):
-    assert primary.search(*KNN).result() == [2, b"{b}1", b"{b}2"]
-    primary.engine.must("DEL", *(f"{{a}}{n}" for n in range(5, FOREIGN + 1)))
-    primary.search(*KNN).list_matches()
-    primary.engine.must("DEL", *(f"{{b}}{n}" for n in range(2, 25)))
-    assert primary.result() == [2, b"{b}1", b"{b}25"]
+def test_page_is_complete_although_its_positions_change_after_every_round(primary):
+    primary.search("*")
+    foreign = iter(range(1, FOREIGN))
+    while primary.transactions:
+        primary.engine.must("DEL", *(f"{{a}}{next(foreign)}" for _ in range(slot_filter.SPARE_ROWS + 3)))
+        primary.step()
+    assert primary.result() == [SERVED, *(b"{b}%d" % n for n in range(1, 11))]
 
 
 def test_search_finds_a_document_that_is_renamed_after_every_round(primary):
@@ -149,19 +144,21 @@ def test_search_finds_a_document_that_is_renamed_after_every_round(primary):
     assert primary.result() == [2, name, b"{b}2"]
 
 
-def test_document_that_is_renamed_during_an_aggregation_is_counted(primary):
-    primary.ask(COUNT).list_matches()
-    primary.engine.must("RENAME {b}1 {b}new")
-    assert int(primary.result()[1][1]) == SERVED
-
-
-def test_aggregation_ends_although_new_documents_keep_matching(primary):
-    primary.ask(COUNT).step()
-    for number in range(slot_filter.ROUNDS_MAX + 1):
+@pytest.mark.parametrize("command", [COUNT, "FT.AGGREGATE idx * LOAD 1 @v"])
+def test_aggregation_includes_a_document_that_is_renamed_after_every_round(primary, command):
+    wanted, name = primary.ask(command).result(), b"{b}1"
+    primary.ask(command)
+    while primary.transactions:
+        primary.engine.must("RENAME", name, name := name + b"x")
         primary.step()
-        primary.engine.must("HSET", f"{{b}}new{number}", "v", ORIGIN)
-    assert not primary.transactions
-    assert SERVED <= int(primary.result()[1][1]) <= SERVED + slot_filter.ROUNDS_MAX
+    assert primary.result() == wanted
+
+
+def test_unsorted_aggregation_has_the_total_that_it_has_after_the_move(primary):
+    filtered = primary.ask(command := "FT.AGGREGATE idx * LOAD 1 @__key LIMIT 0 5").result()
+    primary.engine.must("DEL", *primary.engine.must("KEYS {a}*"))
+    primary.has_foreign_keys = lambda: False
+    assert filtered == primary.ask(command).result()
 
 
 def test_expired_document_behind_the_foreign_ones_is_left_out(primary):
@@ -190,7 +187,7 @@ def test_scans_run_one_at_a_time_and_let_other_queries_pass(primary, small_batch
     while not primary.sent:
         primary.step()
     assert (primary.sent.pop().number, len(primary.transactions)) == (3, 1)
-    assert len(primary.finish()) > 1
+    assert primary.result()[0] == SERVED
     assert primary.result()[0] == SERVED
 
 
@@ -209,6 +206,7 @@ def test_query_may_have_more_arguments_than_a_script_can_pass(primary):
     keys = [f"{{{tag}}}{n}" for tag in "ab" for n in range(2, 4502)]
     assert primary.search("*", "INKEYS", len(keys), *keys).result()[0] == SERVED - 1
     assert primary.search("*", "PARAMS", len(keys), *keys, "DIALECT", 2).result()[0] == SERVED
+    assert int(primary.ask(*COUNT.split(), "PARAMS", len(keys), *keys).result()[1][1]) == SERVED
 
 
 def test_only_served_documents_count_toward_the_size_of_a_reply(primary, monkeypatch):
@@ -222,34 +220,98 @@ def test_only_served_documents_count_toward_the_size_of_a_reply(primary, monkeyp
 def test_search_finds_a_key_with_a_null_byte(primary):
     primary.engine.must("HSET", b"{b}\0", "v", ORIGIN)
     assert primary.search(*KNN).result() == [2, b"{b}\0", b"{b}1"]
+    nearest = rows_of(primary.ask("FT.AGGREGATE", "idx", *KNN[:7], "DIALECT", 2).result())
+    assert (len(nearest), nearest[0]) == (2, {b"d": b"0"})
     assert primary.search("*").result()[0] == SERVED + 1
 
 
-@pytest.mark.parametrize("keys_max", [100, 10_000])
-def test_aggregation_of_a_key_with_a_null_byte_waits_for_the_end_of_the_move(primary, monkeypatch, keys_max):
-    monkeypatch.setattr(slot_filter, "KEYS_MAX", keys_max)
-    primary.engine.must("SET", b"{b}\0", "not a document")
-    assert int(primary.ask(COUNT).result()[1][1]) == SERVED
-    primary.engine.must("HSET", b"{b}1\0", "v", ORIGIN)
-    assert primary.document_count() == SERVED + 1
-    assert not primary.ask(COUNT).finish()
-    assert "null byte" in primary.ask(COUNT).sent.pop().reason
-    primary.engine.must("DEL", *primary.engine.must("KEYS {a}*"))
-    primary.has_foreign_keys = lambda: False
-    primary.queries.run_held()
-    assert int(primary.result()[1][1]) == SERVED + 1
+def fill_with_words(engine, key_format=b"%d"):
+    """Create an index of texts, tags and numbers, and return two shards that both hold its documents."""
+    engine.must("FT.CREATE idx SCHEMA text TEXT tag TAG SORTABLE n NUMERIC SORTABLE")
+    texts = ["red apples", "apples red red", "red sweet apples", "pears", "red pears and apples"]
+    for n in range(40):
+        key = (key_format if n % 4 else b"%d") % n
+        engine.must("HSET", key, "text", texts[n % 5], "tag", "xyz"[n % 3], "n", n)
+    return FilteringShards([engine] * 2)
 
 
-@pytest.mark.parametrize("keys_max", [1, 100])
-def test_slop_with_alternative_tags_never_gives_an_incomplete_result(engines, monkeypatch, keys_max):
-    engines[0].must("FT.CREATE idx SCHEMA t TAG")
-    engines[0].must("HSET {a} t x")
-    engines[0].must("HSET {b} t y")
-    primary, command = Primary(engines[0], LOW), "FT.AGGREGATE idx @t:{x|y} SLOP 0 INORDER"
-    assert primary.search("@t:{x|y}", "SLOP", 0, "INORDER").result() == [1, b"{b}"]
+def assert_same_results(shards, *query):
+    """Assert that a search and two aggregations for `query` have the results of the shards' engine."""
+    for protocol in (2, 3):
+        for name, options in (
+            ("FT.SEARCH", "NOCONTENT SORTBY n LIMIT 2 30"),
+            ("FT.AGGREGATE", "FILTER @n>3 SORTBY 2 @n DESC LIMIT 1 7"),
+            ("FT.AGGREGATE", "GROUPBY 1 @tag REDUCE SUM 1 @n REDUCE COUNT 0 SORTBY 1 @tag"),
+        ):
+            command = (name, "idx", *query, *options.split())
+            assert shards.call(*command, protocol=protocol) == shards.engines[0].call(
+                *command, protocol=protocol
+            )
+
+
+@pytest.mark.parametrize("keys_max", [5, 100])
+def test_keys_with_null_bytes_are_included_once(engines, monkeypatch, keys_max):
     monkeypatch.setattr(slot_filter, "KEYS_MAX", keys_max)
-    assert not primary.ask(command).finish()
-    assert "SLOP" in primary.ask(command).sent.pop().reason
+    shards = fill_with_words(engines[0], b"key\0%d")
+    for query in ("*", "red", "@n:[5 30]"):
+        assert_same_results(shards, query)
+    assert sum(Primary(engines[0], slots).document_count() for slots in (LOW, HIGH)) == 40
+
+
+@pytest.mark.parametrize("keys_max", [5, 100])
+@pytest.mark.parametrize("options", ["SLOP 0", "SLOP 1 INORDER"])
+def test_slop_and_inorder_lose_no_matches(engines, monkeypatch, keys_max, options):
+    monkeypatch.setattr(slot_filter, "KEYS_MAX", keys_max)
+    shards = fill_with_words(engines[0])
+    for query in ("red", "red apples", "@tag:{x|y}", "@tag:{x} | -(red apples)"):
+        assert_same_results(shards, query, *options.split(), "DIALECT", 2)
+
+
+@pytest.mark.parametrize("query", ["red|apples", "red @tag:{x|y}"])
+def test_filter_does_not_change_scores(engines, monkeypatch, query):
+    shards = fill_with_words(engines[0])
+    for steps in ("SORTBY 1 @n", "GROUPBY 1 @n REDUCE SUM 1 @__score SORTBY 1 @n"):
+        command = ("FT.AGGREGATE", "idx", query, "ADDSCORES", *steps.split())
+        assert rows_of(shards.call(*command)) == rows_of(engines[0].call(*command))
+    monkeypatch.setattr(slot_filter, "KEYS_MAX", 15)
+    command = ("FT.SEARCH", "idx", query, "WITHSCORES", "SORTBY", "n", "LIMIT", 0, 3)
+    assert shards.call(*command) == engines[0].call(*command)
+
+
+def test_selection_by_position_is_bounded_by_the_timeout(engines, monkeypatch):
+    monkeypatch.setattr(slot_filter, "READS_PER_MS", 0.001)
+    shards = fill_with_words(engines[0], b"key\0%d")
+    assert_error(shards.call(f"{COUNT} TIMEOUT 1"), "raise TIMEOUT")
+    assert shards.call(f"{COUNT} TIMEOUT 1000000") == [1, [b"n", b"40"]]
+
+
+def test_expression_that_fails_only_for_a_foreign_document_is_no_error(primary):
+    for n in range(1, SERVED + 1):
+        primary.engine.must("HSET", f"{{b}}{n}", "n", n)
+    command = "FT.AGGREGATE idx * LOAD 1 @n APPLY @n*2 AS twice"
+    assert len(rows_of(primary.ask(command).result())) == SERVED
+    assert_error(Primary(primary.engine, HIGH).ask(command).result(), "has no value")
+
+
+def test_foreign_matches_do_not_count_toward_the_result_limit_of_the_module(primary):
+    ((name, limit),) = primary.engine.must("FT.CONFIG GET MAXSEARCHRESULTS")
+    primary.engine.must("FT.CONFIG", "SET", name, 20)
+    try:
+        assert primary.search("*", "LIMIT", 0, 1).result() == [SERVED, b"{b}1"]
+        assert primary.engine.must("FT.CONFIG", "GET", name) == [[name, b"20"]]
+    finally:
+        primary.engine.must("FT.CONFIG", "SET", name, limit)
+
+
+def test_script_computes_the_same_slots_as_the_node(engines):
+    rng = Random(0)
+    keys = sorted({bytes(rng.choices(b"{}abcdef\0\xff", k=rng.randrange(1, 20))) for _ in range(300)})
+    engines[0].must("FT.CREATE idx SCHEMA n NUMERIC")
+    for key in keys:
+        engines[0].must("HSET", key, "n", 1)
+    slots = range(0, 16384, 3)
+    primary = Primary(engines[0], tuple(zip(slots, slots, strict=True)))
+    assert primary.search("*", "LIMIT", 0, 300).result()[1:] == keys_in(slots, keys)
 
 
 def test_only_served_documents_are_deleted(primary):

@@ -66,7 +66,7 @@ CURSOR_ROWS_MAX: Final = 1_000_000  # if the rows are only concatenated
 CURSOR_TIMEOUT_MS: Final = 3_000  # the default for a cursor, whose rows are all computed at once
 _ROW_BYTES, _TYPED_VALUE_BYTES = 1_100, 100  # of the objects that a merge makes for a row
 _RESULT_COPIES: Final = 3  # the packed rows, the encoded rows, and the reply
-_STEPS: Final = frozenset(b"LOAD APPLY FILTER GROUPBY REDUCE SORTBY LIMIT".split())
+STEPS: Final = frozenset(b"LOAD APPLY FILTER GROUPBY REDUCE SORTBY LIMIT".split())
 _NOT_FOR_SEARCH: Final = frozenset({b"ADDSCORES", b"FORMAT", b"WITHOUTCOUNT"})
 _NAME_IN_EXPRESSION: Final = re.compile(rb"\w+")
 
@@ -89,8 +89,8 @@ def plan_aggregate(
     the shards' results could not be merged exactly."""
     options = split_options(args[3:], AGGREGATE_OPTIONS)
     named = {option.name: option for option in options}
-    steps = [option for option in options if option.name in _STEPS]
-    settings = [option for option in options if option.name not in _STEPS and option.name != b"WITHCURSOR"]
+    steps = [option for option in options if option.name in STEPS]
+    settings = [option for option in options if option.name not in STEPS and option.name != b"WITHCURSOR"]
     cursor, timeout_ms = named.get(b"WITHCURSOR"), timeout_of(named)
     head = (*args[:3], *words_of(settings))
     if cursor is not None and timeout_ms is None:

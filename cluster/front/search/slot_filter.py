@@ -1,32 +1,35 @@
 """Restricts a shard's query to the documents of its own slots, while its engine holds other keys too.
 
-RediSearch cannot exclude keys from a query, but INKEYS restricts it before KNN, counts and all steps. The
-first of these methods that works is used:
+RediSearch cannot exclude keys from a query. So a script lists the matches and computes their slots, in the
+same transaction as the query:
 
-1. FT.SEARCH asks for more hits than it needs, and a script lists all matches in the same transaction. The
-   foreign hits are dropped, and the list gives the count. FT.INFO needs only the list.
-2. The query is repeated with the served keys of that list. A short list is read again together with the
-   query, which is repeated if a match is new.
-3. SCAN finds the served keys with the index's prefixes, and the query runs once for each batch of them. The
-   asking node merges the batches' replies like those of shards. This works for any number of documents.
+* Without GROUPBY, the script finds the positions of the served hits or rows. The query fetches ranges of
+  positions, and the foreign rows are dropped. It runs outside of the script, because Lua would reorder the
+  fields of a RESP3 reply. So the ranges are estimated, and both are repeated if a row lies outside of them.
+* With GROUPBY, the script runs the query with the served keys as INKEYS. That option cannot name a key with a
+  null byte, changes scores, and loses matches with SLOP or INORDER. Where that matters, the script selects
+  documents by their positions, with a LIMIT before the first step.
 
-Only the first method is atomic. The others may miss a document that begins to match after the query arrived,
-and are refused where INKEYS would silently leave out a match (`_check_can_select`).
+A long list would block the engine. In that case SCAN finds the served keys, and the query runs for each batch
+of them with INKEYS, which is not atomic. FT.SEARCH usually needs that only for its total. If INKEYS would
+lose matches, the script is used despite the long list.
 
 FT.TAGVALS and FT.SPELLCHECK are not filtered: they show terms, and a foreign document's owner has them too.
 FT.PROFILE and valkey-search need no filter, because they are refused with several shards.
 """
 
-import re
-from collections.abc import Generator, Sequence
+from binascii import crc_hqx
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import suppress
-from typing import Final
+from itertools import pairwise
+from typing import Final, NamedTuple
 
 import msgpack
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.protocol.resp import encode_array, encode_integer
+from azimuth.cluster.front.protocol.resp import CRLF, encode_array, encode_bulk, encode_integer, encode_map
 from azimuth.cluster.front.search import replies
+from azimuth.cluster.front.search.aggregation import STEPS
 from azimuth.cluster.front.search.hits import has_content, page_of
 from azimuth.cluster.front.search.index_state import IndexState, read_state
 from azimuth.cluster.front.search.options import (
@@ -40,24 +43,63 @@ from azimuth.cluster.front.search.options import (
     words_of,
 )
 from azimuth.cluster.front.search.plan import Words
+from azimuth.cluster.front.search.rows import DEFAULT_LIMIT
 from azimuth.cluster.lua_files import load_lua
-from azimuth.cluster.shard.routing.slots import key_slots
+from azimuth.cluster.shard.routing.slots import keys_in, slots_in
 from azimuth.cluster.types import SLOT_COUNT
 
 KEYS_MAX: Final = 250_000  # of a list or a batch, which then blocks the engine for about a second
-BATCH_KEY_BYTES_MAX: Final = 16 << 20
+KEY_BYTES_MAX: Final = 16 << 20  # of a list or a batch
 SCAN_KEYS: Final = 10_000
-FETCHED_HITS_MAX: Final = 10_000
-SPARE_HITS: Final = 16
-SHORT_LIST_KEYS_MAX: Final = 1_000
-ROUNDS_MAX: Final = 3  # in which a complete list is read
+SPARE_ROWS: Final = 16
+RANGES_MAX: Final = 16  # of one round; the engine executes the whole query for each
 ADDED_TIMEOUT_MS: Final = 3_000  # because foreign documents and INKEYS slow a query down
-_NOT_FOR_LISTING: Final = frozenset(b"LIMIT SORTBY TIMEOUT WITHCOUNT WITHOUTCOUNT".split())
+READS_PER_MS: Final = 10_000  # the engine skips about so many matches to reach a position
+SCORE_READS_MAX: Final = 1_000 * READS_PER_MS  # that are spent only to keep the scores of a GROUPBY
+_ALL_MATCHES: Final = (1 << 31) - 1
+_RESULT_LIMITS: Final = (b"MAXSEARCHRESULTS", b"MAXAGGREGATERESULTS")
+_COUNTING: Final = frozenset(b"TIMEOUT WITHCOUNT WITHOUTCOUNT".split())
+_WORD_ORDER: Final = frozenset({b"SLOP", b"INORDER"})
 _PARTS_OF_HIT: Final = frozenset(b"WITHSCORES WITHPAYLOADS WITHSORTKEYS _REQUIRED_FIELDS".split())
-_LIST: Final = load_lua(__file__, "lua/list_matches.lua")
+_WORDS_AT_ONCE: Final = 200  # a Lua function has 250 registers
+_LUA_VALUES: Final[dict[str, str | int]] = {
+    "WORDS_AT_ONCE": _WORDS_AT_ONCE,
+    "PRECEDING_WORDS": ",".join(f"words[at-{back}]" for back in reversed(range(_WORDS_AT_ONCE))),
+    "CRC_TABLES": ",".join(
+        "{[0]=" + ",".join(str(crc_hqx(bytes([byte]) + bytes(nulls), 0)) for byte in range(256)) + "}"
+        for nulls in range(8)
+    ),
+}
+_LOCATE_ROWS: Final = load_lua(__file__, "lua/locate_rows.lua", **_LUA_VALUES)
+_GROUP_SERVED: Final = load_lua(__file__, "lua/group_served.lua", **_LUA_VALUES)
+_TOO_MANY_MATCHES: Final = encode_bulk(b"")
 
-# Yields the commands of each transaction, receives their replies, and returns the replies to the query.
-_Rounds = Generator[list[Words], list[bytes], list[bytes]]
+# Yields the commands of each transaction, receives their replies, and returns the reply to the query.
+_Rounds = Generator[list[Words], list[bytes], bytes]
+
+
+class _Page(NamedTuple):
+    """The first hits or rows of served documents in a query's result."""
+
+    identifiers: list[bytes | int]  # the keys of hits, or the document ids of rows
+    positions: list[int]
+    total: int | None = None  # of the served matches, unless there were too many to list
+    matches: int = 0  # including the foreign ones
+
+
+class _Rows(NamedTuple):
+    """A reply to FT.SEARCH or FT.AGGREGATE, whose hits or rows are still encoded."""
+
+    total: int
+    elements: list[bytes]  # one for each row in RESP3, and several in RESP2
+    value_format: bytes | None  # None in RESP2
+
+    def encode(self) -> bytes:
+        if self.value_format is None:
+            return encode_array([encode_integer(self.total), *self.elements])
+        return replies.encode_results(
+            self.total, len(self.elements), b"".join(self.elements), self.value_format
+        )
 
 
 class CannotFilter(Exception):
@@ -68,67 +110,83 @@ class LimitExceeded(Exception):
     """A method of filtering needs a larger reply or a longer list than is possible."""
 
 
+class _CannotSelect(Exception):
+    """INKEYS would make the query lose matches."""
+
+
 def needs_filter(words: Words, slots: Sequence[tuple[int, int]]) -> bool:
     """Return whether a command could show or count documents outside of `slots`."""
     shows_documents = bool(words) and words[0].upper() in (b"FT.SEARCH", b"FT.AGGREGATE", b"FT.INFO")
     return shows_documents and sum(last + 1 - first for first, last in slots) < SLOT_COUNT
 
 
-def keys_in(ranges: Sequence[tuple[int, int]], keys: Sequence[bytes]) -> list[bytes]:
-    """Return those of `keys` whose slots are in `ranges`."""
-    table = bytearray(SLOT_COUNT)
-    for first, last in ranges:
-        table[first : last + 1] = b"\1" * (last + 1 - first)
-    return [key for key, slot in zip(keys, key_slots(keys), strict=True) if table[slot]]
-
-
 class SlotFilter:
     """The rounds of one filtered query. Each round is one transaction."""
 
     def __init__(
-        self, words: Words, matching: Words, slots: Sequence[tuple[int, int]], bytes_max: int, *, scans: bool
+        self,
+        words: Words,
+        matching: Words,
+        protocol: int,
+        slots: Sequence[tuple[int, int]],
+        bytes_max: int,
+        *,
+        scans: bool,
     ) -> None:
         """Prepare the query `words`, whose `Plan.expiry_check` is `matching`, and whose replies may have
-        `bytes_max` together. With `scans`, only SCAN is tried. Raises CannotFilter."""
-        self.commands: list[Words] = [(b"FT.CONFIG", b"GET", b"TIMEOUT")]  # of the next round
+        `bytes_max` together. `scans` means that the query is known to need SCAN. Raises CannotFilter."""
+        # The commands of the next round.
+        self.commands: list[Words] = [(b"FT.CONFIG", b"GET", name) for name in (b"TIMEOUT", *_RESULT_LIMITS)]
         self.scans = scans
-        self._name, self._slots, self._bytes_max = words[0].upper(), slots, bytes_max
-        self._unfiltered, self._is_info = words, self._name == b"FT.INFO"
+        self._slots, self._protocol, self._bytes_max = slots, protocol, bytes_max
+        self._is_search = words[0].upper() != b"FT.AGGREGATE"
+        self._unfiltered, self._is_info = words, words[0].upper() == b"FT.INFO"
         if self._is_info:
             words = matching = (b"FT.SEARCH", words[1], *b"* NOCONTENT WITHCOUNT LIMIT 0 0".split())
-        syntaxes = AGGREGATE_OPTIONS if self._name == b"FT.AGGREGATE" else SEARCH_OPTIONS
+        syntaxes = SEARCH_OPTIONS if self._is_search else AGGREGATE_OPTIONS
         try:
-            self._options = split_options(words[3:], {**syntaxes, b"_REQUIRED_FIELDS": Syntax(COUNTED)})
-            self._named = {option.name: option for option in self._options}
+            options = split_options(words[3:], {**syntaxes, b"_REQUIRED_FIELDS": Syntax(COUNTED)})
+            self._named = {option.name: option for option in options}
             self._knn = find_knn(words[2], self._named)
             listing = split_options(matching[3:], SEARCH_OPTIONS)
         except Err as error:
             raise CannotFilter(error.text) from None
-        self._head, self._query, self._timeout = words[:2], words[2], b""
-        self._listing = tuple(words_of(option for option in listing if option.name not in _NOT_FOR_LISTING))
+        self._head, self._query, self._timeout_ms = words[:2], words[2], 0
+        if b"LIMIT" not in self._named:  # an aggregation of the nearest documents needs none
+            words = (b"LIMIT", b"0", b"%d" % (self._knn.nearest if self._knn else DEFAULT_LIMIT))
+            options += split_options(words, syntaxes)
+            self._named[b"LIMIT"] = options[-1]
+        self._options = [option for option in options if option.name not in _COUNTING]
+        omitted = {b"LIMIT", b"SORTBY", *_COUNTING}
+        self._listing = tuple(words_of(option for option in listing if option.name not in omitted))
+        self._typed = self._named[b"_REQUIRED_FIELDS"].arguments if b"_REQUIRED_FIELDS" in self._named else ()
+        self._config: dict[bytes, bytes] = {}
+        self._matches_max = KEYS_MAX
         self._index: IndexState | None = None
         self._rounds: _Rounds | None = None
 
-    def on_replies(self, state: bytes, results: list[bytes]) -> list[bytes]:
-        """Take the index's `state` and the replies to `commands`. Returns the replies to the query, or none
-        if it needs another round. Raises CannotFilter, or LimitExceeded if those replies are too large."""
+    def on_replies(self, state: bytes, results: list[bytes]) -> bytes:
+        """Take the index's `state` and the replies to `commands`. Returns the reply to the query, or b"" if
+        it needs another round. Raises LimitExceeded if that reply is too large."""
         index = read_state(state)
         index = None if index is None or index.is_filling else index
         if self._rounds is None:
             if results[0][:1] == b"-":
-                return results
+                return results[0]
+            for result in results:
+                self._config.update(replies.decode(result))
             if (timeout_ms := timeout_of(self._named)) is None:
-                timeout_ms = int(dict(replies.decode(results[0]))[b"TIMEOUT"])
-            self._timeout = b"%d" % (timeout_ms and timeout_ms + ADDED_TIMEOUT_MS)
+                timeout_ms = int(self._config[b"TIMEOUT"])
+            self._timeout_ms = timeout_ms and timeout_ms + ADDED_TIMEOUT_MS
         if self._rounds is None or index != self._index:
             self._index, self._rounds = index, self._run(index)
             self.commands = next(self._rounds)
-            return []
+            return b""
         try:
             self.commands = self._rounds.send(results)
         except StopIteration as end:
-            return list(end.value)
-        return []
+            return bytes(end.value)
+        return b""
 
     def on_too_large(self) -> None:
         """Change to the next method, because the replies to `commands` were too large. Raises LimitExceeded
@@ -139,178 +197,266 @@ class SlotFilter:
 
     def _run(self, index: IndexState | None) -> _Rounds:
         if index is None:  # the asking node shows no documents of a missing or incomplete index
-            return (yield [self._unfiltered])
+            return (yield [self._unfiltered])[0]
         if b"INKEYS" in self._named:  # the module reads each of these keys only up to a null byte
             named = [key.partition(b"\0")[0] for key in self._named[b"INKEYS"].arguments]
-            return (yield [self._restricted_to(keys_in(self._slots, named))])
-        if not self.scans:
-            if self._name == b"FT.SEARCH" and b"LIMIT" in self._named:
-                with suppress(LimitExceeded):
-                    return (yield from self._drop_foreign_hits())
-            with suppress(LimitExceeded):
-                return (yield from self._count_listed() if self._is_info else self._restrict_to_listed())
-        self.scans = True
+            return (yield [self._restricted_to(keys_in(slots_in(self._slots), named))])[0]
+        try:
+            reply = yield from self._filter(index)
+        except _CannotSelect:
+            self._matches_max = _ALL_MATCHES
+            reply = yield from self._filter(index)
+        if not self._is_info or reply[:1] == b"-":
+            return reply
+        (info,) = yield [self._unfiltered]
+        return _with_document_count(info, _split_rows(reply).total)
+
+    def _filter(self, index: IndexState) -> _Rounds:
+        """Filter the query with a script if possible, and otherwise with SCAN. Raises _CannotSelect."""
+        by_script = self._group_served() if b"GROUPBY" in self._named else self._drop_foreign_rows(index)
+        if self._matches_max == _ALL_MATCHES:
+            return (yield from by_script)
+        with suppress(LimitExceeded):
+            return (yield from by_script)
         return (yield from self._scan(index.prefixes))
 
     # -- commands --
 
-    def _command(self, query: bytes, *option: bytes) -> Words:
-        """Return the command with the text `query`. An `option` replaces the one of the same name."""
-        others = words_of(one for one in self._options if one.name not in (b"TIMEOUT", *option[:1]))
-        return *self._head, query, b"TIMEOUT", self._timeout, *option, *others
+    def _command(self, query: bytes, *words: bytes) -> Words:
+        """Return the command with the text `query` and the options `words`."""
+        return *self._head, query, b"TIMEOUT", b"%d" % self._timeout_ms, b"WITHCOUNT", *words
+
+    def _options_without(self, *names: bytes) -> Iterable[bytes]:
+        return words_of(option for option in self._options if option.name not in names)
 
     def _restricted_to(self, keys: Sequence[bytes]) -> Words:
-        return self._command(self._query, b"INKEYS", b"%d" % len(keys), *keys)
-
-    def _check_can_select(self, keys: Sequence[bytes]) -> None:
-        """Raise CannotFilter if INKEYS could make the query miss one of the documents `keys`."""
-        if b"\0" in b"".join(keys):
-            raise CannotFilter("the key of a document has a null byte")
-        # INKEYS makes the query a phrase. A part of a phrase that combines tags or ranges has no positions of
-        # words, and so fails the module's check of their distance.
-        has_such_part = re.search(rb"[{[]", self._query) and re.search(rb"[|*]|=>", self._query)
-        if has_such_part and self._named.keys() & {b"SLOP", b"INORDER"}:
-            raise CannotFilter("the query has SLOP or INORDER, and combines tags or ranges")
+        return self._command(
+            self._query, b"INKEYS", b"%d" % len(keys), *keys, *self._options_without(b"INKEYS")
+        )
 
     def _query_for(self, neighbors: int) -> bytes:
         """Return the query's text with `neighbors` as the count of its KNN clause, if it has one."""
         if self._knn is None:
             return self._query
         begin, end = self._knn.count_span
-        return b"%b%d%b" % (self._query[:begin], min(neighbors, KEYS_MAX + 1), self._query[end:])
+        return b"%b%d%b" % (self._query[:begin], min(neighbors, self._matches_max + 1), self._query[end:])
 
-    def _command_to_list(self, neighbors: int = 0) -> Words:
-        order = (b"SORTBY", self._knn.distance) if self._knn else ()
-        search = (self._head[1], self._query_for(neighbors), *order, *self._listing)
-        return b"EVAL_RO", _LIST, b"0", b"%d" % KEYS_MAX, *search
+    def _command_to_list(self, query: bytes, *words: bytes) -> Words:
+        """Return the FT.SEARCH for the keys that match `query`, with the further options `words`."""
+        return b"FT.SEARCH", *self._command(query, *self._listing, *words)[1:]
 
-    def _read_list(self, reply: bytes) -> tuple[int, list[bytes]]:
-        """Return the number of all listed matches, and the keys of the served ones. Raises LimitExceeded if
-        the listing has failed."""
-        if reply[:1] == b"-":
-            raise LimitExceeded
-        total, *found = msgpack.unpackb(replies.decode(reply), raw=True)
-        return total, keys_in(self._slots, found)
+    def _script(self, code: bytes, text: bytes, **request: object) -> Words:
+        """Return the command that runs the script `code` for the query `text`."""
+        served = bytearray(SLOT_COUNT)
+        for first, last in self._slots:
+            served[first : last + 1] = b"\1" * (last + 1 - first)
+        request |= {
+            "listing": self._command_to_list(text, *((b"SORTBY", self._knn.distance) if self._knn else ())),
+            "nearest": self._knn and self._knn.nearest,
+            "matches_max": self._matches_max,
+            "key_bytes_max": KEY_BYTES_MAX * self._matches_max // KEYS_MAX,
+        }
+        return b"EVAL_RO", code, b"0", bytes(served), msgpack.packb(request, use_bin_type=False)
+
+    def _transact(self, *commands: Words) -> Generator[list[Words], list[bytes], list[bytes]]:
+        """Run `commands` as one round, and return their replies. The module's limits on results are raised
+        within that transaction, because foreign matches must not count toward them."""
+        limits = {name: self._config[name] for name in _RESULT_LIMITS if self._config[name].isdigit()}
+        low = [name for name, limit in limits.items() if int(limit) < self._matches_max]
+        results = yield [
+            *((b"FT.CONFIG", b"SET", name, b"%d" % self._matches_max) for name in low),
+            *commands,
+            *((b"FT.CONFIG", b"SET", name, limits[name]) for name in low),
+        ]
+        return results[len(low) : len(low) + len(commands)]
 
     # -- the methods --
 
-    def _count_listed(self) -> _Rounds:
-        listed, info = yield [self._command_to_list(), self._unfiltered]
-        return [_with_document_count(info, len(self._read_list(listed)[1]))]
-
-    def _drop_foreign_hits(self) -> _Rounds:
-        """Fetch more and more hits, until enough of them are served."""
-        knn, count = self._knn, sum(page_of(self._named[b"LIMIT"]))
-        width = 1 + len(_PARTS_OF_HIT.intersection(self._named)) + has_content(self._named)
-        fetched = 2 * (knn.nearest if knn else count) + SPARE_HITS
-        while fetched <= FETCHED_HITS_MAX:
-            limit = (b"LIMIT", b"0", b"%d" % (count and fetched))
-            listed, reply = yield [
-                self._command_to_list(fetched),
-                self._command(self._query_for(fetched), *limit),
-            ]
-            if reply[:1] == b"-":
-                break
-            total, keys = self._read_list(listed)
-            has_nearest = knn is None or len(keys) >= knn.nearest or total < fetched
-            matches = set(keys[: knn.nearest] if knn else keys)
-            if has_nearest and (page := _page_with(reply, width, matches, count)):
-                return [page]
-            fetched *= 16
-        raise LimitExceeded
-
-    def _restrict_to_listed(self) -> _Rounds:
-        """Repeat the query with the served matches as INKEYS, until it has seen the right documents."""
-        knn, rounds, given = self._knn, 0, dict[bytes, None]()
-        neighbors = 2 * knn.nearest + SPARE_HITS if knn else 0
-        query = self._command(self._query)
+    def _drop_foreign_rows(self, index: IndexState) -> _Rounds:
+        """Fetch ranges of the query's hits or rows, until they include the first ones of served documents."""
+        count, nearest = sum(page_of(self._named[b"LIMIT"])), self._knn.nearest if self._knn else 0
+        neighbors, spare = 4 * nearest + SPARE_ROWS, SPARE_ROWS
+        ranges, was_too_large = [range(2 * count + min(2 * count, 1_000) + spare)], False
         while True:
-            listed, reply = yield [self._command_to_list(neighbors), query]
-            if listed[:1] == reply[:1] == b"-":
-                return [reply]
-            total, keys = self._read_list(listed)
-            is_complete = knn is None or total < neighbors
-            needed = knn.nearest if knn and not is_complete else len(keys)
-            if not rounds and len(keys) == total and knn is None:  # a smaller KNN may break ties differently
-                return [reply]
-            if rounds and len(given.keys() & keys) >= needed:
-                return [reply]
-            self._check_can_select(keys)
-            rounds += 1
-            if len(keys) < needed or rounds > ROUNDS_MAX:
-                neighbors *= 4
-            given |= dict.fromkeys(keys)
-            query = self._restricted_to(list(given))
-            if is_complete and (len(keys) > SHORT_LIST_KEYS_MAX or rounds >= ROUNDS_MAX):
-                return (yield [query])
+            try:
+                results = yield from self._transact(*self._commands_to_fetch(neighbors, count, ranges))
+            except LimitExceeded:
+                if was_too_large:
+                    raise
+                ranges, spare, was_too_large = [range(1)], 0, True
+                continue
+            if error := next((result for result in results if result[:1] == b"-"), None):
+                (without_documents,) = yield [self._restricted_to(())]
+                if without_documents[:1] == b"-" or self._matches_max == _ALL_MATCHES:
+                    return error
+                raise LimitExceeded  # the query may have failed only because of foreign documents
+            if results[0] == _TOO_MANY_MATCHES:
+                raise LimitExceeded
+            page = _Page(*msgpack.unpackb(replies.decode(results[0]), raw=True))
+            if (page.total or 0) < nearest and page.matches >= neighbors:
+                neighbors *= 8
+                continue
+            fetched = _join(results[1:])
+            rows = self._by_identifier(fetched)
+            found = [rows[identifier] for identifier in page.identifiers if identifier in rows]
+            # A row that is absent from all positions up to its own is one that the module does not return.
+            if len(found) == len(page.positions) or (0 in ranges[0] and page.positions[-1] in ranges[0]):
+                break
+            ranges, spare = _ranges_around(page.positions, spare), 8 * spare + 1
+        reply = _Rows(page.total or 0, [part for row in found for part in row], fetched.value_format).encode()
+        if page.total is not None:
+            return reply
+        counted = yield from self._scan(index.prefixes, only_counts=True)
+        return counted if counted[:1] == b"-" else _join([reply, counted]).encode()
 
-    def _scan(self, prefixes: Words) -> _Rounds:
-        """Run the query for each batch of the served keys with one of `prefixes`."""
+    def _commands_to_fetch(self, neighbors: int, count: int, ranges: Sequence[range]) -> list[Words]:
+        """Return the script that locates `count` served rows, and a query for each of `ranges`."""
+        query, at = self._query_for(neighbors), self._options.index(self._named[b"LIMIT"])
+        # The steps after a shard's LIMIT remove no rows, so the script does not need them.
+        steps = words_of(option for option in self._options[:at] if option.name != b"_REQUIRED_FIELDS")
+        with_ids = () if self._is_search else (b"WITHRAWIDS",)
+        before, after = (*with_ids, *words_of(self._options[:at])), tuple(words_of(self._options[at + 1 :]))
+        order = self._named[b"SORTBY"].words if b"SORTBY" in self._named else ()
+        if self._is_search:
+            rows = self._command_to_list(query, *order)
+        else:
+            rows = self._command(query, b"NOCONTENT", b"WITHRAWIDS", *steps)
+        script = self._script(
+            _LOCATE_ROWS,
+            query,
+            count=count,
+            is_search=self._is_search,
+            ends_at_limit=not (self._is_search or order or self._knn),
+            rows=rows,
+        )
+        limits = (
+            b"LIMIT %d %d" % (one.start, count and min(one.stop, self._matches_max) - one.start)
+            for one in ranges
+        )
+        return [script, *(self._command(query, *before, *limit.split(), *after) for limit in limits)]
+
+    def _by_identifier(self, rows: _Rows) -> dict[bytes | int, list[bytes]]:
+        """Return the elements of each hit by its key, or those of each row by its document id."""
+        elements = rows.elements
+        if rows.value_format is not None:
+            return {replies.decode(row)[b"id"]: [row] for row in elements}
+        if self._is_search:
+            first, width = 0, 1 + len(_PARTS_OF_HIT.intersection(self._named)) + has_content(self._named)
+        else:
+            first, width = 1, 2 + len(self._typed)
+        identifiers = replies.decode(encode_array(elements[::width]))
+        return {one: elements[at * width + first : (at + 1) * width] for at, one in enumerate(identifiers)}
+
+    def _group_served(self) -> _Rounds:
+        """Run an aggregation with GROUPBY in the script that selects the served documents."""
+        step_names, has_scores = (*STEPS, b"_REQUIRED_FIELDS"), b"ADDSCORES" in self._named
+        steps = list(words_of(option for option in self._options if option.name in step_names))
+        query = self._command(self._query, *self._options_without(*step_names))
+        if has_scores or self._has_distances or b"MATCHED_TERMS" in b" ".join(steps).upper():
+            by_key = None if self._named.keys() & _WORD_ORDER else query
+        else:  # the keys are exactly the matches, and the steps need nothing else from the query
+            by_key = self._command(b"*", *self._options_without(*step_names, *_WORD_ORDER, b"INFIELDS"))
+        script = self._script(
+            _GROUP_SERVED,
+            self._query,
+            query=query,
+            query_by_key=by_key,
+            steps=steps,
+            has_scores=has_scores,
+            score_reads_max=SCORE_READS_MAX,
+            reads_max=float(self._timeout_ms * READS_PER_MS) or None,
+        )
+        (reply,) = yield from self._transact(script)
+        if reply == _TOO_MANY_MATCHES:
+            raise LimitExceeded
+        if reply[:1] == b"-":
+            return reply
+        groups = _join(replies.split(reply)[1])
+        return (groups if self._protocol == 2 else _in_resp3(groups, self._typed)).encode()
+
+    @property
+    def _has_distances(self) -> bool:
+        return b"YIELD_DISTANCE_AS" in self._query.upper()
+
+    def _scan(self, prefixes: Words, *, only_counts: bool = False) -> _Rounds:
+        """Run the query for each batch of the served keys with one of `prefixes`. Raises _CannotSelect."""
+        if self._named.keys() & _WORD_ORDER:
+            raise _CannotSelect
+        self.scans = True
         results, batch, previous = list[bytes](), list[bytes](), set[bytes]()
-        cursor, batch_bytes, unselectable = b"", 0, list[bytes]()
+        cursor, batch_bytes, unselectable, slots = b"", 0, 0, slots_in(self._slots)
         while cursor != b"0":
             (reply,) = yield [(b"SCAN", cursor or b"0", b"COUNT", b"%d" % SCAN_KEYS)]
             cursor, found = replies.decode(reply)
             # After the engine's table has shrunk, SCAN repeats the keys of the bucket at its cursor.
-            keys = keys_in(
-                self._slots, [key for key in found if key.startswith(prefixes) and key not in previous]
-            )
+            keys = keys_in(slots, [key for key in found if key.startswith(prefixes) and key not in previous])
             previous = set(found)
             if b"\0" in (names := b"".join(keys)):
-                with_null = [key for key in keys if b"\0" in key]
-                documents = map(
-                    replies.decode, (yield [(b"FT.GET", self._head[1], key) for key in with_null])
-                )
-                unselectable += (
-                    key for key, one in zip(with_null, documents, strict=True) if one is not None
-                )
+                documents = yield [(b"FT.GET", self._head[1], key) for key in keys if b"\0" in key]
+                unselectable += sum(replies.decode(document) is not None for document in documents)
                 keys = [key for key in keys if b"\0" not in key]
-            if not self._is_info:
-                self._check_can_select(unselectable)
+            if unselectable and not self._is_info:
+                raise _CannotSelect
             batch += keys
             batch_bytes += len(names)
-            if cursor == b"0" or len(batch) >= KEYS_MAX or batch_bytes >= BATCH_KEY_BYTES_MAX:
-                results += yield from self._query_batch(batch)
+            if cursor == b"0" or len(batch) >= KEYS_MAX or batch_bytes >= KEY_BYTES_MAX:
+                results.append((yield from self._query_batch(batch, only_counts=only_counts)))
                 batch, batch_bytes = [], 0
                 if results[-1][:1] == b"-":
-                    return results[-1:]
+                    return results[-1]
                 if sum(map(len, results)) > self._bytes_max:
                     raise LimitExceeded
-        if not self._is_info:
-            return results
-        (info,) = yield [self._unfiltered]
-        totals = (replies.decode(reply)[0 if reply[:1] == b"*" else b"total_results"] for reply in results)
-        return [_with_document_count(info, len(unselectable) + sum(totals))]
+        rows = _join(results)
+        return rows._replace(total=rows.total + unselectable).encode()
 
-    def _query_batch(self, keys: list[bytes]) -> _Rounds:
+    def _query_batch(self, keys: list[bytes], *, only_counts: bool) -> _Rounds:
         """Run the query for `keys`. A vector range loses some distances if INKEYS has documents that do not
         match, so those are removed first."""
-        if self._knn is None and b"YIELD_DISTANCE_AS" in self._query.upper():
-            options = b"TIMEOUT %b LIMIT 0 %d INKEYS %d" % (self._timeout, len(keys), len(keys))
-            (reply,) = yield [
-                (b"FT.SEARCH", self._head[1], self._query, *self._listing, *options.split(), *keys)
-            ]
-            if reply[:1] == b"-":
-                return [reply]
+        if only_counts or (self._knn is None and self._has_distances):
+            options = b"LIMIT 0 %d INKEYS %d" % (0 if only_counts else len(keys), len(keys))
+            (reply,) = yield [self._command_to_list(self._query, *options.split(), *keys)]
+            if only_counts or reply[:1] == b"-":
+                return reply
             found = replies.decode(reply)
             keys = found[1:] if reply[:1] == b"*" else [hit[b"id"] for hit in found[b"results"]]
-        return (yield [self._restricted_to(keys)])
+        return (yield [self._restricted_to(keys)])[0]
 
 
-def _page_with(reply: bytes, width: int, keys: set[bytes], count: int) -> bytes:
-    """Reduce the `reply` to FT.SEARCH to its first `count` hits among `keys`, whose number becomes the total.
-    A hit has `width` elements in RESP2. Returns b"" if the reply has too few of these hits."""
+def _ranges_around(positions: Sequence[int], spare: int) -> list[range]:
+    """Return a few ranges that cover the ascending `positions`, and `spare` more on both sides of each."""
+    gaps = [(last, first) for last, first in pairwise(positions) if first - last > 1 + 64 * spare]
+    widest = sorted(sorted(gaps, key=lambda gap: gap[0] - gap[1])[: RANGES_MAX - 1])
+    bounds = pairwise([(0, positions[0]), *widest, (positions[-1], 0)])
+    return [range(max(0, first - spare), last + 1 + spare) for (_, first), (last, _) in bounds]
+
+
+def _split_rows(reply: bytes) -> _Rows:
     elements = replies.split(reply)[1]
     if reply[:1] == b"*":
-        starts = [at for at in range(1, len(elements), width) if replies.decode(elements[at]) in keys][:count]
-        parts = (part for at in starts for part in elements[at : at + width])
-        found, page = len(starts), encode_array([encode_integer(len(keys)), *parts])
-    else:
-        fields = dict(zip(map(replies.decode, elements[::2]), elements[1::2], strict=True))
-        hits = [hit for hit in replies.split(fields[b"results"])[1] if replies.decode(hit)[b"id"] in keys]
-        found, value_format = min(len(hits), count), replies.decode(fields[b"format"])
-        page = replies.encode_results(len(keys), found, b"".join(hits[:count]), value_format)
-    return page if found == min(count, len(keys)) else b""
+        return _Rows(replies.decode(elements[0]), elements[1:], None)
+    fields = dict(zip(map(replies.decode, elements[::2]), elements[1::2], strict=True))
+    total, value_format = (replies.decode(fields[name]) for name in (b"total_results", b"format"))
+    return _Rows(total, replies.split(fields[b"results"])[1], value_format)
+
+
+def _join(results: Sequence[bytes]) -> _Rows:
+    """Concatenate the rows of several replies, and add their totals. The asking node sorts the rows and
+    combines equal groups, whichever reply they come from."""
+    parts = [_split_rows(result) for result in results]
+    elements = [element for part in parts for element in part.elements]
+    return _Rows(sum(part.total for part in parts), elements, parts[0].value_format)
+
+
+def _in_resp3(groups: _Rows, typed: Words) -> _Rows:
+    """Convert `groups` from RESP2. Each has the values of the fields `typed`, and then its shown fields."""
+    names, results = [encode_bulk(name) for name in typed], []
+    for *values, fields in zip(*[iter(groups.elements)] * (len(typed) + 1), strict=True):
+        header, _, body = fields.partition(CRLF)
+        results.append(
+            b"%%3\r\n+required_fields\r\n%b+extra_attributes\r\n%%%d\r\n%b+values\r\n*0\r\n"
+            % (encode_map(list(zip(names, values, strict=True)), 3), int(header[1:]) // 2, body)
+        )
+    return _Rows(groups.total, results, b"STRING")
 
 
 def _with_document_count(info: bytes, count: int) -> bytes:

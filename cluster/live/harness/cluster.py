@@ -23,7 +23,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -69,7 +69,7 @@ from azimuth.cluster.runtime.config import (
 )
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.shard.routing.slots import parse_slot_range, slots_in
 from azimuth.cluster.sim.scenario.effects import REPAIRS
 from azimuth.cluster.sim.scenario.schema import ACTIONS, CHANGES_NODES, Action, Scenario, Step
 from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
@@ -418,7 +418,11 @@ class LiveCluster:
         with self._admin_lock:
             primaries = primaries_by_shard(self.statuses(timeout_s=ANSWER_S).values()).values()
         addresses = {it.node: (self.known[it.node].host, self.known[it.node].port) for it in primaries}
-        return {slot: addresses[it.node] for it in primaries for slot in slots_in(it.slots or ())}
+        return {
+            slot: addresses[it.node]
+            for it in primaries
+            for slot in slots_in([*map(parse_slot_range, it.slots or ())])
+        }
 
     @property
     def security(self) -> Security:
@@ -764,12 +768,6 @@ def proxy_address(number: int) -> str:
 
 def source_address(number: int) -> str:
     return f"127.1.{number // 250}.{number % 250 + 1}"
-
-
-def slots_in(ranges: Iterable[str]) -> Iterator[int]:
-    """Yield the slots of `ranges` such as "0-5460"."""
-    for first, last in map(parse_slot_range, ranges):
-        yield from range(first, last + 1)
 
 
 def shard_ranges(topology: Topology) -> dict[ShardId, list[list[int]]]:

@@ -15,10 +15,11 @@ from azimuth.cluster.control.local.processes import ProcessRef, is_alive
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.clients.raw_client import Connection, Lost
-from azimuth.cluster.live.harness.cluster import LiveCluster, slots_in
+from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.operations.cluster_status import primary_of
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.shard.routing.members import shard_of
+from azimuth.cluster.shard.routing.slots import parse_slot_range, slots_in
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.workloads.users import PASSWORD
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
@@ -47,8 +48,12 @@ class ClusterState:
     def owners(self) -> dict[int, ShardId]:
         """Return the shard whose primary claims each slot."""
         primaries = (it for it in self._answers.values() if it.is_primary and it.confirmed)
-        claims = [(slot, it.shard) for it in primaries for slot in slots_in(it.slots or ())]
-        if not len(claims) == len(owners := dict(claims)) == SLOT_COUNT:
+        claims = [
+            (slot, it.shard)
+            for it in primaries
+            for slot in slots_in([*map(parse_slot_range, it.slots or ())])
+        ]
+        if not len(claims) == len(owners := dict[int, ShardId](claims)) == SLOT_COUNT:
             raise NoEvidence("not every slot has exactly one primary")
         return owners
 

@@ -59,7 +59,7 @@ class FanOutHost(Protocol):
 
 class Gathered(NamedTuple):
     state: IndexState | None  # None if there is no such index
-    replies: list[bytes]  # one for each shard, or for each batch of a shard
+    replies: list[bytes]  # one for each shard
 
 
 @dataclass(slots=True)
@@ -171,9 +171,9 @@ class FanOut:
         if (waiting := self._waiting.get(answer.number)) is None:
             return
         (request, shard), memory = waiting, self._host.memory
-        if request.held_bytes + answer.reply_bytes > memory.reply_bytes_max:
-            answer = answer._replace(reply=memory.reply_too_large().resp(), more_replies=())
-        size, is_first = answer.reply_bytes, self._holders[:1] in ([], [request])
+        if request.held_bytes + len(answer.reply) > memory.reply_bytes_max:
+            answer = answer._replace(reply=memory.reply_too_large().resp())
+        size, is_first = len(answer.reply), self._holders[:1] in ([], [request])
         if size >= GROWTH_BYTES_MIN and not memory.has_room(size, is_first=is_first):
             request.asked[shard].delay = MEMORY_DELAY
             return
@@ -195,7 +195,7 @@ class FanOut:
 
     def _discard(self, request: Request, shards: Sequence[ShardId]) -> None:
         """Remove the answers of `shards` from `request`, and release their memory."""
-        size = sum(request.answers.pop(shard).reply_bytes for shard in shards)
+        size = sum(len(request.answers.pop(shard).reply) for shard in shards)
         request.held_bytes -= size
         self._host.memory.held_bytes -= size
         if request.held_bytes < GROWTH_BYTES_MIN and request in self._holders:
@@ -232,8 +232,7 @@ class FanOut:
             )
             self._retry(request, list(filling), problem, backoff_us)
             return None
-        replies = [reply for answer in answers.values() for reply in (answer.reply, *answer.more_replies)]
-        return Gathered(next(iter(states.values())), replies)
+        return Gathered(next(iter(states.values())), [answer.reply for answer in answers.values()])
 
     def _retry(self, request: Request, shards: Sequence[ShardId], problem: str, delay_us: int) -> None:
         """Discard the answers of `shards`, and ask again. Raises TryAgain if the time is up."""

@@ -38,11 +38,6 @@ class ShardAnswer(NamedTuple):
     slots: tuple[tuple[int, int], ...]  # the slot ranges that the shard owned during the query
     state: bytes  # see `index_state.read_state`
     reply: bytes
-    more_replies: tuple[bytes, ...] = ()  # if the query ran in batches; each is merged like a shard's reply
-
-    @property
-    def reply_bytes(self) -> int:
-        return len(self.reply) + sum(map(len, self.more_replies))
 
 
 class ShardDelay(NamedTuple):
@@ -74,8 +69,6 @@ _KINDS: Final[tuple[Any, ...]] = (
 
 def encode(message: Message) -> bytes:
     fields = message if isinstance(message, tuple) else astuple(message)
-    if isinstance(message, ShardAnswer) and not message.more_replies:
-        fields = fields[:-1]  # older releases reject an answer with this field
     return bytes(msgpack.packb((FORMAT_VERSION, _KINDS.index(type(message)), *fields)))
 
 

@@ -28,20 +28,15 @@ from azimuth.cluster.front.search.document_deletion import (
 )
 from azimuth.cluster.front.search.index_state import command_to_check, read_state, without_version
 from azimuth.cluster.front.search.plan import Words
-from azimuth.cluster.front.search.slot_filter import (
-    CannotFilter,
-    LimitExceeded,
-    SlotFilter,
-    keys_in,
-    needs_filter,
-)
+from azimuth.cluster.front.search.slot_filter import CannotFilter, LimitExceeded, SlotFilter, needs_filter
 from azimuth.cluster.node.search.memory import MEMORY_DELAY, NO_MEMORY, TOO_LARGE, SearchMemory
 from azimuth.cluster.node.search.messages import FILTER_DELAY, Message, ShardAnswer, ShardDelay, ShardQuery
+from azimuth.cluster.shard.routing.slots import keys_in, slots_in
 from azimuth.cluster.types import NodeId
 
 HELD_US: Final = 2_000_000  # a waiting query is dropped unless its sender repeats it within this time
 KNOWN_STATES_MAX: Final = 1_000  # the states of dropped indexes must not accumulate
-FILTER_COST: Final = 4  # filtering a list of keys takes this many times as long as forwarding it
+FILTER_COST: Final = 4  # filtering a reply takes this many times as long as forwarding it
 WORD_COST_BYTES: Final = 32  # encoding a word of a command takes as long as forwarding so many bytes
 Slots = tuple[tuple[int, int], ...]
 
@@ -164,7 +159,9 @@ class ShardQueries:
         if run.had_foreign_keys and needs_filter(query.words, run.slots):
             bytes_max = self._host.memory.reply_bytes_max
             try:
-                run.filter = SlotFilter(query.words, query.expiry_check, run.slots, bytes_max, scans=scans)
+                run.filter = SlotFilter(
+                    query.words, query.expiry_check, query.protocol, run.slots, bytes_max, scans=scans
+                )
             except CannotFilter as obstacle:
                 self._hold(sender, query, str(obstacle))
                 return
@@ -197,7 +194,7 @@ class ShardQueries:
             self._run(run, [command_to_delete_documents(name, stamp, index)])
         elif reply[:1] != b"*" or not (isinstance(results[1], bytes) and isinstance(results[2], list)):
             self._hold(run.sender, run.query, "its documents cannot be listed")
-        elif keys := keys_in(run.slots, results[2][1:]):
+        elif keys := keys_in(slots_in(run.slots), results[2][1:]):
             self._run(run, [command_to_delete_documents(name, stamp, index, keys)])
         elif len(results[2]) > count:
             self._prepare_deletion(run, name, stamp, 3 * count)
@@ -225,8 +222,6 @@ class ShardQueries:
         def on_reply(reply: bytes) -> None:
             try:
                 self._on_reply(run, is_guarded, error, reply)
-            except CannotFilter as obstacle:
-                self._hold(run.sender, query, str(obstacle))
             except LimitExceeded:  # the sender needs the state too, to check the permissions
                 run.filter = None
                 self._run(run, [], self._host.memory.reply_too_large().resp())
@@ -272,8 +267,8 @@ class ShardQueries:
             host.send(sender, ShardAnswer(query.number, run.slots, state, error or bytes(reply[at:])))
             return
         host.expect_work(FILTER_COST * len(reply))
-        if results := run.filter.on_replies(state, replies.split(bytes(reply))[1][1:]):
-            host.send(sender, ShardAnswer(query.number, run.slots, state, results[0], tuple(results[1:])))
+        if result := run.filter.on_replies(state, replies.split(bytes(reply))[1][1:]):
+            host.send(sender, ShardAnswer(query.number, run.slots, state, result))
         else:
             self._continue_filter(run, run.filter)
 

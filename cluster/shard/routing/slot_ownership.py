@@ -31,7 +31,7 @@ import msgpack
 from azimuth.cluster.az.topology import SHARD_ID_PATTERN, ShardSpec
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.shard.routing.members import decode_nodes
-from azimuth.cluster.shard.routing.slots import SlotRange, check_coverage, ranges_of
+from azimuth.cluster.shard.routing.slots import SlotRange, check_coverage, ranges_of, slots_in
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot, Term
 
 FORMAT_VERSION: Final = 2
@@ -321,10 +321,3 @@ def checked_shard_id(text: str) -> ShardId:
 
 def _packed(slots: Iterable[Slot]) -> list[tuple[int, int]]:
     return [(first, last) for first, last in ranges_of(slots)]
-
-
-def slots_in(ranges: Sequence[tuple[int, int]]) -> frozenset[Slot]:
-    """Return the slots of `ranges`. Raises ValueError if one is no range of slots."""
-    if not all(0 <= first <= last < SLOT_COUNT for first, last in ranges):
-        raise ValueError("a slot out of range")
-    return cast("frozenset[Slot]", frozenset().union(*(range(first, last + 1) for first, last in ranges)))

@@ -9,7 +9,7 @@ A range is written `0-5460` or `42`, as in CLUSTER NODES. For ownership see shar
 import binascii
 import re
 from collections.abc import Container, Iterable, Sequence
-from typing import Final
+from typing import Final, cast
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.az.topology import even_slot_ranges as even_slot_ranges
@@ -31,6 +31,7 @@ __all__ = [
     "keys_in",
     "parse_slot_range",
     "ranges_of",
+    "slots_in",
     "tag_prefix",
 ]
 
@@ -75,6 +76,13 @@ def parse_slot_range(text: str) -> SlotRange:
     if not first <= last < SLOT_COUNT:
         raise ConfigError(f"slot range {text} is not within 0-{SLOT_COUNT - 1} in ascending order")
     return SlotRange(Slot(first), Slot(last))
+
+
+def slots_in(ranges: Sequence[tuple[int, int]]) -> frozenset[Slot]:
+    """Return the slots of `ranges`. Raises ValueError if one is no range of slots."""
+    if not all(0 <= first <= last < SLOT_COUNT for first, last in ranges):
+        raise ValueError("a slot out of range")
+    return cast("frozenset[Slot]", frozenset().union(*(range(first, last + 1) for first, last in ranges)))
 
 
 def ranges_of(slots: Iterable[int]) -> list[SlotRange]:

@@ -25,9 +25,8 @@ from azimuth.cluster.shard.routing.slot_ownership import (
     Ownership,
     decode_ownership,
     decode_record,
-    slots_in,
 )
-from azimuth.cluster.shard.routing.slots import keys_in, ranges_of
+from azimuth.cluster.shard.routing.slots import keys_in, ranges_of, slots_in
 from azimuth.cluster.shard.slot_moves.context import SlotLedger, SlotsHost
 from azimuth.cluster.shard.slot_moves.engine_link import EngineLink
 from azimuth.cluster.shard.slot_moves.messages import (

@@ -9,7 +9,8 @@ from enum import Enum
 from functools import cached_property
 
 from azimuth.cluster.shard.routing.shard_map import ShardMap
-from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, slots_in
+from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
+from azimuth.cluster.shard.routing.slots import slots_in
 from azimuth.cluster.types import ShardId, Slot
 
 

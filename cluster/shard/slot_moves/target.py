@@ -17,7 +17,8 @@
 from collections.abc import Callable
 from typing import Final
 
-from azimuth.cluster.shard.routing.slot_ownership import Incoming, Ownership, decode_ownership, slots_in
+from azimuth.cluster.shard.routing.slot_ownership import Incoming, Ownership, decode_ownership
+from azimuth.cluster.shard.routing.slots import slots_in
 from azimuth.cluster.shard.slot_moves.context import MoveFailed, SlotLedger
 from azimuth.cluster.shard.slot_moves.engine_link import EngineLink
 from azimuth.cluster.shard.slot_moves.messages import (
