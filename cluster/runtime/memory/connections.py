@@ -106,7 +106,16 @@ class ConnectionMemory:
         return max(self._stream_bytes + self._tls_bytes, HANDSHAKE_BYTES if self._tls_bytes else 0)
 
     def _count_streams(self) -> int:
-        return 0 if self._native_path is None else self._native_path.upstreams.count_accepted_streams()
+        """Return how many of the open connections are streams. C also counts the streams that wait for their
+        admission or were just refused, and those must not take the place of admitted ones."""
+        if self._native_path is None:
+            return 0
+        return min(self._limit.total, self._native_path.upstreams.count_accepted_streams())
+
+    def _largest_state_bytes(self) -> int:
+        """Return the highest cost of all open connections."""
+        streams = self._count_streams()
+        return (self._limit.total - streams) * self._socket_bytes + streams * self._stream_bytes
 
     def _count_handshakes(self) -> int:
         return sum(listener.handshakes for listener in self.listeners)
@@ -121,16 +130,22 @@ class ConnectionMemory:
             return Connections()
         count, has_links = limit.total, self._is_forwarding is not None and self._is_forwarding()
         size = count * CLIENT_BYTES + limit.with_session * (SESSION_BYTES + has_links * self._links_bytes)
-        size += max(0, count - self._count_streams()) * self._tls_bytes
+        size += (count - self._count_streams()) * self._tls_bytes
         size += self._count_handshakes() * HANDSHAKE_BYTES
         if size < budget_bytes // FEW_CONNECTIONS_SHARE:
             return Connections(count, size)
         command_bytes_max = (2 * budget_bytes - min(size, self._bytes_max)) // self._kind.command_copies
+        return Connections(count, size, command_bytes_max, self._count_surplus())
+
+    def _count_surplus(self) -> int:
+        """Return how many sessions would fit neither the budget nor the headroom in their largest state."""
+        if self._fits_budget(-self._kind.loopback_reserve):
+            return 0
         free_bytes, total_bytes = self._budget.headroom
         lacking_bytes = max(0, -free_bytes - self._budget.held_bytes)
-        fitting = max(self.count_max, (total_bytes - LACK_FACTOR * lacking_bytes) // self._socket_bytes)
-        surplus = 0 if self._fits_budget(-self._kind.loopback_reserve) else limit.with_session - fitting
-        return Connections(count, size, command_bytes_max, max(0, surplus))
+        usable_bytes = max(self._bytes_max, total_bytes - LACK_FACTOR * lacking_bytes)
+        fitting = self._limit.total * usable_bytes // max(1, self._largest_state_bytes())
+        return max(0, self._limit.with_session - fitting)
 
     # -- the limit (`MemoryLimit` in front/clients/connection_limit.py) ------------------------------------
 
@@ -147,9 +162,7 @@ class ConnectionMemory:
 
     def _fits_budget(self, added: int) -> bool:
         """Return whether the open connections and `added` more fit into the budget in their largest state."""
-        streams = self._count_streams()
-        sockets = max(0, self._limit.total - streams) + added
-        return sockets * self._socket_bytes + streams * self._stream_bytes <= self._bytes_max
+        return self._largest_state_bytes() + added * self._socket_bytes <= self._bytes_max
 
     def _has_room(self, host: str, handshakes: int) -> bool:
         """Return whether another connection from `host` fits beside the open ones and `handshakes` more."""

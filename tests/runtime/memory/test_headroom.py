@@ -84,6 +84,21 @@ def test_connections_beyond_the_budget_are_refused_or_closed_only_without_headro
     assert give(world, 25 * MB, other_bytes=50 * MB).evicted == 11, "those within the budget stay"
 
 
+def test_streams_within_the_budget_stay_while_further_ones_arrive(monkeypatch) -> None:
+    monkeypatch.setattr(connections, "SESSION_BYTES", 900 * KB)  # 17 streams fit into the budget
+    monkeypatch.setattr(connections, "EVENT_LOOP_TLS_BYTES", 700 * KB)  # but only ten sockets
+    world, native_path = World(), Mock()
+    native_path.upstreams.count_accepted_streams.return_value = 40
+    charge(world, 16 * MB, Mock(), native_path=native_path)
+    give(world, 100 * MB)
+    clients = [world.client(world.primary()) for _ in range(15)]
+    assert not give(world, 0, other_bytes=50 * MB).evicted
+    assert not world.primary().node.clients.connection_limit.check("10.0.0.1")
+    give(world, 100 * MB)
+    clients += [world.client(world.primary()) for _ in range(10)]
+    assert give(world, 0, other_bytes=50 * MB).evicted == len(clients) - 17
+
+
 def test_headroom_follows_the_process_its_engine_and_other_programs(monkeypatch) -> None:
     sizes, pools, clock = (
         {os.getpid(): 50 * MB, -1: 0},
