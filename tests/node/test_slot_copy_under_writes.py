@@ -7,6 +7,7 @@ import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.slot_moves import copier, requests, source, verifier, writes
+from azimuth.cluster.shard.slot_moves.messages import MovePiece
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
 
 pytestmark = pytest.mark.nightly
@@ -134,3 +135,24 @@ def test_throttled_command_does_not_time_out(monkeypatch):
     export = node.moves.start({key_slot(b"b")}, SECOND_SHARD, bytes_per_s=1)
     world.run_until(lambda: export.is_holding)
     assert client.call("SET", "{b}", 1) == b"OK"
+
+
+def test_last_pause_handles_only_the_written_key_however_many_keys_move():
+    def commands_in_pause(keys):
+        world = with_shards()
+        client, deliver, pieces = world.client(world.primary(FIRST)), world.deliver, {}
+        client.call("MSET", *(it for number in range(keys) for it in (f"{{b}}{number}", 1)))
+        export = world.primary(FIRST).node.moves.start({key_slot(b"b")}, SECOND_SHARD)
+
+        def record(sender, to, message):
+            if export.is_pausing and isinstance(getattr(message, "body", None), MovePiece):
+                pieces[message.number] = (*message.body.writes, *message.body.reads)
+            deliver(sender, to, message)
+
+        world.deliver = record
+        while client.call("SET", "{b}0", 2) == b"OK":
+            pass
+        assert pieces and not export.left
+        return {command[:2] for commands in pieces.values() for command in commands}
+
+    assert commands_in_pause(300) | commands_in_pause(3_000) <= {(b"RESTORE", b"{b}0")}
