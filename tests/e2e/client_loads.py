@@ -340,12 +340,15 @@ async def writes_that_may_not_fit(server: Server) -> int:
 
 
 async def connect_until_refused(server: Server) -> list[Client]:
-    """Open connections until the server refuses one for lack of memory, and return the others."""
-    with suppress(Refused):
-        while len(server.clients) < 5_000:
-            await server.connect(1)
-        raise AssertionError("the server has refused no connection")
-    server.clients.pop().writer.transport.abort()
+    """Open connections until the server refuses one for lack of memory, and return the others.
+
+    The server may still be closing the connections of the previous load, so it must admit at least one."""
+    while not server.clients:
+        with suppress(Refused):
+            while len(server.clients) < 5_000:
+                await server.connect(1)
+            raise AssertionError("the server has refused no connection")
+        server.clients.pop().writer.transport.abort()
     print(f"{len(server.clients)} connections fit")
     return list(server.clients)
 
