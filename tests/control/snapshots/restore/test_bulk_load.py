@@ -363,7 +363,8 @@ def test_cluster_of_format_1_starts_and_accepts_a_bulk_load(tmp_path: Path) -> N
     """The archive holds a cluster written by version 0.1, with a snapshot taken between its writes."""
     directory, port = tmp_path / "old", free_base_port(1, 2, DEFAULT_AZS)
     with tarfile.open(Path(__file__).with_name("format-1.tar.gz")) as archive:
-        archive.extractall(directory, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
+        archive.extractall(directory)
     config = directory / "cluster.toml"
     config.write_text(
         re.sub(r"\b1?740\d$", lambda old: str(int(old[0]) - 7401 + port), config.read_text(), flags=re.M)
