@@ -128,13 +128,13 @@ nightly: nightly-pure nightly-extended mutants fuzz nightly-nodes
 
 # The long tests without real nodes.
 nightly-pure: $(VENV)/.installed-dev
-	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e and not extended"
+	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e and not extended" $(PYTEST_OPTIONS)
 	AZIMUTH_EXAMPLES=30 $(STATEFUL_TESTS)
 	$(BIN)/python -m tests.mutants sim_raft sim_wal --simulator --one-per-test --seeds 0
 
 # The same random tests with further seeds and examples, and the native tests with sanitizers.
 nightly-extended: $(VENV)/.installed-dev
-	$(BIN)/pytest -n 2 --dist loadgroup -m "extended and not e2e"
+	$(BIN)/pytest -n 2 --dist loadgroup -m "extended and not e2e" $(PYTEST_OPTIONS)
 	AZIMUTH_EXAMPLES=150 $(STATEFUL_TESTS)
 
 # The tests on real nodes that `make test` leaves out. Run them before a release.

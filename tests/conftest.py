@@ -20,7 +20,7 @@ from azimuth.cluster.control.local import port_range
 from azimuth.cluster.control.slowness import VARIABLE, measured, slowness
 from tests.support.client_errors import client_errors_file, no_contained_errors  # noqa: F401
 
-pytest_plugins = ["tests.support.cpu_report", "tests.support.selection"]
+pytest_plugins = ["tests.support.cpu_report", "tests.support.resume", "tests.support.selection"]
 
 # All waiting times, also those of processes that tests start, are multiplied by this. It is measured once a
 # run: workers of xdist inherit it. The least is for two workers that each run a cluster.

@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from tests.release.runner import Check
+from tests.release.runner import Check, results_directory
 
 SWEEPS, SEEDS_PER_SWEEP = 4, 500  # an interruption repeats only one sweep
 UPGRADES = (
@@ -29,12 +29,16 @@ def release_checks(commit: str) -> list[Check]:
         seeds = f"{first}..{first + SEEDS_PER_SWEEP}"
         return Check(f"seeds-{number + 1}", [azimuth, "sim", "sweep", "--keep-going", "--seeds", seeds])
 
+    def suite(name: str, target: str, *options: str) -> Check:
+        resume = f"--resume={results_directory(commit) / name}.passed"
+        return Check(name, [*make, target, f"PYTEST_OPTIONS={' '.join((resume, *options))}"], INAPPLICABLE)
+
     def on_nodes(name: str, *options: str) -> Check:
-        return Check(name, [*make, "nightly-nodes", f"PYTEST_OPTIONS={' '.join(options)}"], INAPPLICABLE)
+        return suite(name, "nightly-nodes", *options)
 
     without_c = ["env", "AZIMUTH_NATIVE=0", *make, "test", "test-processes", "test-stories"]
     return [
-        Check("long-tests", [*make, "nightly-pure"], INAPPLICABLE),
+        suite("long-tests", "nightly-pure"),
         Check("spin", [sys.executable, "-m", "pytest", "tests/spin"]),
         *map(sweep, range(SWEEPS)),
         Check("operations", [azimuth, "chaos", "--operations", "--minutes", "30", "--seed", str(seed)]),
@@ -43,7 +47,7 @@ def release_checks(commit: str) -> list[Check]:
         Check("kubelets", [*make, "test-kubernetes"]),
         on_nodes("real-nodes", *(f"--ignore={path}" for path in (*UPGRADES, POWER_CUT, ENDURANCE))),
         Check("python-path", without_c, (*INAPPLICABLE, *NEEDS_C)),
-        Check("extended", [*make, "nightly-extended"], INAPPLICABLE),
+        suite("extended", "nightly-extended"),
         Check("fuzz", [*make, "fuzz"]),
         Check("mutants", [*make, "mutants"]),
     ]

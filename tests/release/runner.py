@@ -43,6 +43,11 @@ class Result:
     detail: str = ""
 
 
+def results_directory(commit: str) -> Path:
+    """Return the directory for the results of `commit`, relative to the work tree."""
+    return Path(".release", commit[:12])
+
+
 def clean_commit(root: Path) -> str:
     """Return the commit that is checked out in `root`. Raises ReleaseError if any file differs from it."""
     if changes := _git(root, "status", "--porcelain", "--untracked-files=normal"):
@@ -62,7 +67,7 @@ class ReleaseRun:
 
     def __init__(self, root: Path, commit: str, checks: Sequence[Check]) -> None:
         self._root, self._commit, self._checks = root, commit, checks
-        self._directory = root / ".release" / commit[:12]
+        self._directory = root / results_directory(commit)
 
     def run(self, names: Collection[str] = ()) -> bool:
         """Run the checks in `names`, or else all that have not passed, and print the table even if the run

@@ -4,6 +4,7 @@ import fcntl
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -100,3 +101,32 @@ def test_checks_name_existing_targets_and_files():
         assert all((ROOT / path).exists() for path in re.findall(r"tests/\S+", " ".join(check.command)))
         if "make" in check.command:
             subprocess.run([*check.command, "-n"], cwd=ROOT, check=True, capture_output=True)
+
+
+SUITE = """
+import pathlib, pytest
+pytestmark = pytest.mark.xdist_group("group")
+
+@pytest.fixture(params=["never", "call", "teardown"])
+def fails(request):
+    is_broken = pathlib.Path("broken").exists()
+    yield is_broken and request.param == "call"
+    assert not (is_broken and request.param == "teardown")
+
+def test_case(fails):
+    assert not fails
+"""
+
+
+def test_resumed_suite_repeats_only_the_tests_whose_call_or_teardown_has_failed(tmp_path):
+    def run_suite():
+        plugins = ["--disable-plugin-autoload", "-p", "xdist", "-p", "tests.support.resume"]
+        command = [sys.executable, "-m", "pytest", *plugins, "-n1", "--dist=loadgroup", "--resume=passed"]
+        variables = {"PYTHONPATH": str(ROOT)}
+        return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True).stdout
+
+    (tmp_path / "test_suite.py").write_text(SUITE)
+    (tmp_path / "broken").touch()
+    assert "1 failed, 2 passed, 1 error" in run_suite()
+    (tmp_path / "broken").unlink()
+    assert "= 2 passed in" in run_suite() and not (tmp_path / "passed").exists()

@@ -1,0 +1,45 @@
+"""A pytest plugin with which a run of several hours continues after an interruption or a failure."""
+
+from pathlib import Path
+
+import pytest
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--resume", type=Path, metavar="FILE", help="leave out the tests in FILE, and add those that pass"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if (path := config.getoption("--resume")) is not None:
+        config.pluginmanager.register(ResumedRun(path, is_worker=hasattr(config, "workerinput")))
+
+
+class ResumedRun:
+    """A run that lists its passed tests in a file. The file is deleted once all tests have passed."""
+
+    def __init__(self, path: Path, *, is_worker: bool) -> None:
+        self._path, self._is_worker = path.absolute(), is_worker
+        self._earlier = set(path.read_text(encoding="utf-8").splitlines()) if path.exists() else set()
+        self._called: set[str] = set()  # passed, except for their teardown
+        self._has_skipped = False
+
+    @pytest.hookimpl(trylast=True)  # after xdist has added its groups to the ids
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        # pytest reports a run without any test as an error.
+        items[:] = [item for item in items if item.nodeid not in self._earlier] or items[-1:]
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._has_skipped |= report.skipped
+        if self._is_worker or not report.passed:
+            return
+        if report.when == "call":
+            self._called.add(report.nodeid)
+        elif report.when == "teardown" and report.nodeid in self._called:
+            with self._path.open("a", encoding="utf-8") as file:
+                file.write(f"{report.nodeid}\n")
+
+    def pytest_sessionfinish(self, exitstatus: int) -> None:
+        if exitstatus == pytest.ExitCode.OK and not (self._is_worker or self._has_skipped):
+            self._path.unlink(missing_ok=True)
