@@ -114,10 +114,10 @@ def followers_of(world):
 
 
 def test_client_whose_login_has_become_invalid_is_disconnected_when_the_router_loses_a_shard(world):
-    world.primary().node.tickets.issue = lambda *login: b""  # a ticket would keep the login valid
     router = WorldRouter(world)
     client = router.client()
     assert client.pipeline(("AUTH", "app", "secret"), ("SET", "b", 1)) == [b"OK"] * 2
+    router.router.tickets._entries.clear()  # a ticket would keep the login valid
     set_passwords(world, app="new")
     for follower in followers_of(world):
         restart(world, follower)
