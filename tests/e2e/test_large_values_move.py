@@ -35,6 +35,21 @@ def test_trimmed_stream_and_bloom_filter_above_64_mb_move_exactly(make_cluster):
         assert read() == before and any(before[2])
 
 
+def test_values_whose_first_elements_are_short_are_not_read_in_one_reply(make_cluster):
+    cluster = make_cluster(shards=2, replicas=0)
+    with cluster.client() as client:
+        client.eval("for _ = 1, 1000 do redis.call('XADD', KEYS[1], '*', 'f', 1) end", 1, "{b}jobs")
+        client.rpush("{b}compressible", *range(30_000))
+        for _ in range(30):
+            client.rpush("{b}compressible", bytes(800_000))
+            client.xadd("{b}jobs", {field: random.randbytes(4_000) for field in range(200)})
+        source = client.get_node_from_key("{b}jobs")
+        assert azimuth_json(cluster, "slots", "move", str(key_slot(b"b")), "--to", "0002")["moved"] == 1
+        calls = client.info("commandstats", target_nodes=source)
+        assert not calls.keys() & {"cmdstat_dump", "cmdstat_lrange"} and calls["cmdstat_xrange"]["calls"] > 2
+        assert client.xlen("{b}jobs") == 1_030 and client.llen("{b}compressible") == 30_030
+
+
 def test_large_values_of_each_type_pass_the_comparison_while_they_are_written(make_cluster):
     cluster, rng = make_cluster(shards=2, replicas=0), random.Random(1)
     with cluster.client() as client, ThreadPoolExecutor(1) as pool:

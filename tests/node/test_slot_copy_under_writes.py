@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves import copier, requests, source, verifier, writes
+from azimuth.cluster.shard.slot_moves import copier, reads, requests, source, writes
 from azimuth.cluster.shard.slot_moves.messages import MovePiece
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
 
@@ -84,7 +84,7 @@ def test_other_slots_writes_do_not_throttle_a_slot_during_the_copy_of_a_large_ke
 @pytest.mark.parametrize("copied", [b"2", b"3"])
 def test_key_from_a_snapshot_is_compared_while_a_client_writes_it(copied, monkeypatch):
     monkeypatch.setattr(copier, "SNAPSHOT_BYTES", 1)
-    monkeypatch.setattr(verifier, "WINDOW_ELEMENTS_MAX", 1)
+    monkeypatch.setattr(reads, "WINDOW_ELEMENTS_MAX", 1)
     world = with_shards()
     moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
     client.call("RPUSH", "{b}list", 1, 2)

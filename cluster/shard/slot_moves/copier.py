@@ -17,6 +17,7 @@ from azimuth.cluster.shard.slot_moves import requests
 from azimuth.cluster.shard.slot_moves.context import KeySnapshot, MoveFailed, SlotsHost, Steps
 from azimuth.cluster.shard.slot_moves.engine_link import EngineLink, errors_in
 from azimuth.cluster.shard.slot_moves.messages import Command
+from azimuth.cluster.shard.slot_moves.reads import WINDOW_BYTES_MAX, WindowLimit
 from azimuth.cluster.shard.slot_moves.requests import Requests, memory_of
 from azimuth.cluster.shard.slot_moves.writes import FOLLOWED_MAX, Writes
 from azimuth.cluster.types import Offset, Slot
@@ -27,7 +28,10 @@ FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from 
 SNAPSHOT_BYTES: Final = 4 << 20  # the first copy of a larger key comes from a snapshot
 DIRTY_KEYS_MAX: Final = 50_000  # more are copied before a scan continues
 THROTTLE_LEVEL_MAX: Final = 4
-LONG_ELEMENT_BYTES: Final = 4 << 10
+RESAMPLED_BYTES: Final = (
+    4 << 10
+)  # a larger key is measured again, because its first elements may be untypical
+SAMPLES: Final = 1_000
 READ_FIELDS_MAX: Final = 100  # in one read
 ABSENT, NO_EXPIRY = -2, -1  # replies to PEXPIRETIME
 
@@ -74,8 +78,7 @@ class Copier:
         self.engine, self.target, self.slots = engine, target, slots
         self.writes = Writes(host, slots)
         self.large: Sizes = {}  # to be read from the next snapshot
-        # The keys that were built by commands and not compared since, with the sizes of their long elements.
-        self.rebuilt: dict[bytes, list[int]] = {}
+        self.rebuilt: dict[bytes, WindowLimit] = {}  # built by commands, and not compared since
         self.largest_bytes = 0  # of the keys that were read with DUMP
         self._host, self._progress, self._bytes_per_s = host, progress, bytes_per_s
         self._allowed_us = host.now_us()  # when the rate limit allows the bytes that have been copied
@@ -122,7 +125,12 @@ class Copier:
             return {}
         call = yield from self.engine.read_each([(b"MEMORY", b"USAGE")], keys)
         _check(call.replies)
-        return {key: size for key, size in zip(keys, call.replies, strict=True) if size is not None}
+        sizes = {key: size for key, size in zip(keys, call.replies, strict=True) if size is not None}
+        if again := [key for key, size in sizes.items() if RESAMPLED_BYTES < size <= 4 * SNAPSHOT_BYTES]:
+            reads = [(b"MEMORY", b"USAGE", key, b"SAMPLES", b"%d" % SAMPLES) for key in again]
+            replies = (yield from self.engine.read(reads)).replies
+            sizes.update((key, size) for key, size in zip(again, replies, strict=True) if type(size) is int)
+        return sizes
 
     def copy_all(self) -> Steps:
         """Copy every key of the slots once."""
@@ -300,6 +308,9 @@ class Copier:
         self._whole.update(key for key in whole if types[key].name != b"none")
         if split := [key for key in sizes if types[key].add_command or key in filters]:
             yield from self._copy_from_snapshot([*split, *self.writes.feeding_lists], filters)
+            for key in split:
+                if sizes[key] > WINDOW_BYTES_MAX and key in self.rebuilt and self.rebuilt[key].is_one_payload:
+                    del self.rebuilt[key]  # one window could hold all of it, and the payload has a checksum
             for key in split if self._snapshot_failure else ():
                 if sizes[key] > 4 * VALUE_BYTES_MAX:  # not even worth a DUMP
                     raise self._too_large(key, sizes[key])
@@ -326,7 +337,7 @@ class Copier:
         writes.mark_copied(keys)
         writes.followed.update(dict.fromkeys(keys, False))
         yield from self._write((b"UNLINK", key) for key in keys)
-        self.rebuilt.update((key, []) for key in keys)
+        self.rebuilt.update((key, WindowLimit()) for key in keys)
         writes.begin_postponing()
         while (commands := (yield from snapshot.read())) is not None:
             progress.steps += 1
@@ -335,8 +346,8 @@ class Copier:
                 if name == b"HPEXPIREAT" or (name == b"RESTORE" and has_expiring_fields(command[3])):
                     writes.followed[command[1]] = True
                 size = memory_of(command)
-                if max(map(len, command)) > LONG_ELEMENT_BYTES and command[1] in keys:
-                    self.rebuilt[command[1]] += (it for it in map(len, command) if it > LONG_ELEMENT_BYTES)
+                if command[1] in keys:
+                    self.rebuilt[command[1]].add(command, size)
                 allocated = 0 if name == b"UNLINK" else preallocated.pop(command[1], 0)
                 yield from self.target.write([tuple(command)], max(size, allocated))
                 yield from self._count(size)

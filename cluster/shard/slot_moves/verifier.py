@@ -12,10 +12,8 @@ Expiry explains some differences, and so does an engine that loads a number in a
 differs is copied again. If that changes the target's digest in a way that expiry cannot, the move fails.
 """
 
-from bisect import bisect_right
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
-from itertools import accumulate
 from typing import Any, Final
 
 from azimuth.cluster.rdb.encoding import quoted
@@ -24,7 +22,7 @@ from azimuth.cluster.shard.slot_moves import copier
 from azimuth.cluster.shard.slot_moves.context import MoveFailed, Steps
 from azimuth.cluster.shard.slot_moves.copier import ABSENT, NO_EXPIRY, Copier, batches_of
 from azimuth.cluster.shard.slot_moves.messages import DIGEST, Command
-from azimuth.cluster.shard.slot_moves.reads import is_allowed, summaries, without_errors
+from azimuth.cluster.shard.slot_moves.reads import WINDOW_ELEMENTS_MAX, is_allowed, summaries, without_errors
 from azimuth.cluster.value_types.comparison import Read, Scope, next_step
 from azimuth.cluster.value_types.table import compare_value, value_type
 
@@ -32,8 +30,6 @@ DIGEST_BYTES_MAX: Final = 256 << 10
 UNMEASURED_BYTES_MAX: Final = 512  # if no key is larger, a whole step of a scan is digested at once
 DIFFERENCES_MAX: Final = 1_000  # more are examined before the scan continues
 WINDOW_MEAN_BYTES: Final = 1 << 20
-WINDOW_ELEMENTS_MAX: Final = 4_000
-WINDOW_LONG_BYTES_MAX: Final = 16 << 20  # of the long elements in a window, unless it has only one
 WINDOW_ATTEMPTS: Final = 5
 _NO_KEY: Final = ([b"0" * 40], 0, b"none")  # as a digest, a length or checksum, and a type
 
@@ -71,8 +67,8 @@ class Verifier:
     def compare_rebuilt(self) -> Steps:
         """Compare the keys that have been copied from a snapshot since the last call."""
         while self._copy.rebuilt:
-            key, long_sizes = self._copy.rebuilt.popitem()
-            yield from self._compare_windows(key, self._compare_followed_window, long_sizes)
+            key, limit = self._copy.rebuilt.popitem()
+            yield from self._compare_windows(key, self._compare_followed_window, limit.elements_max)
 
     def _limit_backlog(self) -> Steps:
         """Examine the differences and copy the dirty keys, if there are many of either."""
@@ -95,18 +91,12 @@ class Verifier:
         if large:
             yield from self._compare((yield from self._length_reads(large)))
         for key in large:
-            yield from self._compare_windows(key, self._compare_clean_window)
+            yield from self._compare_windows(key, self._compare_clean_window, WINDOW_ELEMENTS_MAX)
 
     def _compare_windows(
-        self,
-        key: bytes,
-        compare: Callable[[bytes, list[Command]], _Continues],
-        long_sizes: Sequence[int] = (),
+        self, key: bytes, compare: Callable[[bytes, list[Command]], _Continues], count: int
     ) -> Steps:
-        """Call `compare` with the reads of each window of `key`. The elements that have `long_sizes` may be
-        neighbours, so they limit the number of elements in every window."""
-        fitting = bisect_right(list(accumulate(sorted(long_sizes, reverse=True))), WINDOW_LONG_BYTES_MAX)
-        count = WINDOW_ELEMENTS_MAX if fitting == len(long_sizes) else min(fitting, WINDOW_ELEMENTS_MAX)
+        """Call `compare` with the reads of each window of `key`, which has at most `count` elements."""
         scope = Scope(WINDOW_MEAN_BYTES, has_field_expiry=False, is_replica=False, window_elements_max=count)
         steps, replies = compare_value(key, scope), None
         while (step := next_step(steps, replies)) is not None:
