@@ -6,7 +6,9 @@ because the command may have no access to the store or the master key.
 
 import sys
 import time
+from contextlib import suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -23,6 +25,12 @@ from azimuth.cluster.node.archive.takeover import FLUSHES_OVERDUE
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.child_command import Heartbeat
 from azimuth.cluster.runtime.config import load
+from azimuth.cluster.runtime.memory.limits import (
+    anonymous_bytes,
+    exhausted_pool,
+    memory_pools,
+    prefer_for_oom_kill,
+)
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.shard.archive.catalog import Catalog
@@ -37,9 +45,17 @@ OVERDUE_MS: Final = FLUSHES_OVERDUE * ArchivePolicy().flush_us // 1000
 POLL_S: Final = 2.0
 
 
+class _LowMemory(Exception):
+    """The temporary engine is about to exhaust the memory of the host or cgroup."""
+
+
 def verify_shard(config_path: Path, location: str, key_provider: str, shard: ShardId, time_ms: int) -> None:
     """Replay the archive of `shard` up to `time_ms` in a temporary engine. A restore of that time would skip
-    a shard without slots. Raises AzimuthError."""
+    a shard without slots. Raises AzimuthError.
+
+    The node's engine may still hold the memory of the keys that it has given away. If a second copy does not
+    fit, the objects are only decrypted and compared with their checksums.
+    """
     config = load(config_path)
     catalog = Catalog(RepositoryStore(open_repository(location)), config.topology.cluster_id)
     plan = partial(plan_shard_replay, shard=shard, time_ms=time_ms)
@@ -50,11 +66,22 @@ def verify_shard(config_path: Path, location: str, key_provider: str, shard: Sha
         replay = with_relisting(catalog, plan)
     keys = open_keys(catalog.store, catalog.cluster_id, key_provider)
     binary, modules = find_engine(config.engine_path), find_modules(config.modules, config_path.parent)
-    reader = ReplayReader(catalog, replay, keys, check_engine(binary))
-    with TemporaryDirectory(prefix="azimuth-restore-") as name:
+    open_reader, heartbeat = partial(ReplayReader, catalog, replay, keys, check_engine(binary)), Heartbeat()
+
+    def check_memory(pid: int, sent_bytes: int) -> None:
+        heartbeat()
+        if exhausted_pool(memory_pools(), anonymous_bytes(pid)):
+            raise _LowMemory
+
+    with TemporaryDirectory(prefix="azimuth-restore-") as name, suppress(_LowMemory):
         (empty := Path(name, "empty.rdb")).write_bytes(EMPTY_RDB)
         with loaded(binary, DataFile(empty), f"the archive of shard {shard}", modules=modules) as scratch:
-            replay_into(scratch.client, reader, replay.offset, Heartbeat())
+            prefer_for_oom_kill(pid := scratch.client.info("server")["process_id"])
+            replay_into(scratch.client, open_reader(), replay.offset, partial(check_memory, pid))
+            return
+    reader = open_reader()
+    for _ in chain(reader.base_file(), reader.effects()):
+        heartbeat()
 
 
 def watch_for_writer(store: ArchiveStore, cluster_id: str, on_progress: Progress) -> bool:

@@ -13,6 +13,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig, save
+from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.shard.archive.catalog import Catalog
 from tests.node.archiving import archive_to, write
 from tests.node.forming_world import SECOND, FormingWorld
@@ -62,4 +63,28 @@ def test_verification_of_a_shard_finds_a_damaged_segment_and_a_missing_base(arch
         verify("0001", generation.max_ms)
     store.delete_many([generation.bases[0].name])
     with pytest.raises(AzimuthError, match="lacks a base snapshot"):
+        verify("0001", generation.max_ms)
+
+
+@pytest.mark.process
+@pytest.mark.nightly
+def test_verification_ends_its_engine_and_compares_checksums_if_memory_is_low(
+    archived, tmp_path, monkeypatch
+):
+    world, store, generation = archived
+    save(ClusterConfig(world.topology), tmp_path / "cluster.toml")
+
+    def replay_into(client, reader, end, on_bytes):
+        on_bytes(1)
+        pytest.fail("the replay has continued")
+
+    monkeypatch.setattr(deletion, "check_engine", lambda _: "model 9.1.0")
+    monkeypatch.setattr(deletion, "replay_into", replay_into)
+    monkeypatch.setattr(deletion, "anonymous_bytes", lambda pid: 1 << 29)
+    monkeypatch.setattr(deletion, "memory_pools", lambda: [MemoryPool("pod", 1 << 30, 1 << 20)])
+    verify = partial(deletion.verify_shard, tmp_path / "cluster.toml", store.location, "")
+    verify("0001", generation.max_ms)
+    segment = tmp_path / "snapshots" / generation.tail.name
+    segment.write_bytes(segment.read_bytes().replace(b"saved", b"other"))
+    with pytest.raises(AzimuthError, match=segment.name):
         verify("0001", generation.max_ms)
