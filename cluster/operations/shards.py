@@ -498,8 +498,7 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
     still owns slots."""
     _check_can_change(platform)
     with platform.locked(on_progress), platform.admin() as admin:
-        record = read_records(admin, platform.topology).get(ShardId(shard_id))
-        is_removed = record is not None and record.version == GONE_VERSION
+        is_removed = _is_removed(platform, admin, ShardId(shard_id))
         others = [other for other in platform.topology.shards if other.id != shard_id]
         gone = MembersRecord(ShardId(shard_id), GONE_VERSION, Members((), 0).encode())
         if len(others) == len(platform.topology.shards):
@@ -524,6 +523,11 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
                 platform.delete_node(spec.id)
         platform.note_begun(REMOVE, {})
     return Removed(shard.nodes, supervised, behind)
+
+
+def _is_removed(platform: Platform, admin: Admin, shard: ShardId) -> bool:
+    record = read_records(admin, platform.topology).get(shard)
+    return record is not None and record.version == GONE_VERSION
 
 
 def _is_old_plan(platform: Platform, admin: Admin, shard: ShardSpec) -> bool:
@@ -586,6 +590,8 @@ def _close_and_archive(platform: Platform, admin: Admin, shard: ShardSpec, on_pr
         if archives:
             complete_and_verify(admin, [shard], verify, on_progress)
     except ArchiveIncomplete as error:
+        if _is_removed(platform, admin, shard.id):  # by another command, which has verified the archive
+            return
         raise ConfigError(
             f"{error}: fix that and try again, or turn the archive off with "
             "`azimuth snapshot schedule --archive-days 0`"

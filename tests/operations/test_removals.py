@@ -242,6 +242,23 @@ def test_shard_can_get_slots_again_if_its_archive_cannot_be_completed_or_verifie
     move(world, key_of(world, FIRST), FIRST, SECOND_SHARD)
 
 
+def test_removal_succeeds_if_another_command_removes_the_shard_during_the_verification(monkeypatch):
+    world = with_shards()
+    launcher, admin = control(world, monkeypatch)
+    give_all(world, SECOND_SHARD, FIRST)
+    world.run(SECOND)
+
+    def remove_meanwhile(*_):
+        admin.archives = False
+        shards.remove_shard(launcher, SECOND_SHARD, print)
+        monkeypatch.setattr(shards, "read_records", lambda *_: {SECOND_SHARD: gone})
+        raise shards.ArchiveIncomplete("shard 0002 lost its primary")
+
+    admin.archives, gone = True, SimpleNamespace(version=shards.GONE_VERSION)
+    monkeypatch.setattr(shards, "complete_and_verify", remove_meanwhile)
+    assert shards.remove_shard(launcher, SECOND_SHARD, print).nodes
+
+
 def test_shard_is_removed_before_the_upgrade_only_if_no_node_knows_it(monkeypatch):
     world = with_shards(1)
     launcher, admin = control(world, monkeypatch)
