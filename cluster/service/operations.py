@@ -6,7 +6,7 @@ Docstrings name a job's arguments, the keys of `Task.arguments`.
 
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -32,6 +32,7 @@ from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.control.snapshots.verify import verify_set
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.node.setting_names import DAILY_LINEAGE
 from azimuth.cluster.operations.drain import drain, undrain
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.move_slots import (
@@ -41,7 +42,7 @@ from azimuth.cluster.operations.move_slots import (
     rebalance_slots,
 )
 from azimuth.cluster.operations.scaling import scale_replicas, scale_shards
-from azimuth.cluster.operations.settings import Settings
+from azimuth.cluster.operations.settings import Settings, effective_values
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.parameters import NO_DEFRAG, checked
 from azimuth.cluster.runtime.valkey.trial import can_defragment
@@ -190,9 +191,13 @@ def delete(task: Task) -> None:
         config = settings.effective_config(launcher)
         final = partial(make_final_snapshot, task) if task.arguments.get("snapshot") else None
         history_ids = _read_history_ids(launcher)
+        lineage = (effective_values(launcher) or {}).get(DAILY_LINEAGE, "").split()
         task.warn(delete_cluster(launcher, task.on_progress, final).warning)
-        for name in delete_daily_snapshots(task.registry, config.topology.cluster_id, history_ids):
-            task.warn(f"snapshot {name} was kept, because it may be the last one of a lost or removed shard")
+        for name in delete_daily_snapshots(task.registry, config.topology.cluster_id, history_ids, lineage):
+            task.warn(
+                f"snapshot {name} was kept, because it may be the last one of a lost or removed shard, "
+                "or of another copy of the cluster"
+            )
         if kept := backups_and_keys_in(cluster.directory, config):
             task.warn(f"the directory was kept, because it has backups or a master key: {', '.join(kept)}")
         elif task.registry.is_ours(cluster.directory):
@@ -239,14 +244,20 @@ def _read_history_ids(launcher: Launcher) -> dict[str, int]:
     return {}
 
 
-def delete_daily_snapshots(registry: Registry, cluster_id: str, history_ids: Mapping[str, int]) -> list[str]:
+def delete_daily_snapshots(
+    registry: Registry, cluster_id: str, history_ids: Mapping[str, int], lineage: Sequence[str]
+) -> list[str]:
     """Delete a cluster's automatic snapshots, as MemoryDB does with a deleted cluster. Returns those that are
-    kept because they may end another history than the shards' `history_ids`. Manual snapshots are kept
-    too."""
+    kept because they may end another history than the shards' `history_ids`, or another `lineage`. Manual
+    snapshots are kept too."""
     store = open_repository(str(registry.snapshots))
     sets = list_sets(store).sets if registry.snapshots.is_dir() else []
     own = [each for each in sets if each.cluster_id == cluster_id]
-    kept = [each.name for each in own if each.automatic and may_end_earlier_history(each, own, history_ids)]
+    kept = [
+        each.name
+        for each in own
+        if each.automatic and may_end_earlier_history(each, own, history_ids, lineage)
+    ]
     for each in own:
         if each.automatic and each.name not in kept:
             delete_set(store, each.name)

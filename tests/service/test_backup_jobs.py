@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from datetime import timedelta
+from functools import partial
 from unittest.mock import MagicMock
 
 import pytest
@@ -67,8 +68,13 @@ def test_deletion_keeps_a_master_key_or_store_in_the_clusters_directory(task, tm
     assert (directory / name).exists() == (name != "other")
 
 
-@pytest.mark.parametrize(("current_id", "kept_days"), [(2, "2"), (3, "23"), (0, "23"), (None, "23")])
-def test_deletion_keeps_the_last_daily_snapshot_of_a_lost_shard(task, monkeypatch, current_id, kept_days):
+@pytest.mark.parametrize(
+    ("current_id", "lineage", "kept_days"),
+    [(2, "a b c", "2"), (2, "a b", "23"), (3, "a b c", "23"), (0, "a b c", "23"), (None, "", "23")],
+)
+def test_deletion_keeps_the_last_daily_snapshot_of_a_lost_shard_or_another_copy(
+    task, monkeypatch, current_id, lineage, kept_days
+):
     launcher, nodes, store = (
         task.launcher(),
         FakeNodes(task.launcher()),
@@ -77,9 +83,11 @@ def test_deletion_keeps_the_last_daily_snapshot_of_a_lost_shard(task, monkeypatc
     nodes.histories["0001"] = HistoryRecord(9).encode()
     for day, history_id in enumerate((1, 1, 2)):
         nodes.histories["0002"] = HistoryRecord(history_id).encode()
-        create_set(
-            store, f"automatic.demo-2026-12-0{day + 1}", launcher, nodes, no_report, NOW + timedelta(day)
-        )
+        name, ids = f"automatic.demo-2026-12-0{day + 1}", partial(tuple, "abc"[: day + 1])
+        create_set(store, name, launcher, nodes, no_report, NOW + timedelta(day), commit_lineage=ids)
+    if current_id == 2:
+        create_set(store, "final", launcher, nodes, no_report, NOW + timedelta(3))
+    monkeypatch.setattr(operations, "effective_values", lambda _: {"daily_lineage": lineage})
     nodes.statuses = lambda _: {
         shard: node_status(shard=shard, serving="primary", counters={"history_id": history_id})
         for shard, history_id in (("0001", 9), ("0002", current_id))
@@ -90,7 +98,7 @@ def test_deletion_keeps_the_last_daily_snapshot_of_a_lost_shard(task, monkeypatc
     keep_settings_in_memory(monkeypatch)
     monkeypatch.setattr(operations, "delete_cluster", lambda *_: running.clear() or MagicMock())
     operations.delete(task)
-    assert [each.name[-1] for each in list_sets(store).sets] == list(kept_days)
+    assert [each.name[-1] for each in list_sets(store).sets if each.automatic] == list(kept_days)
 
 
 def test_new_cluster_does_not_adopt_the_mount_point_of_the_store(task, tmp_path, monkeypatch):

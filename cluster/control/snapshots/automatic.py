@@ -150,10 +150,13 @@ def why_kept(found: SnapshotSet, sets: Sequence[SnapshotSet]) -> str:
 
 
 def may_end_earlier_history(
-    found: SnapshotSet, sets: Sequence[SnapshotSet], current: Mapping[str, int]
+    found: SnapshotSet, sets: Sequence[SnapshotSet], current: Mapping[str, int], lineage: Sequence[str]
 ) -> bool:
     """Return whether `found` is the last snapshot of a history that its cluster is not known to continue.
-    `sets` are all snapshots of that cluster, oldest first. `current` has the shards' known history ids."""
+    `sets` are all snapshots of that cluster, oldest first. `current` has the shards' known history ids,
+    and `lineage` is that of this copy of the cluster."""
+    if found.lineage and found.lineage[-1] not in lineage:  # manual snapshots do not tell copies apart
+        return bool(_shards_not_superseded(found, _complete_automatic(sets, found.cluster_id)))
     shards = _shards_not_superseded(found, sets)
     saved = {piece.snapshot.shard: _history_of(piece).history_id for piece in found.pieces}
     return any(found != sets[-1] or saved[shard] != current.get(shard) for shard in shards)
