@@ -73,8 +73,9 @@ def print_archives(archives: Sequence["ArchiveSummary"]) -> None:
             click.echo(f"  gap: {archive.unreachable_text()}")
         for loss in archive.losses:
             click.echo(
-                f"  shard {', '.join(loss.shards)} lost all disks after {time_text(loss.restorable_ms)}: "
-                "later times lack the data from before, so that time is kept at any age"
+                f"  shard {', '.join(loss.shards)} lost all disks after {time_text(loss.restorable_ms)}, or "
+                "continued from a copy of them: later times lack data from before, so that time is kept at "
+                "any age"
             )
         for reason in archive.kept_because:
             click.echo(f"  {reason}")

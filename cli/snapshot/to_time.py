@@ -138,8 +138,8 @@ def _warn_about(choice: "Choice") -> None:
             else f"a primary was stalled then, so {after} may be missing"
         )
     warnings += [
-        f"shard {shard} lost its disks, and this is its history since {time_text(change.time_ms)}; the "
-        f"archive has another one until {time_text(change.last.max_ms)}"
+        f"shard {shard} lost or changed its disks, and this is its history since "
+        f"{time_text(change.time_ms)}; the archive has another one until {time_text(change.last.max_ms)}"
         for shard in choice.catalog.shards
         for change in [it for it in history_changes(choice.catalog, shard) if it.time_ms <= plan.time_ms][-1:]
     ]

@@ -101,7 +101,7 @@ def test_a_shard_that_starts_empty_beside_its_archive_has_lost_its_disks(make_cl
         latest = ("snapshot", "restore", "--to-time", "latest", "--store", str(store))
         asked = run_azimuth(short_path / "new", *latest)
         assert asked.returncode != 0
-        assert "before shard 0001 lost its disks: 20 keys" in asked.stderr
+        assert "before shard 0001 lost or changed its disks: 20 keys" in asked.stderr
         assert "20 keys" in azimuth(directory, *latest)
         azimuth(directory, "shard", "accept-loss", "0001")
         wait_until(lambda: cluster.overview()["verdict"] == "ok", "the loss is accepted")

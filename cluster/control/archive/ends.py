@@ -31,7 +31,7 @@ class HistoryEnd(NamedTuple):
             return f"{self.archive.label}: {self.archive.ranges_text()}"
         text = f"{self.archive.label} as of {time_text(self.time_ms)}"
         if self.lost_shards:
-            return f"{text}, before shard {', '.join(self.lost_shards)} lost its disks"
+            return f"{text}, before shard {', '.join(self.lost_shards)} lost or changed its disks"
         return f"{text}, after that loss" if self.archive.losses else text
 
     def options(self) -> str:

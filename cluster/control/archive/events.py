@@ -33,8 +33,8 @@ def archive_message(line: Mapping[str, Any]) -> str:
             )
         case "archive_history_lost":
             return (
-                f"Shard {shard} lost all its disks and has started again empty; the log archive has its data "
-                f"until {time_text(line['until_ms'])}"
+                f"Shard {shard} lost all its disks and has started again empty, or continues from a copy of "
+                f"its disks; the log archive has its earlier data until {time_text(line['until_ms'])}"
             )
         case "archive_repaired":
             return (

@@ -86,7 +86,7 @@ def test_histories_are_listed_with_key_counts(store, has_terminal: bool, monkeyp
         with pytest.raises(ConfigError, match="2 histories: choose one with --cluster ID --to-time TIME"):
             histories.ask_for_history("the store", ends, open_replayer)
     listed = capsys.readouterr().err
-    assert "00:00:05Z, before shard 0001 lost its disks: 5 keys" in listed
+    assert "00:00:05Z, before shard 0001 lost or changed its disks: 5 keys" in listed
     assert "00:00:21Z, after that loss: 0 keys" in listed
 
 
