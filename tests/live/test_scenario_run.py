@@ -206,7 +206,7 @@ def assert_nothing_left(short_path: Path) -> None:
 @pytest.mark.e2e
 def test_zone_that_loses_power_loses_no_checked_write(short_path: Path) -> None:
     done = run(short_path, "scenario", "run", str(write(short_path, POWER_CUT)), "--json")
-    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads(done.stdout)
     assert (result["result"], result["lost"], result["linearizable"]) == ("held", 0, True)
     assert result["checked_writes"] > 0 and result["failovers"] >= 1
@@ -220,7 +220,7 @@ def test_router_of_the_file_hides_a_zone_loss_from_workloads_and_program(short_p
     (program := short_path / "program.py").write_text(ROUTER_PROGRAM)
     options = ("--app", f"{sys.executable} {program}", "--report", str(short_path / "out"), "--json")
     done = run(short_path, "scenario", "run", str(write(short_path, ROUTER)), *options)
-    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads(done.stdout)
     assert (result["in_doubt"], result["failed"]) == (0, 0) and result["failovers"] >= 1
     history, _ = read_log(sorted(Path(result["logs"]).glob("ops-*")))
@@ -234,7 +234,7 @@ def test_router_of_the_file_hides_a_zone_loss_from_workloads_and_program(short_p
 )
 def test_scenarios_with_a_router_or_a_plain_cluster_hold(short_path: Path, name: str) -> None:
     done = run(short_path, "scenario", "run", name, "--json")
-    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
     assert_nothing_left(short_path)
 
 
@@ -245,7 +245,7 @@ def test_scenario_runs_on_real_processes_and_is_compared_with_async(short_path: 
     done = run(
         short_path, "scenario", "run", str(path), "--compare", "async", "--report", str(report), "--json"
     )
-    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
     summary: dict[str, Any] = json.loads(done.stdout)
     assert set(summary) == {"azimuth", "async"}
     for name, one in summary.items():
@@ -271,7 +271,7 @@ def test_scenario_runs_on_real_processes_and_is_compared_with_async(short_path: 
 def test_planned_operation_scenarios_pass_on_real_processes(short_path: Path, name: str) -> None:
     """No write may be in doubt if the scenario file expects none."""
     done = run(short_path, "scenario", "run", name, "--json")
-    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
     summary = json.loads(done.stdout)
     assert summary["ok"]
     assert summary["planned_failover_ms"]["each"] or name == "replicas_under_load"
@@ -282,7 +282,7 @@ def test_planned_operation_scenarios_pass_on_real_processes(short_path: Path, na
 @pytest.mark.parametrize("name", ["scale_out_az_loss", "scale_in_az_loss"])
 def test_scaling_during_a_zone_loss_keeps_the_preloaded_keys(short_path: Path, name: str) -> None:
     done = run(short_path, "scenario", "run", name, "--json")
-    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
     assert "preload" in {check["name"] for check in json.loads(done.stdout)["expectations"]}
     assert_nothing_left(short_path)
 
@@ -321,7 +321,7 @@ def test_parallel_runs_are_reported_individually_and_in_total(short_path: Path) 
         "--report",
         str(short_path / "out"),
     )
-    assert done.returncode == 0, (done.stdout, done.stderr)
+    assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines()
     assert [line.split("  ")[0] for line in lines[:3]] == ["1/3", "2/3", "3/3"]
     assert {line.split(": held; ")[0].split("  ")[1] for line in lines[:3]} == {
