@@ -90,6 +90,7 @@ def test_follower_does_not_repeat_a_read_for_which_the_leader_disconnected_the_c
     follower = follower_of(world)
     follower.node.clients.memory_budget.bytes_max = 100 * BUDGET
     client = world.client(follower)
+    assert client.call("LLEN", "list") == 15  # a new client's read would not run behind another command
     world.slow_disks.update(world.members)
     client.send("RPUSH", "list", "last")  # the next reply waits at the leader for this commit
     request_values(client, 15)
@@ -98,7 +99,7 @@ def test_follower_does_not_repeat_a_read_for_which_the_leader_disconnected_the_c
     world.slow_disks.clear()
     world.run_until(lambda: client.closed)
     assert budget.evicted == 1
-    pushed, *reads = client.replies
+    _, pushed, *reads = client.replies
     assert isinstance(pushed, int) and all(text(reply).startswith("REFUSED") for reply in reads)
 
 
@@ -329,6 +330,15 @@ def test_node_pauses_beyond_the_budget_and_disconnects_only_if_that_does_not_hel
     world.run(2 * SECOND)
     assert not budget.flow.is_full and (budget.evicted == 0) == do_read
     assert bystander.call("GET", "k") == VALUE
+
+
+def test_input_of_one_iteration_of_the_event_loop_is_limited_without_the_native_path(monkeypatch) -> None:
+    monkeypatch.setattr(World, "native", False)
+    world = prepare(World())
+    clients = [world.client(world.primary()) for _ in range(40)]
+    for client in clients:
+        client.connection.receive(hiredis.pack_command(("ECHO", VALUE))[:-10])
+    assert BUDGET // 2 < sum(client.session.input.memory_bytes for client in clients) < BUDGET * 5 // 4
 
 
 def test_evicted_clients_transaction_is_freed_at_once_and_cannot_run_in_part(world) -> None:

@@ -464,3 +464,8 @@ class MemoryBudget:
             session.kill()  # or the node that forwards its commands would send the same reads again
         else:
             session.output.abort()
+        if (
+            session.input.lender is None
+        ):  # the event loop may read all other sockets before it closes this one
+            session.pipeline.stall, session.pipeline.pending_request = Stall.CLOSING, None
+            session.input.clear()

@@ -64,6 +64,10 @@ class SessionBudget(Protocol):
         """Measure a session that may hold more memory than before."""
         ...
 
+    def evict_if_overrun(self) -> None:
+        """Disconnect clients now if they are far beyond the budget."""
+        ...
+
     def maybe_reserve(self, session: "Session", size: int) -> bool:
         """Reserve `size` bytes for a large transfer, or return False and resume the session later."""
         ...
@@ -402,6 +406,8 @@ class Session:
             fetch_progress()
         self.pipeline.feed(data, waiting_bytes)
         self.closing.on_progress()
+        if self.input.lender is None:  # the native path checks that after each client's event
+            self._host.memory_budget.evict_if_overrun()
 
     @contained
     def end_of_input(self) -> bool:

@@ -161,6 +161,9 @@ class AsyncFront:
     def on_growth(self, session: Session) -> None:
         """Do nothing, because this front has no memory budget."""
 
+    def evict_if_overrun(self) -> None:
+        """Do nothing, because this front has no memory budget."""
+
     def maybe_reserve(self, session: Session, size: int) -> bool:
         return True
 
