@@ -219,9 +219,10 @@ class Launcher(ClusterDirectory):
     def unrecorded_nodes(self) -> list[NodeId]:
         return [node for node, _ in self._find_processes()]
 
-    def _find_processes(self) -> Iterator[tuple[NodeId, ProcessRef]]:
-        """Yield the processes that have the command line with which a `Launcher` starts a node."""
-        wanted = {tuple(self._argv(node)): node for node in self.node_ids()}
+    def _find_processes(self, nodes: Sequence[NodeId] = ()) -> Iterator[tuple[NodeId, ProcessRef]]:
+        """Yield the processes that have the command line with which a `Launcher` starts one of `nodes`, or by
+        default any node of the cluster."""
+        wanted = {tuple(self._argv(node)): node for node in nodes or self.node_ids()}
         for command, released in RELEASED_COMMANDS.items():
             wanted |= {
                 (*released, *argv[len(command) :]): node
@@ -339,6 +340,14 @@ class Launcher(ClusterDirectory):
         self._adopt(self.state())
         running = self.running()
         return {node: running[node] for node in nodes if node in running}
+
+    def delete_node(self, node: NodeId) -> None:
+        """Delete a node's files, after killing any process that was started on them since the node's stop.
+        The end of an injected fault starts nodes without the directory's lock."""
+        if self.exists() and (processes := [ref for _, ref in self._find_processes([node])]):
+            kill_families(processes)
+            remove_socket_directories(self.node_directory(node))
+        super().delete_node(node)
 
     def wipe(self) -> None:
         """Delete the cluster's files and certificates, and the directory if it is then empty. No node may be

@@ -1,12 +1,14 @@
-"""The files of a removed node are freed in steps, because other nodes sync to the same disk."""
+"""A removed node's files are freed after its exit, and in steps, because other nodes sync to that disk."""
 
 import os
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import identify, is_alive
 from azimuth.cluster.runtime.system.directory import STEP_BYTES
 from azimuth.cluster.types import NodeId
 
@@ -35,3 +37,20 @@ def test_large_file_is_truncated_in_steps_and_linked_files_are_kept(
         launcher.delete_node(node)
     assert sizes == [2 * STEP_BYTES, STEP_BYTES, 0]
     assert not wal.parent.exists() and kept.stat().st_size == 3 * STEP_BYTES
+
+
+@pytest.mark.process
+def test_node_that_was_started_during_its_removal_is_killed(tmp_path: Path) -> None:
+    argv = [sys.executable, "-c", "print(flush=True); input()", str(tmp_path)]
+    launcher = Launcher(tmp_path, argv_of=lambda node: [*argv, node])
+    launcher.config_path.touch()
+    launcher._marker = lambda node, kind: tmp_path / kind
+    with subprocess.Popen(
+        [*argv, "0003-002"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
+    ) as child:
+        child.stdout.readline()
+        process = identify(child.pid)
+        launcher.delete_node(NodeId("0003-001"))
+        assert is_alive(process)
+        launcher.delete_node(NodeId("0003-002"))
+        assert not is_alive(process)
