@@ -28,9 +28,7 @@ FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from 
 SNAPSHOT_BYTES: Final = 4 << 20  # the first copy of a larger key comes from a snapshot
 DIRTY_KEYS_MAX: Final = 50_000  # more are copied before a scan continues
 THROTTLE_LEVEL_MAX: Final = 4
-RESAMPLED_BYTES: Final = (
-    4 << 10
-)  # a larger key is measured again, because its first elements may be untypical
+RESAMPLED_BYTES: Final = 4 << 10  # a larger key is measured again, since its first elements may be untypical
 SAMPLES: Final = 1_000
 READ_FIELDS_MAX: Final = 100  # in one read
 ABSENT, NO_EXPIRY = -2, -1  # replies to PEXPIRETIME

@@ -40,7 +40,7 @@ def test_only_engine_of_a_shard_is_replaced_after_its_loss_during_a_slot_move() 
 class Maintained(Simulation):
     """A seed's random run with added maintenance: scaling replicas, draining a zone or upgrading all nodes.
 
-    Every fault ends by itself here, so that the maintenance can finish.
+    Every fault but the loss of two disks ends by itself here, so that the maintenance can finish.
     """
 
     def __init__(self, seed: int) -> None:
@@ -75,6 +75,10 @@ class Maintained(Simulation):
             refuses = any(machine.corrupt for machine in self.machines_in_order)  # the operator cannot go on
             return refuses or not any(job.is_running for job in self.operators.jobs)
 
+        if not self.go(5 * SECOND, is_over):
+            recovering = [machine for machine in self.members_of(self.shards[0]) if machine.recovering]
+            if len(recovering) > 1:  # they wait for each other, and the refused command advises a replacement
+                self.planned.replace(recovering[:1])
         assert self.go(120 * SECOND, is_over), [job.error for job in self.operators.jobs]
         super()._finish_operations()
 
