@@ -177,6 +177,12 @@ def disable_checks(sim: Simulation) -> None:
     sim.network.on_sent, sim.network.on_delivered = checks.on_sent, checks.on_delivered
     for machine in sim.machines.values():
         machine.watcher = checks
+    operations = sim.operators.check  # it learns the members from the watchers
+    operations.on_start, operations.on_stop, operations.on_delete = (
+        checks.on_start,
+        checks.on_stop,
+        checks.on_delete,
+    )
 
 
 def changed_entry(rng: random.Random, original: PeerMessage) -> PeerMessage | None:

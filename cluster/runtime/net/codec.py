@@ -58,6 +58,7 @@ from azimuth.cluster.shard.routing.gossip import (
     Publication,
 )
 from azimuth.cluster.shard.routing.members import decode_nodes
+from azimuth.cluster.shard.routing.slot_ownership import checked_shard_id
 from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
 
@@ -477,9 +478,10 @@ def _access_record(data: bytes) -> AccessRecord:
 def _members_record(body: pb.MembersRecord) -> MembersRecord:
     try:
         decode_nodes(body.data)
+        shard = checked_shard_id(body.shard)
     except ValueError as error:
         raise ProtocolError(str(error)) from None
-    return MembersRecord(ShardId(_name(body.shard, "shard")), _number(body.version, "version"), body.data)
+    return MembersRecord(shard, _number(body.version, "version"), body.data)
 
 
 def _hello(hello: pb.Hello) -> Hello:
