@@ -1,5 +1,6 @@
 """Random runs in which all clients use a database other than 0."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -38,6 +39,8 @@ def test_writes_stay_in_their_database(seed: int, monkeypatch: pytest.MonkeyPatc
         "azimuth.cluster.front.session.session.greeting",
         lambda protocol, user, database: greeting(protocol, user, 3),
     )
-    outcome = Simulation(CONFIGS[seed]).run()
+    # Only a plain cluster has other databases, and it gets no second shard while they hold keys.
+    faults = tuple(it for it in CONFIGS[seed].faults if it.kind not in ("move_slots", "empty_shard"))
+    outcome = Simulation(replace(CONFIGS[seed], faults=faults)).run()
     assert outcome.violations == []
     assert outcome.acked > 0, "a run without acknowledged operations proves nothing"
