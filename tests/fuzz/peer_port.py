@@ -177,6 +177,14 @@ def disable_checks(sim: Simulation) -> None:
     sim.network.on_sent, sim.network.on_delivered = checks.on_sent, checks.on_delivered
     for machine in sim.machines.values():
         machine.watcher = checks
+    make_machine = sim._make_machine
+
+    def make_unchecked_machine(spec):
+        machine = make_machine(spec)
+        machine.watcher = checks
+        return machine
+
+    sim._make_machine = make_unchecked_machine
     operations = sim.operators.check  # it learns the members from the watchers
     operations.on_start, operations.on_stop, operations.on_delete = (
         checks.on_start,
