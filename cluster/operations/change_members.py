@@ -76,7 +76,8 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
                 _check_majority(topology.shard(shard), answers)
             members = reported_members(topology, shard, answers)
             if members is not None and _has_committed_members(admin, members.leader):
-                if unknown := ", ".join(sorted(members.membership.members - {*nodes})):
+                known = {node.id for node in members.nodes}  # from cluster.toml, if the leader runs 0.6.0
+                if unknown := ", ".join(sorted(members.membership.members - known)):
                     raise ConfigError(f"cluster.toml lacks {unknown}: run `azimuth node sync` first")
                 if members.leader.members:
                     return members

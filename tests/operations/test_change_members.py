@@ -16,6 +16,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import PolledStatus, describe
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.admin import NodeAdmin
+from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.change_members import read_members
 from azimuth.cluster.operations.replace_node import replace_node, undo_replacement
 from azimuth.cluster.operations.replicas import change_each, plan_change, undo_each
@@ -401,3 +402,18 @@ def test_planned_node_whose_id_another_command_has_taken_is_not_counted_under_an
     reply = SimpleNamespace(cluster_id=world.topology.cluster_id, records=[record])
     first.client.layouts = lambda names: {ONE: reply}
     assert first.node(FOUR).journal_only and read_members(first, SHARD).replicas == 2
+
+
+def test_voter_that_only_an_upgraded_follower_describes_is_not_left_out_of_the_count(cluster, monkeypatch):
+    world, first, second = cluster(is_old=True)
+    second.run(f"node replace {TWO}")
+    node = world.primary().node
+    members = node.roster.members(node.raft.membership).encode()
+
+    def ask_with_upgraded_followers(*arguments):
+        answers = ask(*arguments)
+        return {name: it if it.is_leader else replace(it, members=members) for name, it in answers.items()}
+
+    monkeypatch.setattr("azimuth.cluster.operations.change_members.ask", ask_with_upgraded_followers)
+    with pytest.raises(ConfigError, match=f"lacks {FOUR}"):
+        read_members(first, SHARD)
