@@ -25,6 +25,8 @@ from azimuth.cluster.types import ShardId
 
 FORM_TIMEOUT_S: Final = 60.0
 ELECTION_TIMEOUT_S: Final = 10.0
+DISCOVERY_S: Final = 5.0  # in which running shards reconnect to a restarted node, and send it their members
+DISCOVERY_POLL_S: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,7 @@ def accept_loss(platform: Platform, shard_id: str, on_progress: Progress) -> Acc
     its state. Raises LaunchError after a timeout.
     """
     with platform.locked(on_progress), platform.admin() as admin:
-        shards = current_topology(admin, platform.topology).shards
+        shards = _find_shards(platform, admin, on_progress)
         shard = next((one for one in shards if one.id == shard_id), None)
         if shard is None:
             known = ", ".join(one.id for one in shards)
@@ -52,6 +54,18 @@ def accept_loss(platform: Platform, shard_id: str, on_progress: Progress) -> Acc
         unknown = _shards_never_added(admin, shards) - {shard.id}
         shards = tuple(one for one in shards if one.id not in unknown)
         return _Acceptance(platform, admin, shards, shard, on_progress).run()
+
+
+def _find_shards(platform: Platform, admin: Admin, on_progress: Progress) -> tuple[ShardSpec, ...]:
+    """Return the cluster's shards. If there seems to be only one, wait for others to contact it, because an
+    outdated directory and nodes without logs may both lack the shards that were added."""
+    until_s = platform.clock.monotonic() + (0 if platform.config.plain else DISCOVERY_S)
+    while True:
+        shards = current_topology(admin, platform.topology).shards
+        if len(shards) > 1 or platform.clock.monotonic() >= until_s:
+            return shards
+        on_progress("waiting to see whether the cluster has other shards")
+        platform.clock.sleep(DISCOVERY_POLL_S)
 
 
 def _shards_never_added(admin: Admin, shards: tuple[ShardSpec, ...]) -> set[ShardId]:
