@@ -215,7 +215,7 @@ def test_daily_snapshot_uses_the_master_key_of_the_nodes(nodes, tmp_path, monkey
     nodes.encrypt(f"file:{tmp_path}/new")
 
     def create_set(*arguments):
-        used.append(arguments[-1])
+        used.append(arguments[-2])
         raise AzimuthError("not stored")
 
     monkeypatch.setattr(daily, "NICE", 0)
