@@ -72,7 +72,8 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
     )  # fmt: skip
     if (return_after_s := scenario.cluster.primaries_return_after_s) is not None:
         config = replace(config, primaries_return_after_us=return_after_s * 1_000_000)
-    if any(step.action == "add_shard" for step in scenario.steps):
+    # These steps change the slots in cluster.toml, so the shards must log their first owners as real ones do.
+    if any(step.action in ("add_shard", "remove_shard") for step in scenario.steps):
         config = replace(config, starts_empty=True, functions=True, snapshot_bytes=SNAPSHOT_BYTES)
     if scenario.preload_keys or any(work.value_bytes for work in scenario.workloads):
         config = replace(config, chunk_bytes=CHUNK_BYTES)  # small chunks suit only snapshots of a few kB
