@@ -42,6 +42,7 @@ class ShardHost:
         self.execute, self.keys_of = clients.lanes.execute, clients.keys_of
         self.library_editor = clients.server_state.scripts.library_editor
         self.on_step_finished = search.run_held_queries
+        self.has_postponed_searches = search.has_postponed_queries
         self.wall_ms, self.expect_work = context.wall_ms, grace.expect
         self.has_unfenced_commands = clients.has_unfenced_commands
         self._key_decoder = key_decoder or ExactReader

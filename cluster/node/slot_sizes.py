@@ -53,6 +53,8 @@ async def measure_sizes(node: Node, cursor: bytes, wait_until: WaitUntil) -> Slo
             if size is not None:
                 reply.keys_by_slot[slot] += 1
                 reply.bytes_by_slot[slot] += size
+    if node.search.spans_shards:
+        reply.has_indexes = any(await execute([(b"FT._LIST",)]))
     was_busy = node.moves.busy
     (text,) = await execute([(b"INFO", b"memory", b"replication")])
     info = {**parse_info(text), **node.clients.parameters.overridden}

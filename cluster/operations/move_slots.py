@@ -49,6 +49,9 @@ PLANS_MAX: Final = 3  # of one rebalancing, while other commands move slots too
 # A failed move starts from zero, so a large one is split. But each part scans both shards.
 PART_BYTES: Final = 256 << 20
 PARTS_MAX: Final = 8
+# Broad searches wait for the end of a part, so a shard with indexes moves in smaller ones.
+INDEXED_PART_BYTES: Final = 8 << 20
+INDEXED_PARTS_MAX: Final = 32
 CONFIRM_S: Final = 10.0
 POLL_S: Final = 0.02
 POLL_GROWTH: Final = 1.04  # so the end of a move is noticed after about 4 % of its time
@@ -192,6 +195,7 @@ class SlotMover:
         self._scans: dict[ShardId, ShardSizes] = {}
         self._slot_bytes: Counter[int] | None = None  # by which a rebalance is planned
         self._mean_slot_bytes: dict[ShardId, float] = {}
+        self._has_indexes = False
         self._own_move: tuple[NodeId, int] | None = None  # its primary and number, until its result is known
         self._moved_slots = self._total_slots = self._moved_bytes = self._moving_bytes = 0
         self._deadline = Deadline(NO_PROGRESS_TIMEOUT_S, platform.clock)
@@ -262,6 +266,7 @@ class SlotMover:
                 check_can_take_slots(platform, admin, source, to)
         self._check_are_upgraded(map(topology.shard, shards))
         sizes, owners = read_sizes(platform, admin, shards), _newest(platform, self._answers.values())
+        self._has_indexes = any(it.memory.has_indexes for it in sizes.values())
         arriving = Counter[ShardId]()
         for source, to in pairs:
             arriving[to] += (size := sizes[source].memory.data_bytes)
@@ -347,10 +352,15 @@ class SlotMover:
             if trouble := self.check(remaining) or (self._describe_leftovers(move) if starts else ""):
                 self._note_cleanups()
                 continue
-            parts = min(PARTS_MAX, 1 + self._estimate_bytes(move.source, move.slots) // PART_BYTES)
-            part_slots = max(part_slots, -(-move.count // parts))
+            part_slots = max(part_slots, -(-move.count // self._count_parts(move)))
             trouble = self._start(split_ranges(move.slots, part_slots)[0], remaining)
             starts += not trouble
+
+    def _count_parts(self, move: Planned) -> int:
+        size = self._estimate_bytes(move.source, move.slots)
+        if self._has_indexes:
+            return min(INDEXED_PARTS_MAX, 1 + size // INDEXED_PART_BYTES)
+        return min(PARTS_MAX, 1 + size // PART_BYTES)
 
     def _take_result(self) -> str:
         """Return why the command's last move has failed, or "". Raises AzimuthError if a repetition would

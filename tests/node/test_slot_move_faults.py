@@ -255,3 +255,16 @@ def test_delayed_piece_is_refused_after_its_slot_has_moved_on(monkeypatch):
     world.run_until(lambda: target.record.leftovers == move.slots)
     target.on_message(first.id, pieces[0])
     assert not target.incoming.running_bytes  # the cleanup might have passed these keys
+
+
+@pytest.mark.parametrize("shard", [FIRST, SECOND_SHARD])
+def test_move_adds_no_foreign_keys_to_a_shard_with_postponed_searches(monkeypatch, shard):
+    move = Move(monkeypatch)
+    searched = move.world.primary(shard).node.moves
+    searched.host.has_postponed_searches = lambda: True
+    export = move.moves.start(move.slots, SECOND_SHARD)
+    move.world.run(2 * SECOND)
+    assert export.left and not searched.table.has_foreign_keys
+    searched.host.has_postponed_searches = lambda: False
+    move.finish(5 * SECOND)
+    assert move.arrived == move.slots

@@ -37,7 +37,7 @@ class Nodes(Admin):
         self.states = {it: pb.SlotsReply(record=record, disk_room_bytes=2**40) for it in self.addresses}
         self.requests, self.reports, self.scans = [], [], 0
         self.move_s, self.result, self.began_s = 1, {}, 0
-        self.backlog_room_bytes = 0
+        self.backlog_room_bytes, self.has_indexes = 0, False
         self.alter = lambda node, reply: reply
         self.platform = SimpleNamespace(
             topology=TOPOLOGY,
@@ -77,6 +77,7 @@ class Nodes(Admin):
             data_bytes=used,
             bytes_by_slot=scanned,
             backlog_room_bytes=self.backlog_room_bytes,
+            has_indexes=self.has_indexes,
         )
 
     def on_moveslots(self, node, request):
@@ -207,6 +208,14 @@ def test_failed_move_is_repeated_only_if_that_can_help(refused, starts):
     with pytest.raises(AzimuthError, match="the cause"):
         nodes.move()
     assert len(nodes.requests) == starts
+
+
+@pytest.mark.parametrize(("has_indexes", "parts"), [(False, 1), (True, 12)])
+def test_shard_with_search_indexes_moves_in_smaller_parts(has_indexes, parts):
+    nodes = Nodes(dict.fromkeys(range(5456), MB))
+    nodes.has_indexes = has_indexes
+    nodes.move("0-95")
+    assert len(nodes.requests) == parts
 
 
 def test_large_move_is_split_and_its_progress_covers_all_parts():

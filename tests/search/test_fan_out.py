@@ -110,10 +110,10 @@ class World:
 
         self.call_later(delay_us, change)
 
-    def ask(self, query=SEARCH, authorize=lambda index: None):
+    def ask(self, query=SEARCH, authorize=lambda index: None, **options):
         """Run a query to its end. Returns the shards' documents, or the error as text."""
         results = []
-        self.fan_out.start(Request(query, TIMEOUT_US, authorize, results.append, results.append))
+        self.fan_out.start(Request(query, TIMEOUT_US, authorize, results.append, results.append, **options))
         while self.timers:
             self.timers.sort(key=lambda timer: timer[0])
             self.now, callback = self.timers.pop(0)
@@ -301,19 +301,19 @@ def test_query_without_memory_fails_with_the_cause(world, place):
     assert error.resp().startswith(b"-TRYAGAIN Shard b has a reply for which the clients' memory budget")
 
 
-@pytest.mark.parametrize("filtering_s", [10, 130])
-def test_filtering_shard_gets_two_more_minutes(world, filtering_s):
+@pytest.mark.parametrize("gone", ["nobody", "client", "shard"])
+def test_query_waits_for_a_slot_move_unless_its_client_or_another_shard_is_gone(world, gone):
     def on_query(sender, query):
         answer = ShardAnswer(query.number, world.owners["c"], state, b"c")
-        is_done = world.now > filtering_s * 1_000_000
+        is_done = world.now > 130_000_000
         world.send(sender, answer if is_done else ShardDelay(query.number, messages.FILTER_DELAY))
 
     state = msgpack.packb([b"idx", b"1", [b"doc:"], False, 100])
     world.shards["c"].queries.on_query = on_query
-    if filtering_s < 120:
-        assert world.ask() == ["a", "b", "c"]
-    else:
-        assert world.ask().startswith("-TRYAGAIN Shard c is moving slots")
+    world.shards["b"].serves = gone != "shard"
+    expected = {"nobody": "abc", "client": "-TRYAGAIN Shard c is moving", "shard": "-CLUSTERDOWN Shard b"}
+    assert "".join(world.ask(is_wanted=lambda: gone != "client")).startswith(expected[gone])
+    assert (world.now > 2 * TIMEOUT_US) == (gone == "nobody")
     assert world.memory.held_bytes == 0
 
 

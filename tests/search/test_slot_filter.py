@@ -31,7 +31,9 @@ class Primary:
     def __init__(self, engine, slots):
         self.engine, self.queries, self.transactions, self.sent = engine, ShardQueries(self), [], []
         self.is_serving = self.has_foreign_keys = lambda: True
-        self.has_valkey_search = self.awaits_slots = self.is_paused_for_move = lambda: False
+        self.has_valkey_search = self.awaits_slots = self.is_paused_for_move = self.is_move_stalled = lambda: (
+            False
+        )
         self.own_slots, self.now_us = lambda: slots, lambda: 0
         self.transact = lambda *transaction: self.transactions.append(transaction)
         self.send = lambda to, message: self.sent.append(message)
@@ -67,10 +69,16 @@ class Primary:
     def search(self, *args, number=1):
         return self.ask("FT.SEARCH", "idx", *args, "NOCONTENT", number=number)
 
-    def list_matches(self):
-        """Run the transactions up to the first one that lists matches."""
-        self.step()
-        self.step()
+    def result_after_move(self):
+        """Assert that the query is postponed, and return its result once the foreign keys are gone."""
+        assert not self.finish() and self.queries.has_postponed()
+        self.engine.must("DEL", *self.engine.must("KEYS {a}*"))
+        self.has_foreign_keys = lambda: False
+        self.queries.run_held()
+        assert self.queries.has_postponed(), "the next part of a move must wait until it has run"
+        result = self.result()
+        assert not self.queries.has_postponed()
+        return result
 
     def document_count(self):
         return int(replies.as_map(self.ask("FT.INFO idx").result())[b"num_docs"])
@@ -96,18 +104,6 @@ def primary(engines):
     engines[0].must("EVAL", fill, 0, "{a}", FOREIGN, 0)
     engines[0].must("EVAL", fill, 0, "{b}", SERVED, FOREIGN)
     return Primary(engines[0], LOW)
-
-
-@pytest.fixture
-def small_batches(monkeypatch):
-    monkeypatch.setattr(slot_filter, "KEYS_MAX", 10)
-    monkeypatch.setattr(slot_filter, "SCAN_KEYS", 20)
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", seeds(2, 4))
-def test_results_of_batches_equal_those_of_one_engine(engines, small_batches, seed):
-    test_results_equal_those_of_one_engine(engines, seed)
 
 
 @pytest.mark.parametrize("seed", seeds(2, 10))
@@ -182,24 +178,14 @@ def test_filtered_queries_run_one_at_a_time(primary):
     assert primary.finish() == primary.finish() != []
 
 
-def test_scans_run_one_at_a_time_and_let_other_queries_pass(primary, small_batches):
-    primary.search("*").search("*", number=2).search("absent", number=3)
-    while not primary.sent:
-        primary.step()
-    assert (primary.sent.pop().number, len(primary.transactions)) == (3, 1)
-    assert primary.result()[0] == SERVED
-    assert primary.result()[0] == SERVED
-
-
-def test_key_that_scan_repeats_is_counted_once(primary, small_batches):
-    primary.ask(COUNT).list_matches()
-    commands, protocol, on_reply = primary.transactions.pop()
-    for cursor in (1, 0):
-        page = ("EVAL", f"return {{'{cursor}', redis.call('KEYS', '{{b}}*')}}", 0)
-        primary.transactions[:] = [([commands[0], page], protocol, on_reply)]
-        primary.step()
-        primary.step()
-    assert int(primary.result()[1][1]) == SERVED
+@pytest.mark.parametrize("command", [COUNT, "FT.SEARCH idx * WITHSCORES", "FT.AGGREGATE idx * LOAD 1 @v"])
+def test_query_with_too_many_matches_is_postponed_and_lets_others_pass(primary, monkeypatch, command):
+    monkeypatch.setattr(slot_filter, "KEYS_MAX", 100)
+    assert primary.ask(command).search("absent", number=2).result() == [0]
+    assert primary.ask(command).sent.pop().reason == FILTER_DELAY
+    primary.is_move_stalled = lambda: True
+    assert "does not answer" in primary.ask(command).sent.pop().reason
+    assert primary.result_after_move() == primary.ask(command).result()
 
 
 def test_query_may_have_more_arguments_than_a_script_can_pass(primary):
@@ -209,12 +195,11 @@ def test_query_may_have_more_arguments_than_a_script_can_pass(primary):
     assert int(primary.ask(*COUNT.split(), "PARAMS", len(keys), *keys).result()[1][1]) == SERVED
 
 
-def test_only_served_documents_count_toward_the_size_of_a_reply(primary, monkeypatch):
-    monkeypatch.setattr(slot_filter, "SCAN_KEYS", 300)
+def test_only_served_documents_count_toward_the_size_of_a_reply(primary):
     primary.memory.reply_bytes_max = 10_000
     assert len(primary.ask("FT.SEARCH idx * LIMIT 0 100").result()) == 1 + 2 * SERVED
     primary.engine.must("HSET", "{b}1", "text", bytes(10_000))
-    assert_error(primary.ask("FT.SEARCH idx * LIMIT 0 100").result(), "too large")
+    assert_error(primary.ask("FT.SEARCH idx * LIMIT 0 100").result_after_move(), "too large")
 
 
 def test_search_finds_a_key_with_a_null_byte(primary):
@@ -249,48 +234,41 @@ def assert_same_results(shards, *query):
             )
 
 
-@pytest.mark.parametrize("keys_max", [5, 100])
-def test_keys_with_null_bytes_are_included_once(engines, monkeypatch, keys_max):
-    monkeypatch.setattr(slot_filter, "KEYS_MAX", keys_max)
+def test_keys_with_null_bytes_are_included_once(engines):
     shards = fill_with_words(engines[0], b"key\0%d")
     for query in ("*", "red", "@n:[5 30]"):
         assert_same_results(shards, query)
     assert sum(Primary(engines[0], slots).document_count() for slots in (LOW, HIGH)) == 40
 
 
-@pytest.mark.parametrize("keys_max", [5, 100])
 @pytest.mark.parametrize("options", ["SLOP 0", "SLOP 1 INORDER"])
-def test_slop_and_inorder_lose_no_matches(engines, monkeypatch, keys_max, options):
-    monkeypatch.setattr(slot_filter, "KEYS_MAX", keys_max)
+def test_slop_and_inorder_lose_no_matches(engines, options):
     shards = fill_with_words(engines[0])
     for query in ("red", "red apples", "@tag:{x|y}", "@tag:{x} | -(red apples)"):
         assert_same_results(shards, query, *options.split(), "DIALECT", 2)
 
 
 @pytest.mark.parametrize("query", ["red|apples", "red @tag:{x|y}"])
-def test_filter_does_not_change_scores(engines, monkeypatch, query):
+def test_filter_does_not_change_scores(engines, query):
     shards = fill_with_words(engines[0])
     for steps in ("SORTBY 1 @n", "GROUPBY 1 @n REDUCE SUM 1 @__score SORTBY 1 @n"):
         command = ("FT.AGGREGATE", "idx", query, "ADDSCORES", *steps.split())
         assert rows_of(shards.call(*command)) == rows_of(engines[0].call(*command))
-    monkeypatch.setattr(slot_filter, "KEYS_MAX", 15)
     command = ("FT.SEARCH", "idx", query, "WITHSCORES", "SORTBY", "n", "LIMIT", 0, 3)
     assert shards.call(*command) == engines[0].call(*command)
 
 
-def test_selection_by_position_is_bounded_by_the_timeout(engines, monkeypatch):
-    monkeypatch.setattr(slot_filter, "READS_PER_MS", 0.001)
-    shards = fill_with_words(engines[0], b"key\0%d")
-    assert_error(shards.call(f"{COUNT} TIMEOUT 1"), "raise TIMEOUT")
-    assert shards.call(f"{COUNT} TIMEOUT 1000000") == [1, [b"n", b"40"]]
+def test_grouping_that_would_skip_too_many_matches_is_postponed(primary, monkeypatch):
+    monkeypatch.setattr(slot_filter, "READS_MAX", FOREIGN)
+    primary.engine.must("HSET", b"{b}\0", "v", ORIGIN)
+    assert int(primary.ask(COUNT).result_after_move()[1][1]) == SERVED + 1
 
 
 def test_expression_that_fails_only_for_a_foreign_document_is_no_error(primary):
     for n in range(1, SERVED + 1):
         primary.engine.must("HSET", f"{{b}}{n}", "n", n)
     command = "FT.AGGREGATE idx * LOAD 1 @n APPLY @n*2 AS twice"
-    assert len(rows_of(primary.ask(command).result())) == SERVED
-    assert_error(Primary(primary.engine, HIGH).ask(command).result(), "has no value")
+    assert len(rows_of(primary.ask(command).result_after_move())) == SERVED
 
 
 def test_foreign_matches_do_not_count_toward_the_result_limit_of_the_module(primary):

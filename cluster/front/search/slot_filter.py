@@ -10,9 +10,8 @@ same transaction as the query:
   null byte, changes scores, and loses matches with SLOP or INORDER. Where that matters, the script selects
   documents by their positions, with a LIMIT before the first step.
 
-A long list would block the engine. In that case SCAN finds the served keys, and the query runs for each batch
-of them with INKEYS, which is not atomic. FT.SEARCH usually needs that only for its total. If INKEYS would
-lose matches, the script is used despite the long list.
+A query for which that would block the engine for long is not filtered, and waits until the other keys are
+gone. Running it in batches of keys would change its scores, and would not be atomic.
 
 FT.TAGVALS and FT.SPELLCHECK are not filtered: they show terms, and a foreign document's owner has them too.
 FT.PROFILE and valkey-search need no filter, because they are refused with several shards.
@@ -20,7 +19,6 @@ FT.PROFILE and valkey-search need no filter, because they are refused with sever
 
 from binascii import crc_hqx
 from collections.abc import Generator, Iterable, Sequence
-from contextlib import suppress
 from itertools import pairwise
 from typing import Final, NamedTuple
 
@@ -48,15 +46,12 @@ from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.shard.routing.slots import keys_in, slots_in
 from azimuth.cluster.types import SLOT_COUNT
 
-KEYS_MAX: Final = 250_000  # of a list or a batch, which then blocks the engine for about a second
-KEY_BYTES_MAX: Final = 16 << 20  # of a list or a batch
-SCAN_KEYS: Final = 10_000
+KEYS_MAX: Final = 250_000  # of a list, which then blocks the engine for about a second
+KEY_BYTES_MAX: Final = 16 << 20  # of a list
 SPARE_ROWS: Final = 16
 RANGES_MAX: Final = 16  # of one round; the engine executes the whole query for each
 ADDED_TIMEOUT_MS: Final = 3_000  # because foreign documents and INKEYS slow a query down
-READS_PER_MS: Final = 10_000  # the engine skips about so many matches to reach a position
-SCORE_READS_MAX: Final = 1_000 * READS_PER_MS  # that are spent only to keep the scores of a GROUPBY
-_ALL_MATCHES: Final = (1 << 31) - 1
+READS_MAX: Final = 10_000_000  # the matches that a GROUPBY may skip to reach positions: about a second
 _RESULT_LIMITS: Final = (b"MAXSEARCHRESULTS", b"MAXAGGREGATERESULTS")
 _COUNTING: Final = frozenset(b"TIMEOUT WITHCOUNT WITHOUTCOUNT".split())
 _WORD_ORDER: Final = frozenset({b"SLOP", b"INORDER"})
@@ -83,8 +78,8 @@ class _Page(NamedTuple):
 
     identifiers: list[bytes | int]  # the keys of hits, or the document ids of rows
     positions: list[int]
-    total: int | None = None  # of the served matches, unless there were too many to list
-    matches: int = 0  # including the foreign ones
+    total: int  # of the served matches
+    matches: int  # including the foreign ones
 
 
 class _Rows(NamedTuple):
@@ -103,15 +98,7 @@ class _Rows(NamedTuple):
 
 
 class CannotFilter(Exception):
-    """The query can run only while the engine has no foreign keys. The text says why."""
-
-
-class LimitExceeded(Exception):
-    """A method of filtering needs a larger reply or a longer list than is possible."""
-
-
-class _CannotSelect(Exception):
-    """INKEYS would make the query lose matches."""
+    """The query can run only while the engine has no foreign keys."""
 
 
 def needs_filter(words: Words, slots: Sequence[tuple[int, int]]) -> bool:
@@ -124,21 +111,12 @@ class SlotFilter:
     """The rounds of one filtered query. Each round is one transaction."""
 
     def __init__(
-        self,
-        words: Words,
-        matching: Words,
-        protocol: int,
-        slots: Sequence[tuple[int, int]],
-        bytes_max: int,
-        *,
-        scans: bool,
+        self, words: Words, matching: Words, protocol: int, slots: Sequence[tuple[int, int]]
     ) -> None:
-        """Prepare the query `words`, whose `Plan.expiry_check` is `matching`, and whose replies may have
-        `bytes_max` together. `scans` means that the query is known to need SCAN. Raises CannotFilter."""
+        """Prepare the query `words`, whose `Plan.expiry_check` is `matching`. Raises CannotFilter."""
         # The commands of the next round.
         self.commands: list[Words] = [(b"FT.CONFIG", b"GET", name) for name in (b"TIMEOUT", *_RESULT_LIMITS)]
-        self.scans = scans
-        self._slots, self._protocol, self._bytes_max = slots, protocol, bytes_max
+        self._slots, self._protocol = slots, protocol
         self._is_search = words[0].upper() != b"FT.AGGREGATE"
         self._unfiltered, self._is_info = words, words[0].upper() == b"FT.INFO"
         if self._is_info:
@@ -149,8 +127,8 @@ class SlotFilter:
             self._named = {option.name: option for option in options}
             self._knn = find_knn(words[2], self._named)
             listing = split_options(matching[3:], SEARCH_OPTIONS)
-        except Err as error:
-            raise CannotFilter(error.text) from None
+        except Err:
+            raise CannotFilter from None
         self._head, self._query, self._timeout_ms = words[:2], words[2], 0
         if b"LIMIT" not in self._named:  # an aggregation of the nearest documents needs none
             words = (b"LIMIT", b"0", b"%d" % (self._knn.nearest if self._knn else DEFAULT_LIMIT))
@@ -161,13 +139,12 @@ class SlotFilter:
         self._listing = tuple(words_of(option for option in listing if option.name not in omitted))
         self._typed = self._named[b"_REQUIRED_FIELDS"].arguments if b"_REQUIRED_FIELDS" in self._named else ()
         self._config: dict[bytes, bytes] = {}
-        self._matches_max = KEYS_MAX
         self._index: IndexState | None = None
         self._rounds: _Rounds | None = None
 
     def on_replies(self, state: bytes, results: list[bytes]) -> bytes:
         """Take the index's `state` and the replies to `commands`. Returns the reply to the query, or b"" if
-        it needs another round. Raises LimitExceeded if that reply is too large."""
+        it needs another round. Raises CannotFilter."""
         index = read_state(state)
         index = None if index is None or index.is_filling else index
         if self._rounds is None:
@@ -189,11 +166,10 @@ class SlotFilter:
         return b""
 
     def on_too_large(self) -> None:
-        """Change to the next method, because the replies to `commands` were too large. Raises LimitExceeded
-        if there is none."""
+        """Ask for less, because the replies to `commands` were too large. Raises CannotFilter."""
         if self._rounds is None:
-            raise LimitExceeded
-        self.commands = self._rounds.throw(LimitExceeded())
+            raise CannotFilter
+        self.commands = self._rounds.throw(CannotFilter())
 
     def _run(self, index: IndexState | None) -> _Rounds:
         if index is None:  # the asking node shows no documents of a missing or incomplete index
@@ -201,24 +177,11 @@ class SlotFilter:
         if b"INKEYS" in self._named:  # the module reads each of these keys only up to a null byte
             named = [key.partition(b"\0")[0] for key in self._named[b"INKEYS"].arguments]
             return (yield [self._restricted_to(keys_in(slots_in(self._slots), named))])[0]
-        try:
-            reply = yield from self._filter(index)
-        except _CannotSelect:
-            self._matches_max = _ALL_MATCHES
-            reply = yield from self._filter(index)
+        reply = yield from self._group_served() if b"GROUPBY" in self._named else self._drop_foreign_rows()
         if not self._is_info or reply[:1] == b"-":
             return reply
         (info,) = yield [self._unfiltered]
         return _with_document_count(info, _split_rows(reply).total)
-
-    def _filter(self, index: IndexState) -> _Rounds:
-        """Filter the query with a script if possible, and otherwise with SCAN. Raises _CannotSelect."""
-        by_script = self._group_served() if b"GROUPBY" in self._named else self._drop_foreign_rows(index)
-        if self._matches_max == _ALL_MATCHES:
-            return (yield from by_script)
-        with suppress(LimitExceeded):
-            return (yield from by_script)
-        return (yield from self._scan(index.prefixes))
 
     # -- commands --
 
@@ -239,7 +202,7 @@ class SlotFilter:
         if self._knn is None:
             return self._query
         begin, end = self._knn.count_span
-        return b"%b%d%b" % (self._query[:begin], min(neighbors, self._matches_max + 1), self._query[end:])
+        return b"%b%d%b" % (self._query[:begin], min(neighbors, KEYS_MAX + 1), self._query[end:])
 
     def _command_to_list(self, query: bytes, *words: bytes) -> Words:
         """Return the FT.SEARCH for the keys that match `query`, with the further options `words`."""
@@ -253,8 +216,8 @@ class SlotFilter:
         request |= {
             "listing": self._command_to_list(text, *((b"SORTBY", self._knn.distance) if self._knn else ())),
             "nearest": self._knn and self._knn.nearest,
-            "matches_max": self._matches_max,
-            "key_bytes_max": KEY_BYTES_MAX * self._matches_max // KEYS_MAX,
+            "matches_max": KEYS_MAX,
+            "key_bytes_max": KEY_BYTES_MAX,
         }
         return b"EVAL_RO", code, b"0", bytes(served), msgpack.packb(request, use_bin_type=False)
 
@@ -262,9 +225,9 @@ class SlotFilter:
         """Run `commands` as one round, and return their replies. The module's limits on results are raised
         within that transaction, because foreign matches must not count toward them."""
         limits = {name: self._config[name] for name in _RESULT_LIMITS if self._config[name].isdigit()}
-        low = [name for name, limit in limits.items() if int(limit) < self._matches_max]
+        low = [name for name, limit in limits.items() if int(limit) < KEYS_MAX]
         results = yield [
-            *((b"FT.CONFIG", b"SET", name, b"%d" % self._matches_max) for name in low),
+            *((b"FT.CONFIG", b"SET", name, b"%d" % KEYS_MAX) for name in low),
             *commands,
             *((b"FT.CONFIG", b"SET", name, limits[name]) for name in low),
         ]
@@ -272,7 +235,7 @@ class SlotFilter:
 
     # -- the methods --
 
-    def _drop_foreign_rows(self, index: IndexState) -> _Rounds:
+    def _drop_foreign_rows(self) -> _Rounds:
         """Fetch ranges of the query's hits or rows, until they include the first ones of served documents."""
         count, nearest = sum(page_of(self._named[b"LIMIT"])), self._knn.nearest if self._knn else 0
         neighbors, spare = 4 * nearest + SPARE_ROWS, SPARE_ROWS
@@ -280,20 +243,20 @@ class SlotFilter:
         while True:
             try:
                 results = yield from self._transact(*self._commands_to_fetch(neighbors, count, ranges))
-            except LimitExceeded:
+            except CannotFilter:
                 if was_too_large:
                     raise
                 ranges, spare, was_too_large = [range(1)], 0, True
                 continue
             if error := next((result for result in results if result[:1] == b"-"), None):
                 (without_documents,) = yield [self._restricted_to(())]
-                if without_documents[:1] == b"-" or self._matches_max == _ALL_MATCHES:
+                if without_documents[:1] == b"-":
                     return error
-                raise LimitExceeded  # the query may have failed only because of foreign documents
+                raise CannotFilter  # the query may have failed only because of foreign documents
             if results[0] == _TOO_MANY_MATCHES:
-                raise LimitExceeded
+                raise CannotFilter
             page = _Page(*msgpack.unpackb(replies.decode(results[0]), raw=True))
-            if (page.total or 0) < nearest and page.matches >= neighbors:
+            if page.total < nearest and page.matches >= neighbors:
                 neighbors *= 8
                 continue
             fetched = _join(results[1:])
@@ -303,11 +266,7 @@ class SlotFilter:
             if len(found) == len(page.positions) or (0 in ranges[0] and page.positions[-1] in ranges[0]):
                 break
             ranges, spare = _ranges_around(page.positions, spare), 8 * spare + 1
-        reply = _Rows(page.total or 0, [part for row in found for part in row], fetched.value_format).encode()
-        if page.total is not None:
-            return reply
-        counted = yield from self._scan(index.prefixes, only_counts=True)
-        return counted if counted[:1] == b"-" else _join([reply, counted]).encode()
+        return _Rows(page.total, [part for row in found for part in row], fetched.value_format).encode()
 
     def _commands_to_fetch(self, neighbors: int, count: int, ranges: Sequence[range]) -> list[Words]:
         """Return the script that locates `count` served rows, and a query for each of `ranges`."""
@@ -330,8 +289,7 @@ class SlotFilter:
             rows=rows,
         )
         limits = (
-            b"LIMIT %d %d" % (one.start, count and min(one.stop, self._matches_max) - one.start)
-            for one in ranges
+            b"LIMIT %d %d" % (one.start, count and min(one.stop, KEYS_MAX) - one.start) for one in ranges
         )
         return [script, *(self._command(query, *before, *limit.split(), *after) for limit in limits)]
 
@@ -352,74 +310,21 @@ class SlotFilter:
         step_names, has_scores = (*STEPS, b"_REQUIRED_FIELDS"), b"ADDSCORES" in self._named
         steps = list(words_of(option for option in self._options if option.name in step_names))
         query = self._command(self._query, *self._options_without(*step_names))
-        if has_scores or self._has_distances or b"MATCHED_TERMS" in b" ".join(steps).upper():
-            by_key = None if self._named.keys() & _WORD_ORDER else query
+        has_distances = b"YIELD_DISTANCE_AS" in self._query.upper()
+        if has_scores or has_distances or b"MATCHED_TERMS" in b" ".join(steps).upper():
+            by_key = None if has_scores or self._named.keys() & _WORD_ORDER else query
         else:  # the keys are exactly the matches, and the steps need nothing else from the query
             by_key = self._command(b"*", *self._options_without(*step_names, *_WORD_ORDER, b"INFIELDS"))
         script = self._script(
-            _GROUP_SERVED,
-            self._query,
-            query=query,
-            query_by_key=by_key,
-            steps=steps,
-            has_scores=has_scores,
-            score_reads_max=SCORE_READS_MAX,
-            reads_max=float(self._timeout_ms * READS_PER_MS) or None,
+            _GROUP_SERVED, self._query, query=query, query_by_key=by_key, steps=steps, reads_max=READS_MAX
         )
         (reply,) = yield from self._transact(script)
         if reply == _TOO_MANY_MATCHES:
-            raise LimitExceeded
+            raise CannotFilter
         if reply[:1] == b"-":
             return reply
         groups = _join(replies.split(reply)[1])
         return (groups if self._protocol == 2 else _in_resp3(groups, self._typed)).encode()
-
-    @property
-    def _has_distances(self) -> bool:
-        return b"YIELD_DISTANCE_AS" in self._query.upper()
-
-    def _scan(self, prefixes: Words, *, only_counts: bool = False) -> _Rounds:
-        """Run the query for each batch of the served keys with one of `prefixes`. Raises _CannotSelect."""
-        if self._named.keys() & _WORD_ORDER:
-            raise _CannotSelect
-        self.scans = True
-        results, batch, previous = list[bytes](), list[bytes](), set[bytes]()
-        cursor, batch_bytes, unselectable, slots = b"", 0, 0, slots_in(self._slots)
-        while cursor != b"0":
-            (reply,) = yield [(b"SCAN", cursor or b"0", b"COUNT", b"%d" % SCAN_KEYS)]
-            cursor, found = replies.decode(reply)
-            # After the engine's table has shrunk, SCAN repeats the keys of the bucket at its cursor.
-            keys = keys_in(slots, [key for key in found if key.startswith(prefixes) and key not in previous])
-            previous = set(found)
-            if b"\0" in (names := b"".join(keys)):
-                documents = yield [(b"FT.GET", self._head[1], key) for key in keys if b"\0" in key]
-                unselectable += sum(replies.decode(document) is not None for document in documents)
-                keys = [key for key in keys if b"\0" not in key]
-            if unselectable and not self._is_info:
-                raise _CannotSelect
-            batch += keys
-            batch_bytes += len(names)
-            if cursor == b"0" or len(batch) >= KEYS_MAX or batch_bytes >= KEY_BYTES_MAX:
-                results.append((yield from self._query_batch(batch, only_counts=only_counts)))
-                batch, batch_bytes = [], 0
-                if results[-1][:1] == b"-":
-                    return results[-1]
-                if sum(map(len, results)) > self._bytes_max:
-                    raise LimitExceeded
-        rows = _join(results)
-        return rows._replace(total=rows.total + unselectable).encode()
-
-    def _query_batch(self, keys: list[bytes], *, only_counts: bool) -> _Rounds:
-        """Run the query for `keys`. A vector range loses some distances if INKEYS has documents that do not
-        match, so those are removed first."""
-        if only_counts or (self._knn is None and self._has_distances):
-            options = b"LIMIT 0 %d INKEYS %d" % (0 if only_counts else len(keys), len(keys))
-            (reply,) = yield [self._command_to_list(self._query, *options.split(), *keys)]
-            if only_counts or reply[:1] == b"-":
-                return reply
-            found = replies.decode(reply)
-            keys = found[1:] if reply[:1] == b"*" else [hit[b"id"] for hit in found[b"results"]]
-        return (yield [self._restricted_to(keys)])[0]
 
 
 def _ranges_around(positions: Sequence[int], spare: int) -> list[range]:

@@ -36,7 +36,6 @@ from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 POLL_US: Final = 10_000
 RESEND_US: Final = 250_000  # messages may be lost
 BACKOFF_US_MAX: Final = 200_000
-FILTERING_US_MAX: Final = 120_000_000  # so much time of filtering does not count toward a timeout
 DIFFERENT_US: Final = 300_000  # definitions that differ for this long are not just being changed
 
 
@@ -82,8 +81,9 @@ class Request:
     on_done: Callable[[Gathered], None]
     on_error: Callable[[ReplyError], None]
     needs_filled_index: bool = True
+    is_wanted: Callable[[], bool] = lambda: True  # whether its client is still connected
     began_us: int = 0
-    filtering_us: int = 0  # from the beginning until a shard last reported that it is filtering
+    filtering_us: int = 0  # from the beginning until a slot move was last the only cause of a delay
     retries: int = 0
     asked: dict[ShardId, _Asked] = field(default_factory=dict)
     answers: dict[ShardId, ShardAnswer] = field(default_factory=dict)
@@ -91,7 +91,7 @@ class Request:
 
     @property
     def deadline_us(self) -> int:
-        return self.began_us + min(self.filtering_us, FILTERING_US_MAX) + self.timeout_us
+        return self.began_us + self.filtering_us + self.timeout_us
 
 
 class FanOut:
@@ -146,7 +146,7 @@ class FanOut:
         self._keep_polling()
 
     def _timeout_error(self, request: Request) -> ReplyError:
-        shard, asked = next(iter(request.asked.items()))
+        shard, asked = min(request.asked.items(), key=lambda it: it[1].delay == FILTER_DELAY)
         if asked.delay:
             return TryAgain(f"Shard {shard} {asked.delay}, and a search needs every shard")
         return self._host.unavailable(f"Shard {shard} does not answer, and a search needs every shard")
@@ -162,7 +162,7 @@ class FanOut:
         if (waiting := self._waiting.get(delay.number)) is not None:
             request, shard = waiting
             request.asked[shard].delay = delay.reason
-            if delay.reason == FILTER_DELAY:
+            if request.is_wanted() and all(it.delay == FILTER_DELAY for it in request.asked.values()):
                 request.filtering_us = self._host.now_us() - request.began_us
             if delay.is_final:
                 self._fail(request, Err(f"Shard {shard} {delay.reason}, which may have caused the failure"))

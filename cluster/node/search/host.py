@@ -70,6 +70,9 @@ class SearchHost:
     def has_foreign_keys(self) -> bool:
         return self._context.moves.table.has_foreign_keys
 
+    def is_move_stalled(self) -> bool:
+        return self._context.moves.incoming.is_stalled
+
     def is_paused_for_move(self) -> bool:
         return self._context.moves.blocks_writes_to_any_key
 

@@ -4,8 +4,8 @@
    acknowledged before the query arrived.
 2. The answer names the shard's slots, and holds exactly their documents. While the engine has keys of other
    slots too, queries are filtered (front/search/slot_filter.py). These run one at a time, so that they leave
-   the engine to other commands in between. One more may scan the keys, which takes many short steps. A query
-   that cannot be filtered waits until the foreign keys are gone.
+   the engine to other commands in between. A query that cannot be filtered is postponed until the foreign
+   keys are gone, and the next part of a move waits for it.
 3. No documents are deleted during the last pause of a slot move, because the target would keep its copies.
 4. With valkey-search, a new primary reports an index as being filled until its queue of writes has been empty
    once. Later writes are acknowledged only after they are indexed.
@@ -28,7 +28,7 @@ from azimuth.cluster.front.search.document_deletion import (
 )
 from azimuth.cluster.front.search.index_state import command_to_check, read_state, without_version
 from azimuth.cluster.front.search.plan import Words
-from azimuth.cluster.front.search.slot_filter import CannotFilter, LimitExceeded, SlotFilter, needs_filter
+from azimuth.cluster.front.search.slot_filter import CannotFilter, SlotFilter, needs_filter
 from azimuth.cluster.node.search.memory import MEMORY_DELAY, NO_MEMORY, TOO_LARGE, SearchMemory
 from azimuth.cluster.node.search.messages import FILTER_DELAY, Message, ShardAnswer, ShardDelay, ShardQuery
 from azimuth.cluster.shard.routing.slots import keys_in, slots_in
@@ -53,6 +53,7 @@ class ShardQueriesHost(Protocol):
 
     def own_slots(self) -> Slots: ...
     def has_foreign_keys(self) -> bool: ...
+    def is_move_stalled(self) -> bool: ...
     def awaits_slots(self) -> bool: ...
     def is_paused_for_move(self) -> bool: ...
     def has_valkey_search(self) -> bool: ...
@@ -72,8 +73,7 @@ class ShardQueriesHost(Protocol):
 class _Held:
     query: ShardQuery
     until_us: int
-    obstacle: str  # why the query cannot be filtered, if that is known
-    scans: bool  # its filter is known to need a scan
+    is_postponed: bool  # it cannot be filtered
 
 
 @dataclass(slots=True)
@@ -84,6 +84,7 @@ class _Execution:
     query: ShardQuery
     slots: Slots
     had_foreign_keys: bool
+    is_postponed: bool
     filter: SlotFilter | None = None
 
 
@@ -105,18 +106,23 @@ class ShardQueries:
         self._caught_up.clear()
         self._known_states.clear()
 
+    def has_postponed(self) -> bool:
+        """Return whether a query that cannot be filtered is waiting or running."""
+        is_waiting = any(held.is_postponed for held in self._held.values())
+        return is_waiting or any(run.is_postponed for run in self._running.values())
+
     def on_query(self, sender: NodeId, query: ShardQuery) -> None:
         host, key = self._host, (sender, query.number)
         if not host.is_serving():
             return
-        if key in self._running:
-            reason = FILTER_DELAY if self._running[key].filter else "is still executing the query"
+        if (run := self._running.get(key)) is not None:
+            reason = FILTER_DELAY if run.filter or run.is_postponed else "is still executing the query"
             host.send(sender, ShardDelay(query.number, reason))
         elif not _only_reads(query.words) or not _only_reads(query.expiry_check):
             host.send(sender, ShardAnswer(query.number, (), b"", Err("Not a search command").resp()))
         elif (held := self._held.get(key)) is not None:
             held.until_us = host.now_us() + HELD_US
-            if reason := self._why_wait(query, held.obstacle, scans=held.scans):
+            if reason := self._why_wait(query, is_postponed=held.is_postponed):
                 host.send(sender, ShardDelay(query.number, reason))
             else:
                 self.run_held()
@@ -125,20 +131,24 @@ class ShardQueries:
         else:
             self._execute(sender, query)
 
-    def _hold(self, sender: NodeId, query: ShardQuery, obstacle: str = "", *, scans: bool = False) -> None:
+    def _hold(self, sender: NodeId, query: ShardQuery, *, is_postponed: bool = False) -> None:
         self._running.pop((sender, query.number), None)
-        self._held[sender, query.number] = _Held(query, self._host.now_us() + HELD_US, obstacle, scans)
+        self._held[sender, query.number] = _Held(query, self._host.now_us() + HELD_US, is_postponed)
 
-    def _why_wait(self, query: ShardQuery, obstacle: str = "", *, scans: bool = False) -> str:
+    def _why_wait(self, query: ShardQuery, *, is_postponed: bool = False) -> str:
         """Return why `query` cannot be executed now, or "" if it can."""
         host, deletes = self._host, query.deletes_with_stamp is not None
         if (query.reads_documents and host.awaits_slots()) or (deletes and host.is_paused_for_move()):
             return "is moving slots"
         if not host.has_foreign_keys():
             return ""
-        if obstacle:
-            return f"is moving slots ({obstacle})"
-        is_busy = any(one.filter and one.filter.scans == scans for one in self._running.values())
+        if is_postponed:
+            return (
+                "has slots arriving from a shard that does not answer"
+                if host.is_move_stalled()
+                else FILTER_DELAY
+            )
+        is_busy = any(one.filter for one in self._running.values())
         return FILTER_DELAY if is_busy and needs_filter(query.words, host.own_slots()) else ""
 
     def run_held(self) -> None:
@@ -146,24 +156,21 @@ class ShardQueries:
         for key, held in list(self._held.items()):
             if held.until_us < self._host.now_us() or not self._host.is_serving():
                 del self._held[key]
-            elif not self._why_wait(held.query, held.obstacle, scans=held.scans):
+            elif not self._why_wait(held.query, is_postponed=held.is_postponed):
                 del self._held[key]
-                self._execute(key[0], held.query, scans=held.scans)
+                self._execute(key[0], held.query, is_postponed=held.is_postponed)
 
-    def _execute(self, sender: NodeId, query: ShardQuery, *, scans: bool = False) -> None:
-        run = _Execution(sender, query, self._host.own_slots(), self._host.has_foreign_keys())
+    def _execute(self, sender: NodeId, query: ShardQuery, *, is_postponed: bool = False) -> None:
+        run = _Execution(sender, query, self._host.own_slots(), self._host.has_foreign_keys(), is_postponed)
         self._running[sender, query.number] = run
         if query.index_name is not None and query.deletes_with_stamp is not None:
             self._prepare_deletion(run, query.index_name, query.deletes_with_stamp, 2 * DELETED_AT_ONCE)
             return
         if run.had_foreign_keys and needs_filter(query.words, run.slots):
-            bytes_max = self._host.memory.reply_bytes_max
             try:
-                run.filter = SlotFilter(
-                    query.words, query.expiry_check, query.protocol, run.slots, bytes_max, scans=scans
-                )
-            except CannotFilter as obstacle:
-                self._hold(sender, query, str(obstacle))
+                run.filter = SlotFilter(query.words, query.expiry_check, query.protocol, run.slots)
+            except CannotFilter:
+                self._hold(sender, query, is_postponed=True)
                 return
             self._run(run, run.filter.commands)
         else:
@@ -193,7 +200,7 @@ class ShardQueries:
         if not run.had_foreign_keys:
             self._run(run, [command_to_delete_documents(name, stamp, index)])
         elif reply[:1] != b"*" or not (isinstance(results[1], bytes) and isinstance(results[2], list)):
-            self._hold(run.sender, run.query, "its documents cannot be listed")
+            self._hold(run.sender, run.query, is_postponed=True)
         elif keys := keys_in(slots_in(run.slots), results[2][1:]):
             self._run(run, [command_to_delete_documents(name, stamp, index, keys)])
         elif len(results[2]) > count:
@@ -222,9 +229,8 @@ class ShardQueries:
         def on_reply(reply: bytes) -> None:
             try:
                 self._on_reply(run, is_guarded, error, reply)
-            except LimitExceeded:  # the sender needs the state too, to check the permissions
-                run.filter = None
-                self._run(run, [], self._host.memory.reply_too_large().resp())
+            except CannotFilter:
+                self._hold(run.sender, query, is_postponed=True)
             self.run_held()
 
         self._host.transact(commands, query.protocol, on_reply)
@@ -233,14 +239,15 @@ class ShardQueries:
         host, sender, query = self._host, run.sender, run.query
         self._running.pop((sender, query.number), None)
         if self._is_outdated(run):
-            self._hold(sender, query)
+            self._hold(sender, query, is_postponed=run.is_postponed)
             return
         if reply == TOO_LARGE and run.filter is not None:
             run.filter.on_too_large()
             self._continue_filter(run, run.filter)
             return
-        if reply == TOO_LARGE and not error:
-            raise LimitExceeded
+        if reply == TOO_LARGE and not error:  # the sender needs the state too, to check the permissions
+            self._run(run, [], host.memory.reply_too_large().resp())
+            return
         if reply == NO_MEMORY:
             host.send(sender, ShardDelay(query.number, MEMORY_DELAY))
             return
@@ -273,10 +280,10 @@ class ShardQueries:
             self._continue_filter(run, run.filter)
 
     def _continue_filter(self, run: _Execution, rounds: SlotFilter) -> None:
-        """Run the next round of a filtered query. The query begins again later if it must wait for another
-        scan, or needs no filter any more."""
-        if self._why_wait(run.query, scans=rounds.scans) or not self._host.has_foreign_keys():
-            self._hold(run.sender, run.query, scans=rounds.scans)
+        """Run the next round of a filtered query. The query begins again later if it must wait, or
+        needs no filter any more."""
+        if self._why_wait(run.query) or not self._host.has_foreign_keys():
+            self._hold(run.sender, run.query)
         else:
             self._host.expect_work(WORD_COST_BYTES * len(rounds.commands[-1]))
             self._run(run, rounds.commands)

@@ -424,7 +424,7 @@ class SlotSizesRequest(_message.Message):
     def __init__(self, cursor: _Optional[bytes] = ...) -> None: ...
 
 class SlotSizesReply(_message.Message):
-    __slots__ = ("error", "term", "cursor", "keys_by_slot", "bytes_by_slot", "maxmemory", "used_bytes", "data_bytes", "is_changing", "backlog_room_bytes")
+    __slots__ = ("error", "term", "cursor", "keys_by_slot", "bytes_by_slot", "maxmemory", "used_bytes", "data_bytes", "is_changing", "backlog_room_bytes", "has_indexes")
     class KeysBySlotEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -449,6 +449,7 @@ class SlotSizesReply(_message.Message):
     DATA_BYTES_FIELD_NUMBER: _ClassVar[int]
     IS_CHANGING_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HAS_INDEXES_FIELD_NUMBER: _ClassVar[int]
     error: str
     term: int
     cursor: bytes
@@ -459,7 +460,8 @@ class SlotSizesReply(_message.Message):
     data_bytes: int
     is_changing: bool
     backlog_room_bytes: int
-    def __init__(self, error: _Optional[str] = ..., term: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_by_slot: _Optional[_Mapping[int, int]] = ..., bytes_by_slot: _Optional[_Mapping[int, int]] = ..., maxmemory: _Optional[int] = ..., used_bytes: _Optional[int] = ..., data_bytes: _Optional[int] = ..., is_changing: _Optional[bool] = ..., backlog_room_bytes: _Optional[int] = ...) -> None: ...
+    has_indexes: bool
+    def __init__(self, error: _Optional[str] = ..., term: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_by_slot: _Optional[_Mapping[int, int]] = ..., bytes_by_slot: _Optional[_Mapping[int, int]] = ..., maxmemory: _Optional[int] = ..., used_bytes: _Optional[int] = ..., data_bytes: _Optional[int] = ..., is_changing: _Optional[bool] = ..., backlog_room_bytes: _Optional[int] = ..., has_indexes: _Optional[bool] = ...) -> None: ...
 
 class ChangeShardsRequest(_message.Message):
     __slots__ = ("step", "shard", "expected")

@@ -175,6 +175,10 @@ class SlotsHost(OpensLanes, Protocol):
         """Ask the members to tolerate late heartbeats while this node copies `size` bytes at once."""
         ...
 
+    def has_postponed_searches(self) -> bool:
+        """Return whether unfinished searches need an engine without arriving or left-over keys."""
+        ...
+
     def on_step_finished(self) -> None:
         """Notify the node that the last pause of a move may be over."""
         ...

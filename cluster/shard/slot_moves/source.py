@@ -241,6 +241,11 @@ class Export:
         self._enter(Phase.VERIFY)
         yield from verifier.compare_all()
         self._enter(Phase.CATCH_UP)
+        # The decision adds left-over keys. Two moves in opposite directions must not wait for each other.
+        while host.has_postponed_searches() and not self._ledger.table.arriving:
+            yield from copy.advance_to_engine()
+            yield from copy.copy_dirty(follows=True)
+            yield None
         self.ends_read_leases = True
         for attempt in range(PAUSES_MAX):
             hold_us = self._hold_us or HOLD_US << min(attempt // 2, HOLD_DOUBLINGS_MAX)

@@ -35,6 +35,7 @@ from azimuth.cluster.types import NodeId, ShardId
 
 SILENCE_US: Final = 1_000_000  # ask the source after it has been silent for this long
 QUESTION_INTERVAL_US: Final = 300_000
+STALL_US: Final = 60_000_000  # a source that makes a snapshot may be silent for long
 _INTERRUPTED: Final = "its primary has changed, or has lost its engine"
 
 
@@ -59,7 +60,8 @@ class Import:
         """Take no more pieces of the incoming move, because the clients' connections to the engine are
         lost."""
         self._last: tuple[NodeId, MoveRequest] | None = None  # the unanswered request and its sender
-        self._ask_us = self._host.now_us() + QUESTION_INTERVAL_US
+        self._heard_us = self._host.now_us()
+        self._ask_us = self._heard_us + QUESTION_INTERVAL_US
         if not is_primary:
             self.pieces = None
         elif self.pieces is not None:
@@ -77,6 +79,11 @@ class Import:
         return "" if incoming is None else incoming.move.source
 
     @property
+    def is_stalled(self) -> bool:
+        """Whether the source of the arriving slots has been silent for long."""
+        return bool(self.source) and self._host.now_us() > self._heard_us + STALL_US
+
+    @property
     def blocks_writes_to_any_key(self) -> bool:
         """Whether commands that can change any key, such as FLUSHALL, must wait because the source may be
         deciding. A new primary has to assume that."""
@@ -92,7 +99,8 @@ class Import:
             return  # the source will resend the request
         incoming = self._ledger.record.incoming
         if incoming is not None and incoming.move == request.move:
-            self._ask_us = self._host.now_us() + SILENCE_US
+            self._heard_us = self._host.now_us()
+            self._ask_us = self._heard_us + SILENCE_US
         if not isinstance(request.body, MovePiece):
             self._last = sender, request
         match request.body:
@@ -141,6 +149,8 @@ class Import:
             self._answer("it lacks slots that were moved to it before: see `azimuth status`")
         elif offer.slots & slots_in(self._ledger.shard_map.slots_of(self._ledger.own)):
             self._answer("it owns some of them already")
+        elif self._host.has_postponed_searches():
+            return  # the source repeats the request
         elif record.incoming is None and not record.leftovers & offer.slots:
             incoming = Incoming(request.move, offer.slots)
             if self._ledger.change(incoming=incoming, closed=record.closed | offer.closed):

@@ -3,9 +3,11 @@
 -- luacheck: read globals request call list_served reply_of
 include('served_matches.lua')
 
+local function needs_position(key) return not request.query_by_key or key:find('\0', 1, true) end
+
 -- Divides the served matches into ranges of consecutive positions, and the keys outside of these ranges. Each
 -- range begins with a key that `needs_position` accepts. Also returns how many matches the ranges must read.
-local function divide(keys, needs_position)
+local function divide(keys)
   local key_of, needs_ranges = {}, false
   for _, key in ipairs(keys) do needs_ranges = needs_ranges or needs_position(key) end
   if not needs_ranges then return {}, keys, 0 end
@@ -29,20 +31,12 @@ local function divide(keys, needs_position)
   return ranges, others, reads
 end
 
-local function is_unselectable(key) return not request.query_by_key or key:find('\0', 1, true) end
-
 return reply_of(function()
   local keys, _, matches = list_served()
   if not keys then return '' end
   if #keys == matches then return {call(request.query, request.steps)} end
-  local ranges, others, reads
-  if request.has_scores then ranges, others, reads = divide(keys, function() return true end) end
-  if not ranges or reads > request.score_reads_max then
-    ranges, others, reads = divide(keys, is_unselectable)
-  end
-  if reads > (request.reads_max or reads) then
-    error('ERR This GROUPBY would exceed its TIMEOUT while slots move: raise TIMEOUT, or narrow the query', 0)
-  end
+  local ranges, others, reads = divide(keys)
+  if reads > request.reads_max then return '' end
   local results = {call(request.query_by_key or request.query, {'INKEYS', #others}, others, request.steps)}
   for at, range in ipairs(ranges) do
     results[at + 1] = call(request.query, {'LIMIT', range.offset, range.count}, request.steps)

@@ -1,6 +1,6 @@
 -- Finds the first `request.count` hits or rows of a query that belong to served documents.
 -- Returns the fields of `_Page` (slot_filter.py) as one packed string, or '' if there are too many matches.
--- luacheck: read globals request call is_served list_served reply_of
+-- luacheck: read globals request call list_served reply_of
 include('served_matches.lua')
 
 -- Returns the identifiers and positions of the first `count` rows that `is_wanted` accepts.
@@ -24,11 +24,7 @@ end
 
 return reply_of(function()
   local keys, ids, matches = list_served(not request.is_search)
-  if not keys then
-    if request.nearest or not request.is_search then return '' end
-    local identifiers, positions = locate(request.count, is_served)
-    return identifiers and cmsgpack.pack({identifiers, positions}) or ''
-  end
+  if not keys then return '' end
   local total, served = #keys, {}
   for _, identifier in ipairs(request.is_search and keys or ids) do served[identifier] = true end
   local identifiers, positions = locate(math.min(request.count, total), function(row) return served[row] end)
