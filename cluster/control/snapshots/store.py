@@ -95,7 +95,7 @@ class SnapshotRepository(Protocol):
         ...
 
     def create(self, key: str, data: bytes) -> None:
-        """Store a small object under a new key. Raises ObjectExists if the key is taken, so only one of two
+        """Store `data` under a new key. Raises ObjectExists if the key is taken, so only one of two
         concurrent calls succeeds."""
         ...
 

@@ -7,7 +7,7 @@
     catalog.py    a listing of the archive: which segments connect to which base snapshot
     histories.py  tells apart the data from before and after a shard lost all its disks
     writer.py     appends to one shard's archive; pruning.py deletes what has expired
-    writer_records.py  allows one writer at a time
+    writer_records.py  allows one writer at a time; late_segments.py ignores the last uploads of a former one
     pages.py      lists parts of an archive, for the writer
     metadata.py   keeps the archive's identity and key in the store
     plan.py       chooses the log position and the slots of each shard for a time

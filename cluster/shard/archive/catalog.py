@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from azimuth.cluster.az.topology import SlotRange
+from azimuth.cluster.shard.archive.late_segments import without_late_segments
 from azimuth.cluster.shard.archive.layout import (
     ARCHIVE_PREFIX,
     Base,
@@ -15,6 +16,7 @@ from azimuth.cluster.shard.archive.layout import (
     archive_folder,
     cluster_object,
     decode_segment_header,
+    generation_number,
     key_object,
     parse_name,
     shard_folder,
@@ -29,7 +31,7 @@ class Generation:
     def __init__(self, folder: str, objects: Iterable[Segment | Base | Part]) -> None:
         objects = list(objects)
         self.folder = folder
-        self.number = int(folder.split("/")[-2])
+        self.number = generation_number(folder)
         self.segments = sorted(each for each in objects if isinstance(each, Segment))
         self.parts = sorted(each for each in objects if isinstance(each, Part))
         self.all_bases = sorted(each for each in objects if isinstance(each, Base))
@@ -96,7 +98,7 @@ def list_generations(store: ArchiveStore, cluster_id: str, shard: str) -> list[G
     for name in store.names(shard_folder(cluster_id, shard)):
         if (parsed := parse_name(name)) is not None:
             by_folder.setdefault(parsed.folder, []).append(parsed)
-    return [Generation(folder, by_folder[folder]) for folder in sorted(by_folder)]
+    return [Generation(it, without_late_segments(store, it, by_folder[it])) for it in sorted(by_folder)]
 
 
 def list_shards(store: ArchiveStore, cluster_id: str) -> list[ShardId]:

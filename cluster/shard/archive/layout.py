@@ -65,6 +65,20 @@ def generation_folder(cluster_id: str, shard: str, generation: int) -> str:
     return f"{shard_folder(cluster_id, shard)}{generation:06d}/"
 
 
+def generation_number(folder: str) -> int:
+    return int(folder.split("/")[-2])
+
+
+def writers_folder_of(folder: str) -> str:
+    """Return the folder with the writer records of the shard that has the generation in `folder`."""
+    archive, shard, *_ = folder.split("/")
+    return writers_folder(archive.removeprefix(ARCHIVE_PREFIX), shard)
+
+
+def record_name(folder: str, number: int) -> str:
+    return f"{folder}{number:09d}"
+
+
 class Segment(NamedTuple):
     """The name of a segment. The last three fields are 0 if it contains no time mark."""
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from azimuth.cluster.shard.archive.catalog import Generation
+from azimuth.cluster.shard.archive.late_segments import without_late_segments
 from azimuth.cluster.shard.archive.layout import (
     Base,
     Part,
@@ -47,8 +48,10 @@ def list_pages(store: ArchiveStore, folder: str, offset: int = 0) -> Iterator[tu
 def list_end(store: ArchiveStore, folder: str) -> Generation:
     """List a generation from its newest complete base snapshot on. The result may include earlier objects."""
     page, is_last = next(list_pages(store, folder))
-    if is_last or not page:
-        return Generation(folder, page if is_last else _list_from(store, folder, 0))
+    if is_last:
+        return Generation(folder, without_late_segments(store, folder, page))
+    if not page:
+        return Generation(folder, _list_from(store, folder, 0))
     step = max(1, _offset_of(page[-1]) - _offset_of(page[0]))
     offset = _near_end(store, folder, _offset_of(page[-1]), step)
     while True:
@@ -84,7 +87,8 @@ def _near_end(store: ArchiveStore, folder: str, offset: int, precision: int) -> 
 
 
 def _list_from(store: ArchiveStore, folder: str, offset: int) -> Page:
-    return [each for page, _ in list_pages(store, folder, offset) for each in page]
+    listed = [each for page, _ in list_pages(store, folder, offset) for each in page]
+    return without_late_segments(store, folder, listed)
 
 
 def _name_before(folder: str, offset: int) -> str:

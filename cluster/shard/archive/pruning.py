@@ -9,7 +9,7 @@ A generation is listed from its beginning, and only up to the first segment that
 divided into steps of one request, so that the log can be archived in between.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import takewhile
 
 from azimuth.cluster.shard.archive.catalog import Generation, list_shards
@@ -82,13 +82,19 @@ class KeptTimes:
 
 
 def prune_generation(
-    store: ArchiveStore, folder: str, cutoff_ms: int, current: str, deletes_max: int, kept: KeptTimes
+    store: ArchiveStore,
+    folder: str,
+    cutoff_ms: int,
+    current: str,
+    delete: Callable[[list[str]], int],
+    kept: KeptTimes,
 ) -> Iterator[None]:
     """Delete the objects in `folder` that are not needed to restore any time from `cutoff_ms` on, or a `kept`
     one. Yields after each request.
 
     `current` is the folder of the generation that is being written, which always keeps a base snapshot, or
-    "". Whatever is left after an interruption is still restorable.
+    "". Whatever is left after an interruption is still restorable. `delete(names)` deletes the first of
+    `names`, and returns their number.
     """
     listed: Page = []
     for page, is_last in list_pages(store, folder):
@@ -103,7 +109,7 @@ def prune_generation(
             deleted = set(expired)
             listed = [each for each in listed if each.name not in deleted]
             while expired:
-                del expired[: store.delete_many(expired[:deletes_max])]
+                del expired[: delete(expired)]
                 yield
         if is_done:
             return

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.archive.catalog import Generation, list_shards
+from azimuth.cluster.shard.archive.late_segments import Takeover
 from azimuth.cluster.shard.archive.layout import (
     Base,
     BaseHeader,
@@ -28,6 +29,7 @@ from azimuth.cluster.shard.archive.layout import (
     SegmentHeader,
     SlotChange,
     generation_folder,
+    generation_number,
 )
 from azimuth.cluster.shard.archive.marks import SELECT_0, Archived, MarkFormat
 from azimuth.cluster.shard.archive.metadata import ArchiveKey, Metadata
@@ -38,12 +40,12 @@ from azimuth.cluster.shard.archive.objects import (
     encode_object,
     read_fields,
 )
-from azimuth.cluster.shard.archive.pages import generation_folders, list_end, list_pages, read_tail
+from azimuth.cluster.shard.archive.pages import generation_folders, list_end, read_tail
 from azimuth.cluster.shard.archive.pruning import KeptTimes, prune_generation
 from azimuth.cluster.shard.archive.timeline import Timeline
 from azimuth.cluster.shard.archive.writer_records import (
     OWNER,
-    OWNER_CHANGED,
+    OwnerChanged,
     WriterRecord,
     WriterRecords,
     conflict_record,
@@ -116,6 +118,17 @@ class LastWriter(NamedTuple):
     owner_id: int = 0  # the copy id in the owner record; 0 if there is none
 
 
+class _End(NamedTuple):
+    """The extent of a generation. A greater value means that a writer has added to the generation."""
+
+    offset: int = 0
+    has_base: bool = False
+
+    @classmethod
+    def of(cls, generation: Generation) -> "_End":
+        return cls(generation.tail.end if generation.tail else 0, bool(generation.bases))
+
+
 class ShardWriter:
     """The writer of one shard's archive. Its methods raise AzimuthError if the store fails."""
 
@@ -135,6 +148,10 @@ class ShardWriter:
         self._owners = WriterRecords(store, cluster.cluster_id, OWNER)
         self._copy_id = self._confirmed_copy_id = 0
         self._last_writer = LastWriter()
+        self._due_record: WriterRecord | None = (
+            None  # stored by the next write, so a full store is pruned first
+        )
+        self._resumed_ends: dict[str, _End] = {}  # of the generations that the last writer may still add to
         self._origin_id = 0
         self._policy = policy
         self._marks = MarkFormat(cluster.cluster_id)
@@ -176,11 +193,15 @@ class ShardWriter:
         self._keys, self._key_id = self._metadata.open()
         last = self._last_writer = self._read_records()
         folders = generation_folders(self._store, self._cluster.cluster_id, self._shard)
-        self._next_generation = Generation(folders[-1], ()).number + 1 if folders else 1
+        reserved = self._records.newest.generation if self._records.newest else 0
+        self._next_generation = max([reserved, *map(generation_number, folders)]) + 1
+        reserved_folder = generation_folder(self._cluster.cluster_id, self._shard, reserved)
+        self._resumed_ends = {reserved_folder: _End()} if reserved and reserved_folder not in folders else {}
         self._history, self._unvisited, self._visited = History(), [], set()
         newest = None
         while folders and (newest is None or newest.defect):
             generation = list_end(self._store, folders.pop())
+            self._resumed_ends[generation.folder] = _End.of(generation)
             if (header := read_tail(self._store, generation)) is None:
                 continue
             if newest is None:
@@ -226,31 +247,53 @@ class ShardWriter:
         """Make the next write store `record` first, and fail if another writer has followed `last_writer`.
         A record with a new copy id also becomes the owner record, and one without an id is not stored.
         `origin_id` identifies the log that is to be archived."""
-        self._records.wanted, self._origin_id, self._copy_id = record, origin_id, record.copy_id
-        self._owners.wanted = None if record.copy_id == self._last_writer.owner_id else record
+        self._due_record, self._origin_id, self._copy_id = record, origin_id, record.copy_id
 
     def _confirm_records(self) -> None:
-        """Create the records of `take_over` if that is still due. Raises AzimuthError if they were
-        replaced."""
+        """Create the records that `take_over` and `begin` have made due. Raises AzimuthError if another
+        writer has followed."""
         if not self._copy_id:
             return
-        is_new_owner = self._owners.wanted is not None
-        # The former owner can add segments until the record exists, and this log may not contain them.
-        if is_new_owner and self._has_later_segment():
-            raise AzimuthError(OWNER_CHANGED)
-        if not self._owners.maybe_confirm() or (is_new_owner and self._has_later_segment()):
-            raise AzimuthError(OWNER_CHANGED)
+        due, self._due_record = self._due_record, None
+        if due is not None and due.copy_id != self._last_writer.owner_id:
+            self._check_ends()  # so that an owner that still writes is not displaced in vain
+            if not self._owners.maybe_create(due):
+                raise OwnerChanged
+        else:
+            self._check_owner()
+        record = self._records.newest if due is None else self._with_takeovers(due)
+        assert record is not None
         self._confirmed_copy_id = self._copy_id
-        if not self._records.maybe_confirm():
+        if due is not None or record.generation < self._next_generation - 1:
+            is_writer = self._records.maybe_create(record._replace(generation=self._next_generation - 1))
+        else:
+            is_writer = self._records.is_unchanged()
+        if not is_writer:
             raise AzimuthError("another primary has taken over, or its writer record was deleted")
 
-    def _has_later_segment(self) -> bool:
-        """Return whether another writer has extended the generation that this one continues."""
-        return self._stored is not None and any(
-            isinstance(each, Segment) and each.end > self._stored.end
-            for page, _ in list_pages(self._store, self._folder, self._stored.start)
-            for each in page
-        )
+    def _check_owner(self) -> None:
+        """Raise OwnerChanged if the owner record is no longer the one that this writer has read or
+        created."""
+        if self._copy_id and not self._owners.is_unchanged():
+            raise OwnerChanged
+
+    def _check_ends(self) -> None:
+        """Raise OwnerChanged if the archive has grown since `resume`, because this log may lack the new
+        part."""
+        if any(_End.of(list_end(self._store, folder)) > end for folder, end in self._resumed_ends.items()):
+            raise OwnerChanged
+
+    def _with_takeovers(self, record: WriterRecord) -> WriterRecord:
+        """Return `record` with the takeovers of the previous writer record, and with its own if that is of
+        another copy. The owner record must exist already. Raises OwnerChanged."""
+        previous = self._records.newest
+        earlier = previous.takeovers if previous else ()
+        if previous is not None and previous.copy_id == record.copy_id:
+            return record._replace(takeovers=earlier)
+        self._check_ends()
+        ends = {generation_number(folder): end.offset for folder, end in self._resumed_ends.items()}
+        kept = [it for it in earlier if it.generation not in ends or it.offset < ends[it.generation]]
+        return record._replace(takeovers=(*kept, *(Takeover(*end, record.copy_id) for end in ends.items())))
 
     def find_earlier_history(self) -> ArchiveEnd | None:
         """Return the end of the next older history, for a log that does not continue the last one that was
@@ -445,7 +488,12 @@ class ShardWriter:
         )
         body = b"".join(self._effects)
         self._confirm_records()
-        self._store.write(segment.name, encode_object(segment.name, header.encode(), body, self._keys))
+        data = encode_object(segment.name, header.encode(), body, self._keys)
+        is_created = self._store.create(segment.name, data)
+        self._check_owner()
+        if not is_created:  # the object may have another copy's effects; a longer segment gets another name
+            self._deferred_until_ms = 0
+            return
         self._stored, self._has_changes = segment, False
         self._note_stored()
         if previous is not None and previous.start == segment.start:
@@ -473,6 +521,7 @@ class ShardWriter:
         base = self._name_of(header)
         self._confirm_records()
         self._store.write(base.name, encode_object(base.name, header._asdict()))
+        self._check_owner()
         self._base, self._base_size, self._base_ms = base, header.size, self._archived.time_ms
         return self.progress()
 
@@ -488,7 +537,7 @@ class ShardWriter:
 
         If `shards` lists the cluster's shards, the archives of removed shards are included. An error of the
         store is returned as `prune_failure`, so that it does not stop the archiving. Raises ArchiveDamaged if
-        the end of the archive cannot be restored any more.
+        the end of the archive cannot be restored any more, or OwnerChanged.
         """
         steps, self._pruning = self._pruning or self._prune(cutoff_ms - self._policy.margin_ms, shards), None
         try:
@@ -496,19 +545,26 @@ class ShardWriter:
             self._pruning = steps
         except StopIteration:
             self._prune_failure = ""
-        except ArchiveDamaged:
+        except (ArchiveDamaged, OwnerChanged):
             raise
         except AzimuthError as error:
             self._prune_failure = str(error)
         return self.progress()
 
     def _prune(self, cutoff_ms: int, shards: Sequence[ShardId] | None) -> Iterator[None]:
-        store, cluster_id, deletes_max = self._store, self._cluster.cluster_id, self._policy.deletes_max
+        store, cluster_id = self._store, self._cluster.cluster_id
         removed = [] if shards is None else sorted({*list_shards(store, cluster_id)} - {*shards})
         kept = KeptTimes(store, cluster_id, self._policy.margin_ms)
         for shard in (self._shard, *removed):
             for folder in generation_folders(store, cluster_id, shard):
                 current = self._folder if shard == self._shard else ""
-                yield from prune_generation(store, folder, cutoff_ms, current, deletes_max, kept)
+                yield from prune_generation(store, folder, cutoff_ms, current, self._delete_expired, kept)
         if self._base is not None and not list_end(store, self._folder).base_for(self._archived.offset):
             raise ArchiveDamaged(f"objects in {self._folder} were deleted")
+
+    def _delete_expired(self, names: list[str]) -> int:
+        """Delete the first of `names`, and return their number. Raises OwnerChanged. A request that is in
+        flight during a takeover is harmless, because the end from which the new owner continues had not
+        expired."""
+        self._check_owner()
+        return self._store.delete_many(names[: self._policy.deletes_max])

@@ -5,6 +5,9 @@ can do. Unless its copy owns the archive already, it first creates the next *own
 with a new *copy id*. It checks before each segment that neither has a later record, so a new owner stops all
 shards of the former one. node/archive/takeover.py decides whether a primary may begin.
 
+A request of the former owner may still be in flight. So each writer record passes on where the owners have
+changed (late_segments.py), and reserves the number of a generation before anything is stored in it.
+
 A copy that sees another one write stores a *conflict record* with the owner's copy id. That id is the time at
 which the owner took over. The earlier times may be the waiting copy's only backup, so they no longer expire.
 """
@@ -16,14 +19,27 @@ from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.shard.archive.catalog import list_shards
-from azimuth.cluster.shard.archive.layout import writers_folder
-from azimuth.cluster.shard.archive.objects import ArchiveDamaged, ArchiveStore, encode_object, read_fields
+from azimuth.cluster.shard.archive.late_segments import (
+    Takeover,
+    read_newest_record,
+    record_numbers,
+    takeovers_in,
+)
+from azimuth.cluster.shard.archive.layout import record_name, writers_folder
+from azimuth.cluster.shard.archive.objects import ArchiveStore, encode_object
 from azimuth.cluster.shard.archive.pages import generation_folders, list_end, read_tail
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
 
 OWNER: Final = "owner"  # takes the place of the shard in the names of the owner records
 CONFLICTS: Final = "conflicts"  # the same for the conflict records
 OWNER_CHANGED: Final = "the owner of the archive must be determined again"
+
+
+class OwnerChanged(AzimuthError):
+    """Another copy of the cluster may have taken the archive over, or has written it since it was read."""
+
+    def __init__(self) -> None:
+        super().__init__(OWNER_CHANGED)
 
 
 class WriterRecord(NamedTuple):
@@ -34,6 +50,8 @@ class WriterRecord(NamedTuple):
     addresses: Mapping[str, str]  # of the shard's members
     shard: str = ""
     copy_id: int = 0  # higher than those of the archive's earlier owners
+    generation: int = 0  # the highest number that this or an earlier writer of the shard has reserved
+    takeovers: tuple[Takeover, ...] = ()
 
 
 class WriterRecords:
@@ -42,44 +60,43 @@ class WriterRecords:
 
     def __init__(self, store: ArchiveStore, cluster_id: str, shard: str) -> None:
         self.own: WriterRecord | None = None  # the last record that this writer has tried to create
-        self.wanted: WriterRecord | None = (
-            None  # created by the next `check`, so a full store is pruned first
-        )
+        self.newest: WriterRecord | None = None  # the record that was last read or created
         self._store = store
         self._folder = writers_folder(cluster_id, shard)
         self._number = 0
 
     def read_newest(self) -> WriterRecord | None:
-        """Return the newest record, which `wanted` will follow. Returns None if there is no readable one."""
-        self._number = max(_numbers_in(self._store, self._folder), default=0)
-        with suppress(ArchiveDamaged):
-            fields = read_fields(self._store, self._name(self._number))
-            return WriterRecord(
+        """Return the newest record, or None if there is no readable one."""
+        self._number, fields = read_newest_record(self._store, self._folder)
+        self.newest = None
+        if fields:
+            self.newest = WriterRecord(
                 StreamPoint(**fields["position"]),
                 fields["time_ms"],
                 fields["addresses"],
                 fields.get("shard", ""),
                 fields.get("copy_id", 0),
+                fields.get("generation", 0),
+                takeovers_in(fields),
             )
-        return None
+        return self.newest
 
-    def maybe_confirm(self) -> bool:
-        """Create the `wanted` record, if any. Returns whether the record that was last read or created is
-        still the newest."""
-        if self.wanted is not None:
-            self.own, self.wanted = self.wanted, None
-            return self._maybe_create(self.own)
+    def is_unchanged(self) -> bool:
+        """Return whether the record that was last read or created is still the newest."""
+        if not self._number:
+            return not record_numbers(self._store, self._folder)
         # Records are deleted in ascending order, so the later one is read first.
         return not self._exists(self._number + 1) and self._exists(self._number)
 
-    def _maybe_create(self, record: WriterRecord) -> bool:
+    def maybe_create(self, record: WriterRecord) -> bool:
         """Store `record` with the next number, and delete the earlier ones. Returns whether it is the
         newest."""
+        self.own = self.newest = record
         self._number += 1
         name, fields = self._name(self._number), {**record._asdict(), "position": asdict(record.position)}
         if not self._store.create(name, encode_object(name, fields)):
             return False
-        numbers = _numbers_in(self._store, self._folder)
+        numbers = record_numbers(self._store, self._folder)
         with suppress(AzimuthError):  # pruning reports a store that refuses to delete
             for number in numbers[:-1]:
                 self._store.delete(self._name(number))
@@ -89,7 +106,7 @@ class WriterRecords:
         return self._store.read(self._name(number), 1) is not None
 
     def _name(self, number: int) -> str:
-        return f"{self._folder}{number:09d}"
+        return record_name(self._folder, number)
 
 
 def conflict_record(cluster_id: str, copy_id: int) -> str:
@@ -98,12 +115,7 @@ def conflict_record(cluster_id: str, copy_id: int) -> str:
 
 def list_conflicts(store: ArchiveStore, cluster_id: str) -> list[int]:
     """Return the ascending copy ids of the owners beside which another copy of the cluster has run."""
-    return _numbers_in(store, writers_folder(cluster_id, CONFLICTS))
-
-
-def _numbers_in(store: ArchiveStore, folder: str) -> list[int]:
-    names = (name.removeprefix(folder) for name in store.names(folder))
-    return sorted(int(name) for name in names if name.isdecimal())
+    return record_numbers(store, writers_folder(cluster_id, CONFLICTS))
 
 
 def last_writes(store: ArchiveStore, cluster_id: str) -> frozenset[tuple[int, int]]:

@@ -29,6 +29,10 @@ class CountingStore(MemoryStore):
         self.counts.update(writes=1, written=len(data))
         super().write(name, data)
 
+    def create(self, name, data) -> bool:
+        self.counts.update(writes=1, written=len(data))
+        return super().create(name, data)
+
     def delete(self, name) -> None:
         self.counts.update(deletes=1)
         super().delete(name)
