@@ -61,16 +61,22 @@ def keys_status(stores: tuple[str, ...], directory: Path, as_json: bool) -> None
 @click.option("--to", metavar="KEY", help="Another provider: file:PATH, kms:KEY or command:PROGRAM.")
 @stores_option
 @click.option("--all-snapshots", is_flag=True, help="Include snapshots that other clusters have made.")
+@click.option(
+    "--revoke",
+    is_flag=True,
+    help="Let only the new key open the backups, as after a leak. Copies of the cluster that lack it lose them.",
+)
 @dir_option
 @json_option
 def keys_rotate(
-    to: str | None, stores: tuple[str, ...], all_snapshots: bool, directory: Path, as_json: bool
+    to: str | None, stores: tuple[str, ...], all_snapshots: bool, revoke: bool, directory: Path, as_json: bool
 ) -> None:
     """Wrap the keys of all nodes and snapshots with a new master key, while the nodes run.
 
     Keep the old key until the exit code is 0. If a node was down, run the command again when it is back;
     --to with the present provider does so without making yet another key.
     Copies of snapshots in stores that the cluster has not used and you do not name still need the old key.
+    Without --revoke, old keys still open the backups, because a copy of the cluster may have no other.
 
     \b
     Examples:
@@ -79,7 +85,7 @@ def keys_rotate(
     """
     launcher = Launcher(directory)
     with progress("rotating") as on_progress:
-        found = rotate(launcher, to, on_progress, stores, all_snapshots=all_snapshots)
+        found = rotate(launcher, to, on_progress, stores, all_snapshots=all_snapshots, revoke=revoke)
     if not as_json:
         nodes = sum(bool(each.provider) and not each.trouble for each in found.nodes)
         done = [each for each in found.snapshots if not each.trouble and not each.other_cluster]
@@ -153,6 +159,7 @@ def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
                 "key": each.provider,
                 "trouble": each.trouble,
                 "other_cluster": each.other_cluster,
+                "has_old_keys": each.has_old_keys,
             }
             for each in found.snapshots
         ]
@@ -167,6 +174,11 @@ def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
             )
             whose = " (of another cluster)" if each.other_cluster else ""
             click.echo(f"{what}{whose}: {each.trouble or 'encrypted'}")
+        if count := sum(each.has_old_keys and not each.other_cluster for each in found.snapshots):
+            click.echo(
+                f"other master keys still open {counted(count, 'backup')}, because a copy of this cluster may "
+                "need that. If a key has leaked, run: azimuth keys rotate --revoke"
+            )
         if provider and not found.is_complete:
             click.echo(
                 "not verified, so do not delete an older master key. Fix the causes above. Where an older "

@@ -4,18 +4,18 @@ An archive has one key, which all shards share. It is stored in the archive, wra
 key. So the archive can be restored without its cluster, and a rotation replaces one small object.
 """
 
-import hmac
 import os
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import asdict
 
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.snapshots.data_files import (
-    MasterKeyUnavailable,
     WrappedKey,
+    decode_key,
+    id_of,
     unwrap_key,
     without_other_commands,
+    wrap_again,
 )
 from azimuth.cluster.control.snapshots.store import ObjectChanged
 from azimuth.cluster.errors import SnapshotInvalid
@@ -42,7 +42,7 @@ def read_key(store: ArchiveStore, cluster_id: str) -> WrappedKey | None:
         fields = read_fields(store, key_object(cluster_id))
     except ArchiveObjectMissing:
         return None
-    return WrappedKey(fields["key"], fields["provider"])
+    return decode_key(fields)
 
 
 def check_needs_no_key(store: ArchiveStore, cluster_id: str) -> None:
@@ -59,20 +59,9 @@ def check_needs_no_key(store: ArchiveStore, cluster_id: str) -> None:
                 )
 
 
-def _read_id(store: ArchiveStore, cluster_id: str) -> str:
-    """Return the id that is stored with an archive's key, or "" if an earlier release has stored the key."""
-    return str(read_fields(store, key_object(cluster_id)).get("id", ""))
-
-
-def unwrap_archive_key(
-    store: ArchiveStore, cluster_id: str, key: WrappedKey, trusted: Collection[str]
-) -> bytes:
-    """Decrypt the `key` of a cluster's archive, and check it against the id that is stored with it. Raises
-    MasterKeyUnavailable or ArchiveDamaged."""
-    plain = unwrap_key("the log archive", key, trusted)
-    if _read_id(store, cluster_id) not in ("", _id_of(plain)):
-        raise MasterKeyUnavailable("the log archive is encrypted: the key command has returned another key")
-    return plain
+def unwrap_archive_key(key: WrappedKey, trusted: Collection[str]) -> bytes:
+    """Decrypt the `key` of an archive. Raises MasterKeyUnavailable."""
+    return unwrap_key("the log archive", key, trusted)
 
 
 def open_keys(store: ArchiveStore, cluster_id: str, *trusted: str) -> FileKeys | None:
@@ -81,7 +70,7 @@ def open_keys(store: ArchiveStore, cluster_id: str, *trusted: str) -> FileKeys |
     if key is None:
         return None
     leave_no_core()
-    return FileKeys(unwrap_archive_key(store, cluster_id, key, trusted), os.urandom)
+    return FileKeys(unwrap_archive_key(key, trusted), os.urandom)
 
 
 class StoredKey:
@@ -106,7 +95,7 @@ class StoredKey:
         if stored != self._wrapped:
             leave_no_core()
             self._key, self._wrapped = self._unwrap(stored), stored
-        return FileKeys(self._key, os.urandom), _id_of(self._key)
+        return FileKeys(self._key, os.urandom), id_of(self._key)
 
     def maybe_repair(self, *, rewrite: bool) -> bool:
         if not self._key:
@@ -124,7 +113,7 @@ class StoredKey:
         return was_missing
 
     def _unwrap(self, stored: WrappedKey) -> bytes:
-        return unwrap_archive_key(self._store, self._cluster_id, stored, [self._provider])
+        return unwrap_archive_key(stored, [self._provider])
 
     def _read(self) -> WrappedKey | None:
         """Return the stored key, or None if there is none. Deletes a damaged one if this object can replace
@@ -140,20 +129,26 @@ class StoredKey:
     def _create(self) -> None:
         """Store the opened key, or else a new one, unless another shard is first."""
         key, wrapped = self._key or os.urandom(KEY_BYTES), self._wrapped
-        if wrapped is None or wrapped.provider == self._provider:  # the master key may have been rotated
+        if wrapped is None:
             wrapped = WrappedKey(wrap_verified(self._provider, key), self._provider)
+        elif wrapped.provider == self._provider:  # the master key may have been rotated
+            wrapped = wrap_again(wrapped, key, self._provider)
         self._store.create(self._name, _encode(self._name, wrapped, key))
 
 
 def rewrap_key(
-    store: RepositoryStore, cluster_id: str, key: WrappedKey, provider: str, trusted: Collection[str]
+    store: RepositoryStore,
+    cluster_id: str,
+    key: WrappedKey,
+    provider: str,
+    trusted: Collection[str],
+    *,
+    revoke: bool = False,
 ) -> WrappedKey:
     """Wrap an archive's `key` with the current master key of `provider`, store it and verify the result.
-    Raises AzimuthError."""
-    if not _read_id(store, cluster_id):
-        trusted = without_other_commands(key, trusted)
-    name, plain = key_object(cluster_id), unwrap_archive_key(store, cluster_id, key, trusted)
-    changed = WrappedKey(wrap_verified(provider, plain), provider)
+    With `revoke`, no other master key opens it any more. Raises AzimuthError."""
+    name, plain = key_object(cluster_id), unwrap_archive_key(key, without_other_commands(key, trusted))
+    changed = wrap_again(key, plain, provider, revoke=revoke)
     if (stored := store.read(name)) is None or read_key(store, cluster_id) != key:
         raise ObjectChanged(store.location, name)
     store.replace(name, stored, _encode(name, changed, plain))
@@ -163,9 +158,4 @@ def rewrap_key(
 
 
 def _encode(name: str, wrapped: WrappedKey, key: bytes) -> bytes:
-    return encode_object(name, {**asdict(wrapped), "id": _id_of(key)})
-
-
-def _id_of(key: bytes) -> str:
-    """Return a public name for `key`, by which a listing finds objects that another key has encrypted."""
-    return hmac.new(key, b"azimuth archive key id", "sha256").hexdigest()[:16]
+    return encode_object(name, {**wrapped.encode(), "id": id_of(key)})

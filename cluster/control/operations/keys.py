@@ -21,14 +21,13 @@ from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check
 from azimuth.cluster.control.operations.plan_hosts import pack_all
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, keys_of, list_sets, load_set
 from azimuth.cluster.control.snapshots.claims import revoke_abandoned
-from azimuth.cluster.control.snapshots.data_files import WrappedKey
+from azimuth.cluster.control.snapshots.data_files import WrappedKey, master_key_of
 from azimuth.cluster.control.snapshots.known_stores import open_for_writing
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.rewrap import (
     SnapshotKey,
     Unwrap,
     check_wrapped_key,
-    master_key_of,
     rewrap_set,
     unwrap_set_key,
 )
@@ -135,6 +134,7 @@ def rotate(
     stores: Sequence[str] = (),
     *,
     all_snapshots: bool = False,
+    revoke: bool = False,
 ) -> KeyReport:
     """Rotate the master encryption key while the nodes keep running.
 
@@ -142,6 +142,8 @@ def rotate(
     re-encrypted with it. `stores` lists further snapshot stores to cover, and `all_snapshots` includes the
     snapshots of other clusters. The returned report shows which nodes still need the old master key because
     they were unreachable. Raises ConfigError if the cluster is not encrypted.
+
+    Other master keys still open the snapshots, unless `revoke` is set.
     """
     with launcher.locked(on_progress):
         config = launcher.config
@@ -155,7 +157,7 @@ def rotate(
         with launcher.admin() as admin:  # cluster.toml may be outdated
             used = [reply.provider for reply in admin.keys(launcher.node_ids()).values()]
         check_provider(provider, [*retired, *used])
-        rotation = _Rotation(retired, _current_master_key(config.encryption), all_snapshots)
+        rotation = _Rotation(retired, _current_master_key(config.encryption), all_snapshots, revoke)
         # `--to` with the present provider completes a rotation, and must not begin the next one.
         if provider == config.encryption and to in (None, NEW_KEY_FILE):
             provider_of(provider).renew()
@@ -183,6 +185,7 @@ class _Rotation:
     old_providers: Sequence[str]  # also those of earlier attempts that are unfinished
     old_master_key: str  # "" if it is not known
     all_snapshots: bool
+    revokes: bool
 
     def retires(self, key: WrappedKey) -> bool:
         """Return whether `key` is wrapped by the old master key or the old key provider of this rotation."""
@@ -291,15 +294,15 @@ def _list_encrypted(store: SnapshotRepository) -> tuple[list[SnapshotSet], dict[
 class _KeyOwner(NamedTuple):
     """A snapshot or a log archive in a store, with its wrapped key.
 
-    `rewrap(provider, trusted)` stores the key wrapped by the current master key of `provider`, and returns
-    it. `trusted` lists the key commands that may be run to unwrap it.
+    `rewrap(provider, trusted, revoke)` stores the key wrapped by the current master key of `provider`, and
+    returns it. `trusted` lists the key commands that may be run to unwrap it.
     """
 
     name: str
     cluster_id: str
     key: WrappedKey
     unwrap: Unwrap
-    rewrap: Callable[[str, Collection[str]], WrappedKey | None]
+    rewrap: Callable[[str, Collection[str], bool], WrappedKey | None]
 
 
 def _snapshot_owner(store: SnapshotRepository, found: SnapshotSet) -> _KeyOwner:
@@ -309,19 +312,25 @@ def _snapshot_owner(store: SnapshotRepository, found: SnapshotSet) -> _KeyOwner:
         found.cluster_id,
         found.key,
         partial(unwrap_set_key, store, found),
-        lambda provider, trusted: rewrap_set(store, found, provider, trusted).key,
+        lambda provider, trusted, revoke: rewrap_set(store, found, provider, trusted, revoke=revoke).key,
+    )
+
+
+def _archive_owner(store: RepositoryStore, cluster_id: str, key: WrappedKey) -> _KeyOwner:
+    return _KeyOwner(
+        ARCHIVE_PREFIX + cluster_id,
+        cluster_id,
+        key,
+        unwrap_archive_key,
+        lambda provider, trusted, revoke: rewrap_key(
+            store, cluster_id, key, provider, trusted, revoke=revoke
+        ),
     )
 
 
 def _archive_keys(store: RepositoryStore) -> list[_KeyOwner]:
     return [
-        _KeyOwner(
-            ARCHIVE_PREFIX + cluster_id,
-            cluster_id,
-            key,
-            partial(unwrap_archive_key, store, cluster_id),
-            partial(rewrap_key, store, cluster_id, key),
-        )
+        _archive_owner(store, cluster_id, key)
         for cluster_id in list_cluster_ids(store)
         if (key := read_key(store, cluster_id)) is not None
     ]
@@ -344,14 +353,15 @@ def _check_owner(
     if rotation is not None and (rotation.all_snapshots or not other_cluster):
         other_cluster = False
         try:
-            key = owner.rewrap(config.encryption, [*rotation.old_providers, config.encryption]) or key
+            trusted = [*rotation.old_providers, config.encryption]
+            key = owner.rewrap(config.encryption, trusted, rotation.revokes) or key
         except (AzimuthError, OSError) as error:
             trouble = str(error)
     problems = [check_wrapped_key(key, config.encryption, owner.unwrap), trouble]
     trouble = "; ".join(dict.fromkeys(filter(None, problems)))
     if trouble and other_cluster and rotation is not None and rotation.retires(key):
         other_cluster, trouble = False, f"{trouble}; another cluster made it, so give --all-snapshots"
-    return SnapshotKey(store, owner.name, key.provider, trouble, other_cluster)
+    return SnapshotKey(store, owner.name, key.provider, trouble, other_cluster, bool(key.earlier))
 
 
 def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> list[Path]:

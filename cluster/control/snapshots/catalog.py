@@ -21,7 +21,7 @@ import secrets
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -31,6 +31,7 @@ from azimuth.cluster.control.snapshots.claims import claim_key, holding_claim, r
 from azimuth.cluster.control.snapshots.data_files import (
     DataFile,
     WrappedKey,
+    decode_key,
     encrypted,
     make_key,
     open_key,
@@ -143,7 +144,7 @@ class SnapshotSet:
 
     def _encryption(self) -> dict[str, Any]:
         return (
-            {} if self.key is None else {"format": ENCRYPTED_FORMAT_VERSION, "encryption": asdict(self.key)}
+            {} if self.key is None else {"format": ENCRYPTED_FORMAT_VERSION, "encryption": self.key.encode()}
         )
 
 
@@ -210,11 +211,14 @@ def _decode_set(name: str, data: bytes) -> SnapshotSet:
 
 
 def _decode_key(record: object) -> WrappedKey:
-    match record:
-        case {"key": str(key), "provider": str(provider)}:
-            return WrappedKey(key, provider)
-        case _:
-            raise SnapshotInvalid("the manifest does not say how the data are encrypted")
+    with suppress(KeyError, TypeError, ValueError):
+        if (
+            isinstance(record, dict)
+            and isinstance(record["key"], str)
+            and isinstance(record["provider"], str)
+        ):
+            return decode_key(record)
+    raise SnapshotInvalid("the manifest does not say how the data are encrypted")
 
 
 def _decode_piece(record: object) -> Piece:

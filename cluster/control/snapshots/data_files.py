@@ -2,20 +2,25 @@
 
 Each snapshot has its own data key. The manifest holds that key, wrapped by the cluster's key provider, and
 names the provider. So a snapshot stays readable without its cluster, but not without the master key.
+
+A rotation keeps the data key wrapped by the earlier master keys too, unless the operator revokes those. A
+copy of the cluster's disks may have no other master key, and nothing shows whether such a copy exists.
 """
 
+import hmac
 import os
 import secrets
 import tempfile
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from azimuth.cluster.control.snapshots.store import open_new, write_all
-from azimuth.cluster.errors import ConfigError, SnapshotInvalid
-from azimuth.cluster.runtime.security.master_keys import is_command, provider_of
+from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
+from azimuth.cluster.runtime.security.master_keys import is_command, provider_of, wrap_verified
 from azimuth.cluster.runtime.system.directory import RealFile
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
@@ -32,10 +37,30 @@ class MasterKeyUnavailable(SnapshotInvalid):
 @dataclass(frozen=True, slots=True)
 class WrappedKey:
     """A snapshot's encryption key, itself encrypted with a master key. `provider` names the provider of the
-    master key. Both fields are stored in the snapshot's manifest."""
+    master key. All fields are stored in the snapshot's manifest."""
 
     key: str
     provider: str
+    id: str = ""  # `id_of` the unwrapped key; "" if it was not recorded
+    earlier: tuple[tuple[str, str], ...] = ()  # `key` and `provider` before each rotation, newest first
+
+    def alternatives(self) -> list["WrappedKey"]:
+        """Return the key as each of its master keys has wrapped it, newest first."""
+        return [WrappedKey(*each, self.id) for each in ((self.key, self.provider), *self.earlier)]
+
+    def encode(self) -> dict[str, Any]:
+        return {name: value for name, value in asdict(self).items() if value}
+
+
+def decode_key(fields: Mapping[str, Any]) -> WrappedKey:
+    """Return the key that was encoded as `fields`. Raises KeyError, TypeError or ValueError."""
+    earlier = tuple((str(key), str(provider)) for key, provider in fields.get("earlier", ()))
+    return WrappedKey(fields["key"], fields["provider"], str(fields.get("id", "")), earlier)
+
+
+def id_of(key: bytes) -> str:
+    """Return a public name for the data key `key`, by which a wrong key is detected."""
+    return hmac.new(key, b"azimuth archive key id", "sha256").hexdigest()[:16]
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,24 +133,49 @@ def unwrap_key(what: str, key: WrappedKey, trusted: Collection[str]) -> bytes:
 
     The provider that has wrapped `key` is tried first. If that is a command, it must be in `trusted`, because
     a store must not be able to run a program. The other trusted providers of the same kind are tried next,
-    because a key file or a program may have moved.
+    because a key file or a program may have moved. The same is then done for the earlier master keys.
     """
-    kind, failures = key.provider.partition(":")[0], []
-    for provider in dict.fromkeys([key.provider, *(it for it in trusted if it.startswith(f"{kind}:"))]):
-        if is_command(provider) and provider not in trusted:
-            failures.append(f"its key comes from {provider!r}, which is run only if you name it")
-            continue
-        try:
-            return provider_of(provider).unwrap(key.key)
-        except ConfigError as error:
-            failures.append(str(error))
+    failures = []
+    for each in key.alternatives():
+        kind = each.provider.partition(":")[0]
+        for provider in dict.fromkeys([each.provider, *(it for it in trusted if it.startswith(f"{kind}:"))]):
+            if is_command(provider) and provider not in trusted:
+                failures.append(f"its key comes from {provider!r}, which is run only if you name it")
+                continue
+            try:
+                plain = provider_of(provider).unwrap(each.key)
+            except ConfigError as error:
+                failures.append(str(error))
+                continue
+            if key.id in ("", id_of(plain)):
+                return plain
+            failures.append("the key command has returned another key")
     raise MasterKeyUnavailable(f"{what} is encrypted: {'; '.join(dict.fromkeys(failures))}")
 
 
 def without_other_commands(key: WrappedKey, providers: Collection[str]) -> list[str]:
-    """Return `providers` without the commands that have not wrapped `key`. Such a command may unwrap it to
-    wrong bytes without an error, and storing those would destroy the key."""
-    return [it for it in providers if it == key.provider or not is_command(it)]
+    """Return `providers` without the commands that have not wrapped `key`, if that has no id. Such a command
+    may unwrap it to wrong bytes without an error, and storing those would destroy the key."""
+    return [it for it in providers if key.id or it == key.provider or not is_command(it)]
+
+
+def wrap_again(key: WrappedKey, plain: bytes, provider: str, *, revoke: bool = False) -> WrappedKey:
+    """Wrap `plain`, which is the unwrapped `key`, with the current master key of `provider`. The master keys
+    that open `key` also open the result, unless `revoke` is set. Raises KeyUnavailable."""
+    new = WrappedKey(wrap_verified(provider, plain), provider, id_of(plain))
+    if revoke:
+        return new
+    has_same_master_key = key.provider == provider and master_key_of(key) == master_key_of(new) != ""
+    earlier = key.earlier if has_same_master_key else ((key.key, key.provider), *key.earlier)
+    return replace(new, earlier=tuple(it for it in earlier if it != (new.key, provider)))
+
+
+def master_key_of(key: WrappedKey) -> str:
+    """Return the name of the master key that has last wrapped `key`, or "" if it cannot be determined."""
+    try:
+        return provider_of(key.provider).master_key_of(key.key)
+    except AzimuthError:
+        return ""
 
 
 def _keys(key: bytes) -> FileKeys:

@@ -17,10 +17,11 @@ from azimuth.cluster.control.snapshots.data_files import (
     WrappedKey,
     unwrap_key,
     without_other_commands,
+    wrap_again,
 )
 from azimuth.cluster.control.snapshots.store import ObjectMissing, SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, SnapshotInvalid
-from azimuth.cluster.runtime.security.master_keys import is_command, provider_of, why_outdated, wrap_verified
+from azimuth.cluster.runtime.security.master_keys import is_command, why_outdated
 from azimuth.cluster.wal.encrypted_files import HEAD_BYTES, has_other_key
 from azimuth.cluster.wal.encryption import FileKeys
 
@@ -36,6 +37,7 @@ class SnapshotKey:
     provider: str
     trouble: str  # why the cluster's current master key does not open the snapshot; "" if it does
     other_cluster: bool = False  # another cluster made it, so it may use another key
+    has_old_keys: bool = False  # more than one master key opens it
 
 
 def unwrap_set_key(
@@ -63,6 +65,15 @@ def check_key(store: SnapshotRepository, found: SnapshotSet, provider: str) -> s
 def check_wrapped_key(key: WrappedKey, provider: str, unwrap: Unwrap) -> str:
     """Check that the current master key of `provider` unwraps the `key` of a snapshot or log archive. Returns
     "" if it does, and the reason otherwise."""
+    reasons = []
+    for each in key.alternatives():  # another copy of the cluster may have rotated its master key since
+        if not (reason := _check_alternative(each, provider, unwrap)):
+            return ""
+        reasons.append(reason)
+    return reasons[0]
+
+
+def _check_alternative(key: WrappedKey, provider: str, unwrap: Unwrap) -> str:
     if key.provider != provider:
         return f"still needs {key.provider}"
     try:
@@ -73,16 +84,17 @@ def check_wrapped_key(key: WrappedKey, provider: str, unwrap: Unwrap) -> str:
 
 
 def rewrap_set(
-    store: SnapshotRepository, found: SnapshotSet, provider: str, trusted: Collection[str]
+    store: SnapshotRepository, found: SnapshotSet, provider: str, trusted: Collection[str], *, revoke: bool
 ) -> SnapshotSet:
     """Re-encrypt a snapshot's data key with the current master key of `provider`.
 
     The updated manifest is stored and verified. `trusted` lists the external key commands that may be run to
-    decrypt the data key. Raises AzimuthError on failure.
+    decrypt the data key. With `revoke`, no other master key opens it any more. Raises AzimuthError on
+    failure.
     """
     assert found.key is not None
     key = unwrap_set_key(store, found, found.key, trusted)
-    changed = replace(found, key=WrappedKey(wrap_verified(provider, key), provider))
+    changed = replace(found, key=wrap_again(found.key, key, provider, revoke=revoke))
     with holding_claim(store, claim_key(found.name, new_attempt()), found.cluster_id):
         stored = store.read(f"{found.name}/{MANIFEST}")
         if decode_set(found.name, stored) != found:
@@ -98,12 +110,4 @@ def follow_rotation(store: SnapshotRepository, made: SnapshotSet, provider: str)
     `provider` now has, was rotated meanwhile. Returns the stored manifest."""
     if made.key is None or not check_key(store, made, provider):
         return made
-    return rewrap_set(store, load_set(store, made.name), provider, [made.key.provider, provider])
-
-
-def master_key_of(key: WrappedKey) -> str:
-    """Return the name of the master key that wraps `key`, or "" if it cannot be determined."""
-    try:
-        return provider_of(key.provider).master_key_of(key.key)
-    except AzimuthError:
-        return ""
+    return rewrap_set(store, load_set(store, made.name), provider, [made.key.provider, provider], revoke=True)

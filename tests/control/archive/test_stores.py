@@ -1,6 +1,6 @@
 """The archive in a directory and in a bucket: listing, choosing a cluster, and its key."""
 
-from dataclasses import asdict
+from dataclasses import replace
 
 import pytest
 
@@ -106,7 +106,8 @@ def test_change_of_the_key_command_keeps_the_key_of_the_archive(tmp_path, has_id
     cipher, wrapped = StoredKey(store, "c1", old).open()[0].make()
     key = read_key(store, "c1")
     if not has_id:
-        store.write(name, encode_object(name, asdict(key)))
+        key = replace(key, id="")
+        store.write(name, encode_object(name, key.encode()))
     with pytest.raises(SnapshotInvalid, match="is encrypted"):
         rewrap_key(store, "c1", key, new, [new])
     assert read_key(store, "c1") == key

@@ -3,16 +3,21 @@
 The KMS is a local stand-in. The nodes are their real key files behind a fake Admin service."""
 
 import json
+import shutil
 from contextlib import nullcontext
+from copy import copy
 from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
+from azimuth.cluster.control.archive.keys import StoredKey
+from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots.catalog import copy_set, export_set, load_set, no_report
 from azimuth.cluster.control.snapshots.create import create_set
+from azimuth.cluster.control.snapshots.data_files import MasterKeyUnavailable
 from azimuth.cluster.control.snapshots.known_stores import open_for_writing
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
@@ -82,8 +87,14 @@ class Cluster:
         launcher = self.launcher
         create_set(self.store(place), name, launcher, FakeNodes(launcher), report, NOW)
 
+    def archive_key(self, place=None):
+        """Return the key of the log archive as a new primary has it."""
+        config = self.launcher.config
+        return StoredKey(RepositoryStore(self.store(place)), config.topology.cluster_id, config.encryption)
+
     def read(self, name, place=None):
         provider = self.launcher.config.encryption
+        shutil.rmtree(self.directory / name, ignore_errors=True)
         return export_set(self.store(place), name, self.directory / name, no_report, provider)[0].read_bytes()
 
 
@@ -314,6 +325,59 @@ def test_unmounted_key_file_is_not_made_again(cluster_with_key_file, tmp_path, i
         with pytest.raises(KeyUnavailable):
             cluster_with_key_file.keys(*words)
     assert not path.exists() and not (tmp_path / "volume").exists()
+
+
+@pytest.mark.parametrize("kind", ["file", "command"])
+def test_each_copy_of_a_cluster_opens_its_backups_with_its_newest_key_after_rotations(
+    kind, tmp_path, monkeypatch
+):
+    path, place = tmp_path / "master.keys", str(tmp_path / "shared")
+    path.write_text("A" * 43 + "=\n")
+    provider = f"file:{path}" if kind == "file" else unauthenticated_command(1)
+    original = Cluster(tmp_path / "original", provider, monkeypatch)
+    original.snapshot("before", open_for_writing(original.launcher, place, pytest.fail).location)
+    primary = original.archive_key(place)
+    archive_id = primary.open()[1]
+    clone = copy(original)
+    clone.directory, clone.running = shutil.copytree(original.directory, tmp_path / "clone"), {}
+    for node in clone.nodes:
+        clone.start(node)
+    newest = dict.fromkeys([original, clone], path.read_text())
+
+    def switch_to(cluster):
+        """Act on the host of `cluster`, whose key file has only its own newest key."""
+        path.write_text(newest[cluster])
+        monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(SimpleNamespace(keys=cluster.answer)))
+
+    for rotating in [clone, clone, original] if kind == "file" else [clone]:
+        switch_to(rotating)
+        options = () if kind == "file" else ("--to", unauthenticated_command(2))
+        assert rotating.keys("rotate", *options) == {}
+        newest[rotating] = path.read_text().splitlines()[-1]
+        switch_to(original)
+        primary.maybe_repair(rewrite=False)
+        original.store(place).delete(f"archive.{original.launcher.topology.cluster_id}/key")
+        assert primary.maybe_repair(rewrite=False)
+        for cluster in newest:
+            switch_to(cluster)
+            assert cluster.read("before", place) == b"data of shard 0001"
+            assert cluster.archive_key(place).open()[1] == archive_id
+            assert cluster.keys("status") == {}
+
+
+def test_old_keys_open_no_backup_after_they_were_revoked(cluster_with_key_file, tmp_path):
+    cluster, path = cluster_with_key_file, tmp_path / "master.keys"
+    cluster.snapshot("it")
+    cluster.archive_key().open()
+    output = CliRunner().invoke(cli, ["keys", "rotate", "--dir", str(cluster.directory)]).stdout
+    assert "other master keys still open 2 backups" in output
+    old_keys = path.read_text()
+    assert cluster.keys("rotate", "--revoke") == {}
+    path.write_text(old_keys)
+    with pytest.raises(MasterKeyUnavailable):
+        cluster.read("it")
+    with pytest.raises(MasterKeyUnavailable):
+        cluster.archive_key().open()
 
 
 def test_kms_key_that_is_not_visible_yet_is_no_final_error(kms):
