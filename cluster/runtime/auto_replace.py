@@ -8,14 +8,14 @@ A node cannot start a process on another host. In a multi-host cluster it only l
 """
 
 import asyncio
-import subprocess
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from azimuth.cluster.runtime.valkey.binary import GUARD, guarded
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.runtime.child_command import run_child
 from azimuth.cluster.types import Log, NodeId
 
 POLL_S: Final = 1.0
@@ -52,23 +52,9 @@ class AutoReplacer:
         self._log.warning("replacement_begun", peer=lost)
         argv = [sys.executable, "-P", "-m", "azimuth.cli.main", "node", "replace", lost]
         try:
-            process = await asyncio.create_subprocess_exec(
-                *guarded([*argv, "--dir", str(self._directory)]),
-                stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.PIPE,
-            )
-        except OSError as error:
-            self._log.warning("replacement_failed", peer=lost, reason=str(error.strerror))
+            # The command waits silently while the new node copies the data, and has its own timeouts.
+            await run_child([*argv, "--dir", str(self._directory)], may_be_idle=True)
+        except AzimuthError as error:
+            self._log.warning("replacement_failed", peer=lost, reason=str(error))
             return False
-        assert process.stderr is not None
-        try:
-            output = (await process.stderr.read()).decode(errors="replace").strip()
-            code = await process.wait()
-        except asyncio.CancelledError:
-            process.kill()
-            raise
-        if code:
-            reason = output.splitlines()[-1] if output else f"exit code {code}"
-            self._log.warning("replacement_failed", peer=lost, reason=reason)
-        return code == 0
+        return True

@@ -1,5 +1,4 @@
-"""Runs a node's long work on a store in a child process, which dies with the node and is killed if it
-hangs."""
+"""Runs a node's long work in a child process, which dies with the node and is killed if it hangs."""
 
 import asyncio
 import subprocess
@@ -28,8 +27,9 @@ class Heartbeat:
             print(flush=True)
 
 
-async def run_child(argv: Sequence[str]) -> str:
-    """Run the command `argv`, and return the last line of its output. Raises AzimuthError if it fails."""
+async def run_child(argv: Sequence[str], *, may_be_idle: bool = False) -> str:
+    """Run the command `argv`, and return the last line of its output. Raises AzimuthError if it fails. With
+    `may_be_idle`, a command that shows no progress is not killed."""
     try:
         process = await asyncio.create_subprocess_exec(
             *guarded(list(argv)),
@@ -40,7 +40,7 @@ async def run_child(argv: Sequence[str]) -> str:
     except OSError as error:
         raise AzimuthError(f"it cannot be started: {error.strerror}") from None
     try:
-        output = (await _output_of(process)).decode(errors="replace").strip()
+        output = (await _output_of(process, may_be_idle=may_be_idle)).decode(errors="replace").strip()
         code = await process.wait()
     except TimeoutError:
         with suppress(ProcessLookupError):
@@ -51,15 +51,15 @@ async def run_child(argv: Sequence[str]) -> str:
     except asyncio.CancelledError:
         process.kill()
         raise
-    last = output.splitlines()[-1] if output else "no output"
+    last = output.splitlines()[-1] if output else f"exit code {code}"
     if code:
         raise AzimuthError(last)
     return last
 
 
-async def _output_of(process: asyncio.subprocess.Process) -> bytes:
+async def _output_of(process: asyncio.subprocess.Process, *, may_be_idle: bool) -> bytes:
     """Read the output of `process` to its end, and return the last part. Raises TimeoutError if the process
-    neither prints nor computes for `STALL_S`."""
+    neither prints nor computes for `STALL_S`, unless it `may_be_idle`."""
     assert process.stdout is not None
     output = b""
     while True:
@@ -67,7 +67,7 @@ async def _output_of(process: asyncio.subprocess.Process) -> bytes:
         try:
             data = await asyncio.wait_for(process.stdout.read(OUTPUT_BYTES), STALL_S)
         except TimeoutError:
-            if used_s(process.pid) - before_s < WORK_FRACTION * STALL_S:
+            if not may_be_idle and used_s(process.pid) - before_s < WORK_FRACTION * STALL_S:
                 raise
             continue
         if not data:
