@@ -137,6 +137,8 @@ def remove(shard: str, directory: Path, as_json: bool) -> None:
     launcher = Launcher(directory)
     with progress(f"removing shard {shard}") as on_progress:
         removed = remove_shard(launcher, shard, on_progress)
+    if removed.warning:
+        click.echo(f"azimuth: warning: {removed.warning}", err=True)
     gone = [node.id for node in removed.nodes]
     to_stop = [node for node in removed.nodes if node.id in removed.supervised]
     then = last_steps(launcher, to_stop) if to_stop else []

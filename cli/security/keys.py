@@ -64,7 +64,7 @@ def keys_status(stores: tuple[str, ...], directory: Path, as_json: bool) -> None
 @click.option(
     "--revoke",
     is_flag=True,
-    help="Let only the new key open the backups, as after a leak. Copies of the cluster that lack it lose them.",
+    help="Let only the new key open the backups. Copies of the cluster then need that key too.",
 )
 @dir_option
 @json_option
@@ -176,8 +176,8 @@ def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
             click.echo(f"{what}{whose}: {each.trouble or 'encrypted'}")
         if count := sum(each.has_old_keys and not each.other_cluster for each in found.snapshots):
             click.echo(
-                f"other master keys still open {counted(count, 'backup')}, because a copy of this cluster may "
-                "need that. If a key has leaked, run: azimuth keys rotate --revoke"
+                f"other master keys still open {counted(count, 'backup')}, because a copy of this cluster "
+                "may need that. If a key has leaked, run: azimuth keys rotate --revoke"
             )
         if provider and not found.is_complete:
             click.echo(

@@ -75,13 +75,20 @@ def complete_and_verify(
     return time_ms
 
 
-def verify_on_primary(admin: Admin, shard: ShardSpec, time_ms: int) -> None:
+def verify_on_primary(admin: Admin, shard: ShardSpec, warn: Callable[[str], None], time_ms: int) -> None:
     """Have the primary of `shard` replay its archive up to `time_ms`, as a restore does. Raises
-    ArchiveIncomplete if that fails, or if that node stops being the primary."""
+    ArchiveIncomplete if that fails, or if that node stops being the primary. Calls `warn` if the node could
+    only compare checksums."""
     nodes, silence = [node.id for node in shard.nodes], Deadline(NO_PRIMARY_S_MAX, clock=admin.clock)
     waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S, clock=admin.clock)  # the node ends a replay that hangs
     while not silence.has_passed:
         for node, reply in admin.verify_archive(nodes, time_ms).items():
+            if reply.checksums_only:
+                warn(
+                    f"{node} lacked the memory to replay the log archive of shard {shard.id}, so only its "
+                    "checksums were verified. `azimuth snapshot verify --to-time` replays it, if you give "
+                    "a time at which the shard had slots"
+                )
             if reply.verified:
                 return
             if reply.failure:

@@ -95,6 +95,7 @@ class Removed:
     nodes: Sequence[NodeSpec]  # empty if an earlier command has removed the shard
     supervised: Sequence[NodeId] = ()  # those of `nodes` that the operator must stop
     behind: Sequence[NodeId] = ()
+    warning: str = ""  # set if the log archive was not fully verified
 
 
 # -- adding ------------------------------------------------------------------------------------------------
@@ -512,8 +513,9 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
             platform.change_shards(others)
             platform.note_begun(ADD, {})
             return Removed(shard.nodes, supervised)
+        warnings = [""]
         if not is_removed:
-            _close_and_archive(platform, admin, shard, on_progress)
+            _close_and_archive(platform, admin, shard, on_progress, warnings.append)
         platform.stop([node.id for node in shard.nodes])
         behind = _announce_removal(admin, others, gone, supervised, on_progress)
         owners = _owners_without(platform, admin, shard.id)
@@ -522,7 +524,7 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
             if spec.id not in supervised:
                 platform.delete_node(spec.id)
         platform.note_begun(REMOVE, {})
-    return Removed(shard.nodes, supervised, behind)
+    return Removed(shard.nodes, supervised, behind, warnings[-1])
 
 
 def _is_removed(platform: Platform, admin: Admin, shard: ShardId) -> bool:
@@ -569,7 +571,9 @@ def _remove_unlisted(
     return Removed(nodes, supervised, behind)
 
 
-def _close_and_archive(platform: Platform, admin: Admin, shard: ShardSpec, on_progress: Progress) -> None:
+def _close_and_archive(
+    platform: Platform, admin: Admin, shard: ShardSpec, on_progress: Progress, warn: Callable[[str], None]
+) -> None:
     """Close `shard` to slots, and archive the end of its log. Without that end, the times just before the
     shard gave its slots away could not be restored. Raises AzimuthError."""
     statuses = ask(platform.topology, admin, platform.node_ids()).values()
@@ -579,7 +583,7 @@ def _close_and_archive(platform: Platform, admin: Admin, shard: ShardSpec, on_pr
     # An interrupted attempt has stopped the nodes only after it had completed the archive.
     was_closed = shard.id in _first_record(platform, admin).closed
     archives &= not (was_closed and platform.load_notes().get(REMOVE, {}).get(shard.id))
-    verify = partial(verify_on_primary, admin, shard)
+    verify = partial(verify_on_primary, admin, shard, warn)
     try:
         if archives and all(it.shard != shard.id for it in statuses):
             raise ArchiveIncomplete(f"the log archive is incomplete (no node of shard {shard.id} answers)")

@@ -31,6 +31,7 @@ from azimuth.cluster.runtime.settings.live import LiveSettings
 from azimuth.cluster.runtime.settings.stores import store_setting
 from azimuth.cluster.runtime.store_watch import OnIdentity, StoreWatch
 from azimuth.cluster.shard.archive.layout import ClusterInfo
+from azimuth.cluster.shard.archive.replay import REPLAYED
 from azimuth.cluster.shard.archive.writer import ShardWriter
 from azimuth.cluster.types import ShardId
 
@@ -266,8 +267,12 @@ class ProcessArchive:
         if not self._node.archiver.is_active:
             return admin_pb2.ArchiveReply()
         if time_ms in self._verifications and self._verifications[time_ms].done():
-            failure = self._verifications.pop(time_ms).exception()
-            return admin_pb2.ArchiveReply(active=True, verified=not failure, failure=str(failure or ""))
+            done = self._verifications.pop(time_ms)
+            if failure := done.exception():
+                return admin_pb2.ArchiveReply(active=True, failure=str(failure))
+            return admin_pb2.ArchiveReply(
+                active=True, verified=True, checksums_only=done.result() != REPLAYED
+            )
         if all(task.done() for task in self._verifications.values()):
             worker = self._worker_config(self._applied[1])
             argv = [sys.executable, "-P", "-m", "azimuth.cluster.control.archive.deletion"]

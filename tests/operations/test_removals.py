@@ -209,7 +209,8 @@ def test_repeated_removal_deletes_the_local_nodes_of_a_shard_that_has_left_the_f
     assert stopped == deleted == ["0002-001", "0002-002"]
 
 
-def test_archive_is_completed_although_the_request_for_the_layout_times_out(monkeypatch):
+@pytest.mark.parametrize("checksums_only", [False, True])
+def test_archive_is_completed_although_the_request_for_the_layout_times_out(monkeypatch, checksums_only):
     world = with_shards()
     launcher, admin = control(world, monkeypatch)
     give_all(world, SECOND_SHARD, FIRST)
@@ -218,8 +219,10 @@ def test_archive_is_completed_although_the_request_for_the_layout_times_out(monk
     monkeypatch.setattr(
         "azimuth.cluster.operations.complete_archive.complete_archive", complete := MagicMock()
     )
-    admin.verify_archive = MagicMock(return_value={"0002-001": ArchiveReply(verified=True)})
-    shards.remove_shard(launcher, SECOND_SHARD, print)
+    reply = ArchiveReply(verified=True, checksums_only=checksums_only)
+    admin.verify_archive = MagicMock(return_value={"0002-001": reply})
+    removed = shards.remove_shard(launcher, SECOND_SHARD, print)
+    assert ("only its checksums" in removed.warning) == checksums_only
     assert complete.call_count == admin.verify_archive.call_count == 2  # before and after the closing
 
 

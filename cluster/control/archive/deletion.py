@@ -36,7 +36,7 @@ from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.shard.archive.catalog import Catalog
 from azimuth.cluster.shard.archive.objects import ArchiveStore
 from azimuth.cluster.shard.archive.plan import NotRestorable, plan_shard_replay
-from azimuth.cluster.shard.archive.replay import ReplayReader
+from azimuth.cluster.shard.archive.replay import REPLAYED, ReplayReader
 from azimuth.cluster.shard.archive.writer import ArchivePolicy
 from azimuth.cluster.shard.archive.writer_records import last_writes
 from azimuth.cluster.types import ShardId
@@ -49,12 +49,12 @@ class _LowMemory(Exception):
     """The temporary engine is about to exhaust the memory of the host or cgroup."""
 
 
-def verify_shard(config_path: Path, location: str, key_provider: str, shard: ShardId, time_ms: int) -> None:
+def verify_shard(config_path: Path, location: str, key_provider: str, shard: ShardId, time_ms: int) -> bool:
     """Replay the archive of `shard` up to `time_ms` in a temporary engine. A restore of that time would skip
     a shard without slots. Raises AzimuthError.
 
     The node's engine may still hold the memory of the keys that it has given away. If a second copy does not
-    fit, the objects are only decrypted and compared with their checksums.
+    fit, the objects are only decrypted and compared with their checksums. Returns whether they were replayed.
     """
     config = load(config_path)
     catalog = Catalog(RepositoryStore(open_repository(location)), config.topology.cluster_id)
@@ -78,10 +78,11 @@ def verify_shard(config_path: Path, location: str, key_provider: str, shard: Sha
         with loaded(binary, DataFile(empty), f"the archive of shard {shard}", modules=modules) as scratch:
             prefer_for_oom_kill(pid := scratch.client.info("server")["process_id"])
             replay_into(scratch.client, open_reader(), replay.offset, partial(check_memory, pid))
-            return
+            return True
     reader = open_reader()
     for _ in chain(reader.base_file(), reader.effects()):
         heartbeat()
+    return False
 
 
 def watch_for_writer(store: ArchiveStore, cluster_id: str, on_progress: Progress) -> bool:
@@ -104,6 +105,7 @@ def watch_for_writer(store: ArchiveStore, cluster_id: str, on_progress: Progress
 
 if __name__ == "__main__":
     try:
-        verify_shard(Path(sys.argv[1]), sys.argv[2], sys.argv[3], ShardId(sys.argv[4]), int(sys.argv[5]))
+        if verify_shard(Path(sys.argv[1]), sys.argv[2], sys.argv[3], ShardId(sys.argv[4]), int(sys.argv[5])):
+            print(REPLAYED)
     except AzimuthError as error:
         sys.exit(str(error))

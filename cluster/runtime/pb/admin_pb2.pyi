@@ -550,7 +550,7 @@ class ArchiveRequest(_message.Message):
     def __init__(self, pause_writes: _Optional[bool] = ..., verify_ms: _Optional[int] = ...) -> None: ...
 
 class ArchiveReply(_message.Message):
-    __slots__ = ("enabled", "active", "archived_ms", "settled_ms", "backlog_done", "failures", "failure", "verified")
+    __slots__ = ("enabled", "active", "archived_ms", "settled_ms", "backlog_done", "failures", "failure", "verified", "checksums_only")
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     ACTIVE_FIELD_NUMBER: _ClassVar[int]
     ARCHIVED_MS_FIELD_NUMBER: _ClassVar[int]
@@ -559,6 +559,7 @@ class ArchiveReply(_message.Message):
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     VERIFIED_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUMS_ONLY_FIELD_NUMBER: _ClassVar[int]
     enabled: bool
     active: bool
     archived_ms: int
@@ -567,7 +568,8 @@ class ArchiveReply(_message.Message):
     failures: int
     failure: str
     verified: bool
-    def __init__(self, enabled: _Optional[bool] = ..., active: _Optional[bool] = ..., archived_ms: _Optional[int] = ..., settled_ms: _Optional[int] = ..., backlog_done: _Optional[int] = ..., failures: _Optional[int] = ..., failure: _Optional[str] = ..., verified: _Optional[bool] = ...) -> None: ...
+    checksums_only: bool
+    def __init__(self, enabled: _Optional[bool] = ..., active: _Optional[bool] = ..., archived_ms: _Optional[int] = ..., settled_ms: _Optional[int] = ..., backlog_done: _Optional[int] = ..., failures: _Optional[int] = ..., failure: _Optional[str] = ..., verified: _Optional[bool] = ..., checksums_only: _Optional[bool] = ...) -> None: ...
 
 class WrittenKeysRequest(_message.Message):
     __slots__ = ("offset",)

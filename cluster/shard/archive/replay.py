@@ -5,6 +5,7 @@ The data are yielded one object at a time, so memory does not grow with their si
 
 import hashlib
 from collections.abc import Iterator
+from typing import Final
 
 from azimuth.cluster.shard.archive.catalog import Catalog
 from azimuth.cluster.shard.archive.layout import BaseHeader, SegmentHeader, decode_segment_header
@@ -19,6 +20,8 @@ from azimuth.cluster.shard.archive.plan import NotRestorable, Replay
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of, major_minor_text
 from azimuth.cluster.shard.stream import extend_crc
 from azimuth.cluster.wal.encryption import FileKeys
+
+REPLAYED: Final = "replayed"  # the last line of a verifying child process whose engine has loaded all data
 
 
 class SegmentDamaged(ArchiveDamaged):

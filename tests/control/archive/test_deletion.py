@@ -57,7 +57,7 @@ def test_verification_of_a_shard_finds_a_damaged_segment_and_a_missing_base(arch
     monkeypatch.setattr(deletion, "check_engine", lambda _: "model 9.1.0")
     verify = partial(deletion.verify_shard, tmp_path / "cluster.toml", store.location, "")
     segment = tmp_path / "snapshots" / generation.tail.name
-    verify("0001", generation.max_ms)
+    assert verify("0001", generation.max_ms)
     segment.write_bytes(segment.read_bytes().replace(b"saved", b"other"))
     with pytest.raises(AzimuthError, match=segment.name):
         verify("0001", generation.max_ms)
@@ -83,7 +83,7 @@ def test_verification_ends_its_engine_and_compares_checksums_if_memory_is_low(
     monkeypatch.setattr(deletion, "anonymous_bytes", lambda pid: 1 << 29)
     monkeypatch.setattr(deletion, "memory_pools", lambda: [MemoryPool("pod", 1 << 30, 1 << 20)])
     verify = partial(deletion.verify_shard, tmp_path / "cluster.toml", store.location, "")
-    verify("0001", generation.max_ms)
+    assert not verify("0001", generation.max_ms)
     segment = tmp_path / "snapshots" / generation.tail.name
     segment.write_bytes(segment.read_bytes().replace(b"saved", b"other"))
     with pytest.raises(AzimuthError, match=segment.name):
