@@ -3,8 +3,8 @@
 It decides whether this node may serve clients, which takes more than being the Raft leader. The states are:
 
 * **replica**: the engine is fed committed effects only.
-* **promoting**: the node was elected. The no-op of the new term commits, the engine applies the whole log,
-  and then the engine is promoted and the tap is opened at exactly the committed offset.
+* **promoting**: the node was elected. The engine applies the whole log, and then it is promoted and the tap
+  is opened at exactly that offset. Replies wait until the no-op of the new term has committed.
 * **primary**: the engine executes commands, its effects are batched into entries, and replies wait in the
   gate.
 * **demoting**: leadership is lost. Lanes are closed, every waiting write is in doubt, and nothing is served.

@@ -34,7 +34,7 @@ def migration_config(seed):
 def test_cluster_equals_its_sources_at_every_position(seed):
     outcome = Simulation(migration_config(seed)).run()
     assert outcome.violations == []
-    assert outcome.marks["following_ended"] >= 1
+    assert outcome.marks.keys() & {"the migration was promoted", "the migration was cancelled"}
 
 
 def test_position_survives_a_power_cut_when_only_a_snapshot_holds_it():
