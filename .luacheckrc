@@ -5,7 +5,7 @@ stds.engine = {
     'KEYS', 'ARGV', 'include',
     redis = {fields = {
       'acl_check_cmd', 'call', 'error_reply', 'pcall', 'register_function', 'set_repl', 'sha1hex',
-      'status_reply', 'REPL_NONE',
+      'status_reply', 'REPL_ALL', 'REPL_NONE',
     }},
     bit = {fields = {'band', 'bxor', 'rshift', 'tohex'}},
     cjson = {fields = {'encode'}},

@@ -18,7 +18,6 @@ from azimuth.cluster.node.settlement import record_search
 from azimuth.cluster.rdb import values
 from azimuth.cluster.runtime.config import Limits
 from azimuth.cluster.shard import batcher, ledger
-from azimuth.cluster.shard.slot_moves import copier
 
 ROOT = Path(__file__).resolve().parent.parent
 DEFAULTS = Limits()
@@ -41,7 +40,6 @@ STATEMENTS = [
     ("limits", "what `XREADGROUP`", [size(effect_guards.EFFECT_BYTES_MAX)]),
     ("limits", "the name of a hash field", [size(values.EXPIRING_FIELD_BYTES_MAX)]),
     ("limits", "a reply", [size(memory_meter.CLIENT_MEMORY_BYTES_MAX)]),
-    ("limits", "a module's value that moves", [size(copier.VALUE_BYTES_MAX)]),
     ("limits", "shards", [count(topology.SHARDS_MAX)]),
     ("limits", "replicas of a shard", [count(topology.REPLICAS_MAX)]),
     (

@@ -1,14 +1,14 @@
 """Converts chosen keys of a node's own snapshot to commands that re-create them exactly, for slot moves.
 
-Unlike commands.py, this module reads ahead in the file, because two types store last what is needed first:
+Only RESTORE sets the times of a stream's consumers, and pending entries that were deleted. So an empty stream
+is restored with its groups, and then gets its entries. The file has the groups last, so unlike commands.py,
+this module reads ahead. Groups that exceed one command (about 1.5 million pending entries) are built with
+XCLAIM, which keeps everything except the consumers' times.
 
-* Only RESTORE sets the times of a stream's consumers, and pending entries that were deleted. So an empty
-stream is restored with its groups, and then gets its entries. Groups that exceed one command (about 1.5
-million pending entries) are built with XCLAIM, which keeps everything except the consumers' times.
-* A RedisBloom filter that exceeds one command is loaded in chunks, after a header that describes all of them.
+A module's value that exceeds one command becomes STAGE and RESTORE_STAGED, which the target translates for
+its engine (shard/slot_moves/staged_payloads.py).
 
-Memory is bounded, except for up to 64 bytes for each pending entry of the current stream. Left out: other
-values of modules that exceed one command even when compressed, because no replicated command builds them.
+Memory is bounded, except for up to 64 bytes for each pending entry of the current stream.
 """
 
 import heapq
@@ -17,11 +17,10 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import groupby, islice
 from typing import Final, Protocol
 
-from azimuth.cluster.rdb.bloom import BLOOM_ID
 from azimuth.cluster.rdb.commands import RESTORE_BYTES_MAX, KeyCommands
 from azimuth.cluster.rdb.encoding import (
     TIME_BYTES,
-    StringDecoder,
+    crc64,
     encode_length,
     encode_string,
     read_length,
@@ -29,6 +28,7 @@ from azimuth.cluster.rdb.encoding import (
     skip_length,
 )
 from azimuth.cluster.rdb.large_values import (
+    BATCH_BYTES,
     STREAM_TYPES,
     VALUE_BYTES_MAX,
     Command,
@@ -40,12 +40,14 @@ from azimuth.cluster.rdb.large_values import (
 )
 from azimuth.cluster.rdb.module_data import AnyName
 from azimuth.cluster.rdb.parser import Event, LargeRecord, Parser, Records, Refused, split_record
+from azimuth.cluster.rdb.payload import payload_trailer
 from azimuth.cluster.rdb.values import ID_BYTES, NO_EXPIRY, Kind, Section, Type
 
 PAYLOAD_BYTES_MAX: Final = VALUE_BYTES_MAX - (64 << 10)  # the rest is for the other words of RESTORE
+STAGE: Final = b"AZIMUTH.STAGE"  # with a key and the next part of its payload
+RESTORE_STAGED: Final = b"AZIMUTH.RESTORE-STAGED"  # with a key and options of RESTORE
 _DELETED_IDS_MAX: Final = 1000  # in one command
 _ID: Final = struct.Struct(">QQ")
-_DOUBLE_TAG, _STRING_TAG = 4, 5  # of the items in a module's value
 
 
 class KeyReader(Protocol):
@@ -122,8 +124,12 @@ class ExactReader:
     def _convert_large(self, part: LargeRecord) -> Iterator[KeyCommands | Refused | None]:
         """Convert the value that begins with `part`."""
         expire_ms, value_type, _ = split_record(part.head)
-        convert = yield from self._read_ahead(part, value_type)
-        value = LargeValue(part.key, value_type, NO_EXPIRY, replaces=False, convert=convert)
+        value: LargeValue | _ModuleValue
+        if value_type is Type.MODULE:
+            value = _ModuleValue(part.key, self._restore_options(part.key))
+        else:
+            convert = yield from self._read_ahead(part, value_type)
+            value = LargeValue(part.key, value_type, NO_EXPIRY, replaces=False, convert=convert)
         exists = False
 
         def events(batches: Iterator[list[Command]]) -> Iterator[KeyCommands]:
@@ -147,13 +153,9 @@ class ExactReader:
 
     def _read_ahead(self, first: LargeRecord, value_type: Type) -> Generator[None, None, Convert | None]:
         """Return the conversion of the value that begins with `first`, or None if the usual one is exact."""
-        value: _Stream | _BloomFilter
-        if value_type in STREAM_TYPES:
-            value = _Stream(first.key, value_type)
-        elif value_type is Type.MODULE and first.section.data == BLOOM_ID:
-            value = _BloomFilter(first.key)
-        else:
+        if value_type not in STREAM_TYPES:
             return None
+        value = _Stream(first.key, value_type)
         while True:
             event = yield from self._next_event(self._ahead)
             if isinstance(event, LargeRecord | Refused) and event[:2] == (first.database, first.key):
@@ -166,7 +168,7 @@ class ExactReader:
     def _creating(self, first: Command) -> list[Command]:
         """Convert the `first` command of a value to commands that replace the key, if possible to RESTORE."""
         name, key, *words = first
-        if name == b"BF.LOADCHUNK":
+        if name == STAGE:
             return [[b"UNLINK", key], first]
         if name != b"RESTORE":
             first = restore_command(key, NO_EXPIRY, *_encoded(name, words))
@@ -292,54 +294,29 @@ class _Placeholders:
         yield [b"XTRIM", self._key, b"MAXLEN", b"%d" % length]
 
 
-class _BloomFilter:
-    """The conversion of a RedisBloom filter to BF.LOADCHUNK, which gets each section twice."""
+class _ModuleValue:
+    """The conversion of a module's value to one RESTORE if that can hold it, and otherwise to the parts of
+    its payload. Its methods yield batches of commands, like those of `LargeValue`."""
 
-    def __init__(self, key: bytes) -> None:
-        self._key = key
-        self._stored_bytes = 0
-        self._items: list[float] = []  # the saved numbers, and for each bit array its size
-        self._arrays: dict[int, StringDecoder] = {}  # by the position of their first byte in the value
-        self._tag = 0  # of the next item, or 0 if a tag follows
-        self._next_item_at = len(BLOOM_ID)
-        self._converted_bytes = 0
-        self._array: StringDecoder | None = None
-        self._cursor = 1
+    def __init__(self, key: bytes, restore_options: Sequence[bytes]) -> None:
+        self._key, self._restore_options = key, restore_options
+        self._unsent = bytearray([Type.MODULE])
+        self._crc = 0  # of the parts that have been yielded
+        self._is_staged = False
 
-    def preview(self, section: Section) -> None:
-        at, data = self._stored_bytes, section.data
-        self._stored_bytes += len(data)
-        if at < self._next_item_at:
-            return
-        if self._tag == _STRING_TAG:
-            array = self._arrays[self._stored_bytes] = StringDecoder(data)
-            self._next_item_at = self._stored_bytes + array.unread_bytes
-            self._items.append(array.size)
-        elif self._tag:
-            self._items.append(
-                (struct.unpack("<d", data) if self._tag == _DOUBLE_TAG else read_length(data, 0))[0]
-            )
-        self._tag = 0 if self._tag else data[0]
+    def add(self, section: Section) -> Iterator[list[Command]]:
+        self._unsent += section.data
+        self._is_staged |= len(self._unsent) > PAYLOAD_BYTES_MAX
+        while self._is_staged and len(self._unsent) >= BATCH_BYTES:
+            part = bytes(self._unsent[:BATCH_BYTES])
+            del self._unsent[:BATCH_BYTES]
+            self._crc = crc64(part, self._crc)
+            yield [[STAGE, self._key, part]]
 
-    def conversion(self) -> Convert | None:
-        return self._commands if self._stored_bytes > PAYLOAD_BYTES_MAX else None
-
-    def _commands(self, section: Section) -> Iterator[Command]:
-        if not self._converted_bytes:
-            yield [b"BF.LOADCHUNK", self._key, b"1", self._header()]
-        array = self._array = self._arrays.pop(self._converted_bytes, self._array)
-        self._converted_bytes += len(section.data)
-        if array is not None and array.unread_bytes and (bits := array.feed(section.data)):
-            self._cursor += len(bits)
-            yield [b"BF.LOADCHUNK", self._key, b"%d" % self._cursor, bits]
-
-    def _header(self) -> bytes:
-        """Return the first chunk of BF.SCANDUMP: four numbers for the filter, and eight for each
-        sub-filter."""
-        header = struct.pack("<QIII", *self._items[:4])
-        for at in range(4, len(self._items), 8):
-            capacity, error, hashes, bits_per_item, bits, exponent, size, count = self._items[at : at + 8]
-            header += struct.pack(
-                "<QQQddIQB", size, bits, count, error, bits_per_item, hashes, capacity, exponent
-            )
-        return header
+    def finish(self) -> Iterator[list[Command]]:
+        self._unsent += payload_trailer(Type.MODULE, crc64(self._unsent, self._crc))
+        rest, self._unsent = bytes(self._unsent), bytearray()
+        if self._is_staged:
+            yield [[STAGE, self._key, rest], [RESTORE_STAGED, self._key, *self._restore_options]]
+        else:
+            yield [[b"RESTORE", self._key, b"0", rest, b"REPLACE", b"ABSTTL"]]

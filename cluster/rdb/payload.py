@@ -44,8 +44,14 @@ _STEP_WORK, _SECTION_WORK = 32 << 10, 32  # work is counted in bytes; a section 
 
 def make_payload(value_type: int, value: bytes) -> bytes:
     """Build the RESTORE payload of a value in the engine's format, for as many engines as possible."""
-    body = b"%c%b%c\0" % (value_type, value, _NEWER_TYPES.get(value_type, _OLDEST_ENGINE_VERSION))
-    return body + crc64(body).to_bytes(8, "little")
+    body = b"%c%b" % (value_type, value)
+    return body + payload_trailer(value_type, crc64(body))
+
+
+def payload_trailer(value_type: int, crc: int) -> bytes:
+    """Return the version and the checksum that end a payload. `crc` is the checksum of its type and value."""
+    version = b"%c\0" % _NEWER_TYPES.get(value_type, _OLDEST_ENGINE_VERSION)
+    return version + crc64(version, crc).to_bytes(8, "little")
 
 
 def payload_version(payload: bytes) -> int:

@@ -1,7 +1,7 @@
 """Moves large values between real nodes, also those that need a second pass over the snapshot."""
 
 import random
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -35,6 +35,27 @@ def test_trimmed_stream_and_bloom_filter_above_64_mb_move_exactly(make_cluster):
         assert read() == before and any(before[2])
 
 
+def test_document_above_64_mb_reaches_the_replicas_while_it_is_written(make_cluster):
+    cluster, rng = make_cluster(shards=2, modules=(modules.JSON,)), random.Random(1)
+    with cluster.client() as client, ThreadPoolExecutor(1) as pool:
+        run = client.execute_command
+        run("JSON.SET", "{b}document", "$", '{"count":0,"texts":[]}')
+        for _ in range(CHUNKS + 10):
+            run("JSON.ARRAPPEND", "{b}document", ".texts", f'"{rng.randbytes(CHUNK_BYTES // 2).hex()}"')
+        client.expire("{b}document", 3600)
+        last, count = run("JSON.GET", "{b}document", ".texts[-1]"), 0
+        move = pool.submit(azimuth_json, cluster, "slots", "move", str(key_slot(b"b")), "--to", "0002")
+        while not wait([move], timeout=0.05).done:
+            run("JSON.NUMINCRBY", "{b}document", ".count", 1)
+            count += 1
+        assert move.result()["moved"] == 1
+        cluster.assert_replicas_agree()
+        cluster.launcher.kill([cluster.primary("0002")])
+        assert int(cluster.try_until_acked(client, "JSON.GET", "{b}document", ".count")) == count
+        assert run("JSON.GET", "{b}document", ".texts[-1]") == last and client.ttl("{b}document") > 0
+
+
+@pytest.mark.feature("operate/scaling")
 def test_values_whose_first_elements_are_short_are_not_read_in_one_reply(make_cluster):
     cluster = make_cluster(shards=2, replicas=0)
     with cluster.client() as client:

@@ -1,15 +1,12 @@
 """Tests of the conversion of large keys for slot moves, against a real engine."""
 
 import tracemalloc
-from contextlib import contextmanager
 
 import pytest
-import redis
 
 from azimuth.cluster.rdb import exact_copy, large_values
 from azimuth.cluster.rdb.encoding import RdbError
 from azimuth.cluster.rdb.exact_copy import ExactReader
-from azimuth.cluster.rdb.parser import Refused
 from tests.rdb.samples import (
     compressed_run,
     contents,
@@ -20,10 +17,6 @@ from tests.rdb.samples import (
     server_of,
     strings,
 )
-from tests.support import modules
-from tests.support.source_servers import source_server
-from tests.support.stock_engine import valkey_binary
-from tests.support.waiting import wait_until
 
 # By the name of a stream with the entries 1 to 300: the commands that remove some of its pending entries.
 REMOVALS = {
@@ -120,36 +113,6 @@ def test_every_encoding_is_replaced_and_gets_its_eviction_statistics(
         )
         assert [key for key in expected if client.execute_command(b"OBJECT", option, key) < 199] == []
         assert contents(client) == expected
-
-
-@contextmanager
-def bloom_server(directory, *options):
-    directory.mkdir(exist_ok=True)
-    options += ("--loadmodule", modules.BLOOM, "--dir", str(directory), "--repl-diskless-sync-delay", "0")
-    with source_server(valkey_binary(), *options) as server, redis.Redis("127.0.0.1", server.port) as client:
-        yield client, server.port
-
-
-@pytest.mark.process
-@modules.needs_modules
-def test_bloom_filter_above_the_limit_reaches_a_replica_and_a_cuckoo_filter_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr(exact_copy, "PAYLOAD_BYTES_MAX", 5000)
-    monkeypatch.setattr(large_values, "VALUE_BYTES_MAX", 10_000)
-    with (
-        bloom_server(tmp_path) as (client, port),
-        bloom_server(tmp_path / "replica", "--replicaof", "127.0.0.1", str(port)) as (replica, _),
-    ):
-        client.execute_command("BF.INSERT", "bloom", "CAPACITY", 1000, "ITEMS", *range(7300))
-        client.execute_command("CF.INSERT", "cuckoo", "CAPACITY", 20_000, "ITEMS", *range(12_000))
-        wait_until(lambda: replica.info()["master_link_status"] == "up", "the replica")
-        client.save()
-        expected, data = client.dump("bloom"), (tmp_path / "dump.rdb").read_bytes()
-        client.set("bloom", "replaced")
-        apply(client, convert(data, 100, b"bloom".__eq__))
-        client.set("end", 1)
-        wait_until(lambda: replica.exists("end"), "the replica")
-        assert client.dump("bloom") == replica.dump("bloom") == expected and len(expected) > 10_000
-    assert list(map(type, convert(data, 100, b"cuckoo".__eq__))) == [Refused]
 
 
 def test_compressed_string_is_converted_in_bounded_memory():

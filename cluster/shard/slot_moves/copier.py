@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from azimuth.cluster.rdb.encoding import quoted
+from azimuth.cluster.rdb.exact_copy import RESTORE_STAGED, STAGE
 from azimuth.cluster.rdb.large_values import VALUE_BYTES_MAX
 from azimuth.cluster.rdb.payload import has_expiring_fields
 from azimuth.cluster.shard.routing.slots import keys_in
@@ -21,7 +22,7 @@ from azimuth.cluster.shard.slot_moves.reads import WINDOW_BYTES_MAX, WindowLimit
 from azimuth.cluster.shard.slot_moves.requests import Requests, memory_of
 from azimuth.cluster.shard.slot_moves.writes import FOLLOWED_MAX, Writes
 from azimuth.cluster.types import Offset, Slot
-from azimuth.cluster.value_types.table import BLOOM, value_type
+from azimuth.cluster.value_types.table import value_type
 
 SCAN_KEYS: Final = 1_000
 FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from then on
@@ -87,7 +88,7 @@ class Copier:
         self._snapshot_failure = ""
         self._is_first_copy = True
         self._followed_feeders = 0  # how many of `Writes.feeding_lists` the last snapshot has read
-        self._whole: set[bytes] = set()  # large values of modules, which no commands can build
+        self._whole: set[bytes] = set()  # large values of modules, whose payloads may fit into one piece
 
     def close(self) -> None:
         self.writes.close()
@@ -260,6 +261,8 @@ class Copier:
     def _maybe_defer(self, key: bytes, size: int) -> bool:
         """Leave a key whose DUMP payload has `size` bytes to the next snapshot, if that is possible. Raises
         MoveFailed if the key can be copied in neither way."""
+        if size > VALUE_BYTES_MAX:
+            self._whole.discard(key)
         if self._needs_snapshot(key, size):
             self.large[key] = size
         elif size > VALUE_BYTES_MAX:
@@ -267,10 +270,10 @@ class Copier:
         return key in self.large
 
     def _too_large(self, key: bytes, size: int) -> MoveFailed:
-        why = "a module's value cannot be split" if key in self._whole else self._snapshot_failure
+        why = self._snapshot_failure
         return MoveFailed(
             f"the key {quoted(key)} is too large for one piece ({size >> 20} MB), and {why}",
-            is_temporary=key not in self._whole,
+            is_temporary=True,
         )
 
     def copy_fields(self, key: bytes, fields: Sequence[bytes]) -> Steps:
@@ -299,13 +302,12 @@ class Copier:
         self._followed_feeders = len(self.writes.feeding_lists)
         call = yield from self.engine.read([(b"TYPE", key) for key in sizes])
         types = dict(zip(sizes, map(value_type, call.replies), strict=True))
-        filters = {
-            key: size for key, size in sizes.items() if types[key] is BLOOM and size > VALUE_BYTES_MAX // 2
-        }
-        whole = [key for key in sizes if not (types[key].add_command or key in filters)]
-        self._whole.update(key for key in whole if types[key].name != b"none")
-        if split := [key for key in sizes if types[key].add_command or key in filters]:
-            yield from self._copy_from_snapshot([*split, *self.writes.feeding_lists], filters)
+        of_modules = {key: size for key, size in sizes.items() if not types[key].add_command}
+        self._whole.update(key for key in of_modules if types[key].name != b"none")
+        huge = {key: size for key, size in of_modules.items() if size > VALUE_BYTES_MAX // 2}
+        whole = [key for key in of_modules if key not in huge]
+        if split := [key for key in sizes if types[key].add_command or key in huge]:
+            yield from self._copy_from_snapshot([*split, *self.writes.feeding_lists], huge)
             for key in split:
                 if sizes[key] > WINDOW_BYTES_MAX and key in self.rebuilt and self.rebuilt[key].is_one_payload:
                     del self.rebuilt[key]  # one window could hold all of it, and the payload has a checksum
@@ -315,9 +317,10 @@ class Copier:
                 whole.append(key)
         yield from self.copy_again([key for key in whole if key not in self.writes.followed], follows=True)
 
-    def _copy_from_snapshot(self, names: Sequence[bytes], preallocated: Sizes) -> Steps:
-        """Copy and follow the keys `names`. The first command for a `preallocated` key takes all its
-        memory."""
+    def _copy_from_snapshot(self, names: Sequence[bytes], of_modules: Sizes) -> Steps:
+        """Copy and follow the keys `names`. A value among `of_modules` takes all its memory at once, so the
+        target checks for that much before the first part, and again before it restores the parts."""
+        unchecked, staged_bytes = dict(of_modules), 0
         writes, progress, standing = self.writes, self._progress, self._standing
         uses = (yield from self.engine.read([(b"OBJECT", standing, key) for key in names])).replies
         options = ((standing, b"%d" % use) if type(use) is int else () for use in uses)
@@ -346,13 +349,26 @@ class Copier:
                 size = memory_of(command)
                 if command[1] in keys:
                     self.rebuilt[command[1]].add(command, size)
-                allocated = 0 if name == b"UNLINK" else preallocated.pop(command[1], 0)
-                yield from self.target.write([tuple(command)], max(size, allocated))
+                if name == RESTORE_STAGED:
+                    memory_bytes = max(staged_bytes, of_modules.get(command[1], 0))
+                    yield from self._restore_staged(tuple(command), memory_bytes)
+                else:
+                    needed = 0 if name == b"UNLINK" else unchecked.pop(command[1], 0)
+                    yield from self.target.write([tuple(command)], max(size, needed))
+                staged_bytes = staged_bytes + size if name == STAGE else 0
                 yield from self._count(size)
             yield from self._parse_committed()
         snapshot.close()
         yield from writes.end_postponing()
         yield from self.advance(writes.offset)
+
+    def _restore_staged(self, command: Command, memory_bytes: int) -> Steps:
+        """Send RESTORE_STAGED as the only write in flight. The target's engine reads such a short pipeline at
+        once, so it runs and logs the script with no other command in between."""
+        self._whole.discard(command[1])
+        yield from self.target.drain()
+        yield from self.target.write([command], memory_bytes)
+        yield from self.target.drain()
 
     def _parse_committed(self) -> Steps:
         """Process the log while a snapshot is read, as far as memory allows. Otherwise writes to other slots

@@ -13,6 +13,7 @@ import hiredis
 
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.rdb.encoding import RdbError, quoted
+from azimuth.cluster.rdb.exact_copy import RESTORE_STAGED, STAGE
 from azimuth.cluster.rdb.payload import has_expiring_fields, last_field_expiry
 from azimuth.cluster.shard.routing.slot_ownership import Incoming
 from azimuth.cluster.shard.routing.slots import key_slots, keys_in
@@ -27,6 +28,7 @@ from azimuth.cluster.shard.slot_moves.effects import (
 from azimuth.cluster.shard.slot_moves.engine_link import EngineCall, EngineLink, errors_in
 from azimuth.cluster.shard.slot_moves.messages import PIECES_IN_FLIGHT_MAX, Command, MoveAnswer, MovePiece
 from azimuth.cluster.shard.slot_moves.reads import summaries
+from azimuth.cluster.shard.slot_moves.staged_payloads import restore_commands, restores_staged, with_appends
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.types import NodeId
 
@@ -153,7 +155,7 @@ class Pieces:
         self._check_keys(piece.writes)
         self._has_expiry = self._has_expiry or any(map(_sets_expiry, piece.writes))
         host.expect_work(piece.memory_bytes)
-        writes = [(b"MULTI",), PIECE_MARKER, *piece.writes, (b"EXEC",)] if piece.writes else []
+        writes = engine_commands(piece.writes)
         self._running.append(_Running(self._next, piece, self._engine.send([*writes, *piece.reads, _INFO])))
         del self._waiting[self._next]
         return True
@@ -162,6 +164,9 @@ class Pieces:
         """Raise MoveFailed unless all of `writes` change only arriving keys."""
         keys = [command[1] for command in writes if command[0] == b"RESTORE"]
         for command in writes if len(keys) < len(writes) else ():
+            if command[0] in (STAGE, RESTORE_STAGED):
+                keys.append(command[1])
+                continue
             if not (named := self._host.keys_of(list(command))):
                 raise MoveFailed(f"its engine lacks the command {quoted(command[0])}: finish the upgrade")
             keys += named
@@ -182,12 +187,7 @@ class Pieces:
         *replies, text = call.replies
         if piece.writes:
             self._has_written = True
-            executed = replies[len(piece.writes) + 2]
-            if not isinstance(executed, list):
-                raise MoveFailed(errors_in(replies)[0])
-            for command, reply in zip(piece.writes, executed[1:], strict=True) if errors_in(executed) else ():
-                if isinstance(reply, hiredis.ReplyError) and not self._has_expired(command):
-                    raise MoveFailed(f"{reply} ({quoted(command[0])} {quoted(command[1])})")
+            self._check_writes(piece.writes, replies)
         info = parse_info(text)
         evictions, self._evictions = self._evictions, info.get("evicted_keys", "0")
         if self._has_written and evictions != self._evictions:
@@ -198,6 +198,20 @@ class Pieces:
         self._free_bytes = limit - used + uncounted if limit else None
         return summaries(piece.reads, replies[len(replies) - len(piece.reads) :])
 
+    def _check_writes(self, writes: Sequence[Command], replies: Sequence[Any]) -> None:
+        """Raise MoveFailed if the engine's `replies` show that one of a piece's `writes` has failed."""
+        if restores_staged(writes):
+            if errors := errors_in(replies):
+                raise MoveFailed(f"{errors[0]} ({quoted(b'RESTORE')} {quoted(writes[0][1])})")
+            return
+        commands = with_appends(writes)
+        executed = replies[len(commands) + 2]
+        if not isinstance(executed, list):
+            raise MoveFailed(errors_in(replies)[0])
+        for command, reply in zip(commands, executed[1:], strict=True) if errors_in(executed) else ():
+            if isinstance(reply, hiredis.ReplyError) and not self._has_expired(command):
+                raise MoveFailed(f"{reply} ({quoted(command[0])} {quoted(command[1])})")
+
     def _has_expired(self, command: Command) -> bool:
         """Return whether `command` restores a hash whose fields have all expired, which the engine
         rejects."""
@@ -206,6 +220,13 @@ class Pieces:
         except RdbError:
             return False
         return last_ms is not None and last_ms <= self._host.wall_ms()
+
+
+def engine_commands(writes: Sequence[Command]) -> list[Command]:
+    """Return the commands with which the engine executes the `writes` of a piece."""
+    if restores_staged(writes):
+        return restore_commands(*writes[0][1:])
+    return [(b"MULTI",), PIECE_MARKER, *with_appends(writes), (b"EXEC",)] if writes else []
 
 
 def _sets_expiry(command: Command) -> bool:
