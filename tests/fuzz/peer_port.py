@@ -130,7 +130,8 @@ def _changed_scalar(rng: random.Random, field: FieldDescriptor, value: object) -
             return _changed_bytes(rng, value or b"")
         case _:
             number = rng.choice((max(0, (value or 0) + rng.randint(-2, 2)), rng.choice(NUMBERS)))
-            return number % 2**32 if field.type == field.TYPE_UINT32 else number
+            bits = {field.CPPTYPE_UINT32: 32, field.CPPTYPE_INT32: 31, field.CPPTYPE_ENUM: 31}
+            return number % 2 ** bits.get(field.cpp_type, 64)
 
 
 def _change_field(rng: random.Random, message: Message) -> None:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.nightly
 CONFIGS = [swarm.draw_base_config(seed, draws_routers=False) for seed in range(300)]
 SNAPSHOTS = [config.seed for config in CONFIGS if 0 < config.snapshot_bytes <= 1_000][:60]
 # Pipelines select databases themselves. Forcing their two databases into one would show each value twice.
-SNAPSHOTS = [seed for seed in SNAPSHOTS if CONFIGS[seed].plot != "pipelines"]
+SNAPSHOTS = [seed for seed in SNAPSHOTS if all(it.kind != "pipeline" for it in CONFIGS[seed].workloads)]
 
 
 @pytest.mark.apart
