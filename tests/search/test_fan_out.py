@@ -1,6 +1,7 @@
 """Tests that a query's answers are complete or an error, with modelled shards and virtual time."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import msgpack
 import pytest
@@ -312,7 +313,7 @@ def test_query_waits_for_a_slot_move_unless_its_client_or_another_shard_is_gone(
     world.shards["c"].queries.on_query = on_query
     world.shards["b"].serves = gone != "shard"
     expected = {"nobody": "abc", "client": "-TRYAGAIN Shard c is moving", "shard": "-CLUSTERDOWN Shard b"}
-    assert "".join(world.ask(is_wanted=lambda: gone != "client")).startswith(expected[gone])
+    assert "".join(world.ask(client=SimpleNamespace(is_closed=gone == "client"))).startswith(expected[gone])
     assert (world.now > 2 * TIMEOUT_US) == (gone == "nobody")
     assert world.memory.held_bytes == 0
 

@@ -18,7 +18,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import Err, ReplyError, TryAgain
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
+from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, MemoryMeter
 from azimuth.cluster.front.search.index_state import IndexState, read_state
 from azimuth.cluster.front.search.plan import quoted
 from azimuth.cluster.node.search.memory import MEMORY_DELAY, SearchMemory
@@ -81,7 +81,7 @@ class Request:
     on_done: Callable[[Gathered], None]
     on_error: Callable[[ReplyError], None]
     needs_filled_index: bool = True
-    is_wanted: Callable[[], bool] = lambda: True  # whether its client is still connected
+    client: MemoryMeter | None = None  # shows whether the client is still connected
     began_us: int = 0
     filtering_us: int = 0  # from the beginning until a slot move was last the only cause of a delay
     retries: int = 0
@@ -162,7 +162,8 @@ class FanOut:
         if (waiting := self._waiting.get(delay.number)) is not None:
             request, shard = waiting
             request.asked[shard].delay = delay.reason
-            if request.is_wanted() and all(it.delay == FILTER_DELAY for it in request.asked.values()):
+            is_wanted = request.client is None or not request.client.is_closed
+            if is_wanted and all(it.delay == FILTER_DELAY for it in request.asked.values()):
                 request.filtering_us = self._host.now_us() - request.began_us
             if delay.is_final:
                 self._fail(request, Err(f"Shard {shard} {delay.reason}, which may have caused the failure"))

@@ -295,14 +295,13 @@ class Search(Part):
         def on_done(gathered: Gathered) -> None:
             call_for(call.client, answer, gathered)  # a bug in a merge ends only this connection
 
-        def is_wanted() -> bool:
-            return (meter := meter_of(call.client)) is None or not meter.is_closed
-
         timeout_us = WAIT_FACTOR * self._context.settings.unavailable_wait_us
         if timeout_ms is not None:
             timeout_us += 1000 * min(timeout_ms or TIMEOUT_MS_MAX, TIMEOUT_MS_MAX)
         needs_filled = query.reads_documents and call.name != "ft.info"
-        self._fan_out.start(Request(query, timeout_us, authorize, on_done, fail, needs_filled, is_wanted))
+        self._fan_out.start(
+            Request(query, timeout_us, authorize, on_done, fail, needs_filled, meter_of(call.client))
+        )
 
     def _read(self, call: _Call, plan: Plan) -> None:
         index = None if call.name in _WITHOUT_INDEX else call.args[1]
