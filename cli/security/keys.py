@@ -64,7 +64,7 @@ def keys_status(stores: tuple[str, ...], directory: Path, as_json: bool) -> None
 @click.option(
     "--revoke",
     is_flag=True,
-    help="Let only the new key open the backups. Copies of the cluster then need that key too.",
+    help="Let only the new key open the backups, even if a copy of the cluster uses their store.",
 )
 @dir_option
 @json_option
@@ -76,7 +76,6 @@ def keys_rotate(
     Keep the old key until the exit code is 0. If a node was down, run the command again when it is back;
     --to with the present provider does so without making yet another key.
     Copies of snapshots in stores that the cluster has not used and you do not name still need the old key.
-    Without --revoke, old keys still open the backups, because a copy of the cluster may have no other.
 
     \b
     Examples:
@@ -177,7 +176,7 @@ def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
         if count := sum(each.has_old_keys and not each.other_cluster for each in found.snapshots):
             click.echo(
                 f"other master keys still open {counted(count, 'backup')}, because a copy of this cluster "
-                "may need that. If a key has leaked, run: azimuth keys rotate --revoke"
+                "has used their store. If a key has leaked, run: azimuth keys rotate --revoke"
             )
         if provider and not found.is_complete:
             click.echo(

@@ -33,6 +33,7 @@ from azimuth.cluster.shard.archive.objects import (
     read_fields,
 )
 from azimuth.cluster.shard.archive.pages import generation_folders, list_end
+from azimuth.cluster.shard.archive.writer_records import list_conflicts
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 
@@ -132,7 +133,9 @@ class StoredKey:
         if wrapped is None:
             wrapped = WrappedKey(wrap_verified(self._provider, key), self._provider)
         elif wrapped.provider == self._provider:  # the master key may have been rotated
-            wrapped = wrap_again(wrapped, key, self._provider)
+            wrapped = wrap_again(
+                wrapped, key, self._provider, revoke=not list_conflicts(self._store, self._cluster_id)
+            )
         self._store.create(self._name, _encode(self._name, wrapped, key))
 
 

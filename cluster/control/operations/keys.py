@@ -33,6 +33,7 @@ from azimuth.cluster.control.snapshots.rewrap import (
 )
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
+from azimuth.cluster.node.setting_names import DAILY_LINEAGE
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.settings import effective_values
@@ -48,6 +49,7 @@ from azimuth.cluster.runtime.system.store_identity import has_identity
 from azimuth.cluster.shard.archive.catalog import list_cluster_ids
 from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX
 from azimuth.cluster.shard.archive.objects import ArchiveKeyMissing
+from azimuth.cluster.shard.archive.writer_records import list_conflicts
 from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import NodeId
 
@@ -143,7 +145,8 @@ def rotate(
     snapshots of other clusters. The returned report shows which nodes still need the old master key because
     they were unreachable. Raises ConfigError if the cluster is not encrypted.
 
-    Other master keys still open the snapshots, unless `revoke` is set.
+    In a store that another copy of the cluster has used, old master keys still open the backups, unless
+    `revoke` is set.
     """
     with launcher.locked(on_progress):
         config = launcher.config
@@ -227,11 +230,14 @@ def _check_snapshots(
             owners = [*(_snapshot_owner(store, found) for found in sets), *archives]
             if rotation is not None and not identity and any(it.cluster_id == cluster_id for it in owners):
                 open_for_writing(launcher, place, lambda warning: None)  # for the next rotation
+            here = rotation
+            if rotation is not None and not _has_other_copy(store, sets, cluster_id, values):
+                here = replace(rotation, revokes=True)
         except AzimuthError as error:
             checked.append(SnapshotKey(place, "", "", f"cannot be checked: {error}"))
             continue
         due = [owner for owner in owners if (store.location, owner.name) not in skipped]
-        checked += [*claimed, *lost, *(_check_owner(store.location, it, config, rotation) for it in due)]
+        checked += [*claimed, *lost, *(_check_owner(store.location, it, config, here) for it in due)]
         checked += [
             SnapshotKey(
                 store.location, name, "", f"cannot be checked: {why}; repair it, or move it out of the store"
@@ -239,6 +245,16 @@ def _check_snapshots(
             for name, why in sorted(unreadable.items())
         ]
     return [each for each in checked if (each.store, each.name) not in skipped]
+
+
+def _has_other_copy(
+    store: SnapshotRepository, sets: Sequence[SnapshotSet], cluster_id: str, values: Values
+) -> bool:
+    """Return whether another copy of the cluster, whose settings are `values`, has competed for the archive
+    in `store`, or has made one of the daily snapshots among `sets`."""
+    made = {it.lineage[-1] for it in sets if it.lineage and it.cluster_id == cluster_id}
+    foreign = made.difference(values.get(DAILY_LINEAGE, "").split())
+    return bool(foreign or list_conflicts(RepositoryStore(store), cluster_id))
 
 
 def _places(launcher: Launcher, values: Values, named: Sequence[str]) -> dict[str, bool]:

@@ -3,8 +3,8 @@
 Each snapshot has its own data key. The manifest holds that key, wrapped by the cluster's key provider, and
 names the provider. So a snapshot stays readable without its cluster, but not without the master key.
 
-A rotation keeps the data key wrapped by the earlier master keys too, unless the operator revokes those. A
-copy of the cluster's disks may have no other master key, and nothing shows whether such a copy exists.
+In a store that copies of a cluster share, a rotation keeps the data key wrapped by the earlier master keys
+too, because the other copy has only those.
 """
 
 import hmac

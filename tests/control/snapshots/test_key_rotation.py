@@ -23,6 +23,7 @@ from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.security.master_keys import KeyServiceError, KeyUnavailable, provider_of
 from azimuth.cluster.runtime.security.node_keys import open_keys
+from azimuth.cluster.shard.archive.writer_records import conflict_record
 from tests.control.snapshots.fake_nodes import NOW, FakeNodes, keep_settings_in_memory, make_launcher
 from tests.support.key_commands import unauthenticated_command
 from tests.support.seeds import first_quick
@@ -86,6 +87,10 @@ class Cluster:
     def snapshot(self, name, place=None, report=no_report):
         launcher = self.launcher
         create_set(self.store(place), name, launcher, FakeNodes(launcher), report, NOW)
+
+    def record_conflict(self, place=None):
+        """Store the record of a copy that has seen another one write the archive."""
+        RepositoryStore(self.store(place)).write(conflict_record(self.launcher.topology.cluster_id, 1), b"")
 
     def archive_key(self, place=None):
         """Return the key of the log archive as a new primary has it."""
@@ -338,6 +343,7 @@ def test_each_copy_of_a_cluster_opens_its_backups_with_its_newest_key_after_rota
     original.snapshot("before", open_for_writing(original.launcher, place, pytest.fail).location)
     primary = original.archive_key(place)
     archive_id = primary.open()[1]
+    original.record_conflict(place)
     clone = copy(original)
     clone.directory, clone.running = shutil.copytree(original.directory, tmp_path / "clone"), {}
     for node in clone.nodes:
@@ -365,14 +371,17 @@ def test_each_copy_of_a_cluster_opens_its_backups_with_its_newest_key_after_rota
             assert cluster.keys("status") == {}
 
 
-def test_old_keys_open_no_backup_after_they_were_revoked(cluster_with_key_file, tmp_path):
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_old_keys_open_no_backup_unless_a_copy_needs_them(cluster_with_key_file, tmp_path, has_copy):
     cluster, path = cluster_with_key_file, tmp_path / "master.keys"
     cluster.snapshot("it")
     cluster.archive_key().open()
+    if has_copy:
+        cluster.record_conflict()
     output = CliRunner().invoke(cli, ["keys", "rotate", "--dir", str(cluster.directory)]).stdout
-    assert "other master keys still open 2 backups" in output
+    assert ("other master keys still open 2 backups" in output) == has_copy
     old_keys = path.read_text()
-    assert cluster.keys("rotate", "--revoke") == {}
+    assert cluster.keys("rotate", *["--revoke"] * has_copy) == {}
     path.write_text(old_keys)
     with pytest.raises(MasterKeyUnavailable):
         cluster.read("it")
