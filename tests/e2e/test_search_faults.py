@@ -1,6 +1,7 @@
 """Search on real nodes while zones and shards fail, slots move, and data are restored."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS
 from azimuth.cluster.front.search.definition_store import command_to_read, read_definitions
 from azimuth.cluster.front.search.document_deletion import DELETED_AT_ONCE
 from azimuth.cluster.front.search.replies import as_map
+from azimuth.cluster.front.search.slot_filter import KEY_BYTES_MAX
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, free_base_port
 from tests.e2e.raw import Connection, InDoubtError, NotSentError, code
 from tests.e2e.sabotage import engine_client
@@ -215,6 +217,43 @@ def test_moving_slots_cause_neither_duplicates_nor_gaps(make_cluster):
     assert count > 2 * DELETED_AT_ONCE and ask(cluster, "FT.DROPINDEX alias DD") == b"OK"
     with cluster.client() as client:
         assert not any(client.exists(f"doc:{number}") for number in range(0, count, 7))
+
+
+@pytest.mark.feature("use/search")
+def test_postponed_query_is_exact_and_continues_when_its_node_changes_role(make_cluster):
+    cluster, key_bytes = make_cluster(shards=2, replicas=1, modules=(SEARCH,)), 30_000
+    fill(cluster, 2000, ["FT.CREATE idx SCHEMA n NUMERIC"])
+    long_keys = KEY_BYTES_MAX // key_bytes + 1  # the first shard cannot list them in order to filter a query
+    with cluster.client() as client, client.pipeline() as pipeline:
+        for number in range(long_keys):
+            pipeline.hset("{b}" + str(number).zfill(key_bytes), "n", -1)
+        pipeline.execute()
+    broad, expected = as_words(["FT.SEARCH idx * LIMIT 0 0 TIMEOUT 20000"]), [2000 + long_keys]
+    move = ("slots", "move", "9000-16383", "--to", "0001")
+    nodes = [node.id for node in cluster.launcher.topology.shard("0001").nodes if not node.journal_only]
+
+    def ask_in_transaction(node):
+        with closing(Connection(cluster.address(node))) as connection:
+            return [connection.call(*words) for words in (["MULTI"], broad, broad, ["EXEC"])][-1]
+
+    with ThreadPoolExecutor(4) as pool, engine_client(cluster, cluster.primary()) as engine:
+        own_keys = engine.dbsize()
+        pool.submit(run_azimuth, cluster, *move, "--max-rate", "1kb")
+        try:
+            wait_until(lambda: engine.dbsize() > own_keys, "the first keys arrive")
+            queries = [pool.submit(ask, cluster, *broad, node=node) for node in nodes]
+            queries.append(pool.submit(ask_in_transaction, cluster.primary()))
+            assert ask(cluster, "FT.SEARCH", "idx", "@n:[0 inf]", "LIMIT", 0, 0) == [2000]
+            run_azimuth(cluster, "status")  # takes longer than a query that is filtered
+            assert not any(query.done() for query in queries)
+            azimuth(cluster, "failover", "0001")
+        finally:
+            azimuth(cluster, "slots", "cancel")
+        assert [query.result() for query in queries] == [expected, expected, [expected] * 2]
+    answers = []
+    with in_background(lambda: answers.append(ask(cluster, *broad))):
+        azimuth(cluster, *move)
+    assert answers and all(answer == expected for answer in answers)
 
 
 def test_shard_that_was_down_is_an_error_and_catches_up(make_cluster):

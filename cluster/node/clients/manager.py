@@ -158,6 +158,7 @@ class Clients(Part):
         self.tokens = tokens
         self.parameters = parameters
         self.cross_shard = cross_shard
+        self._search = search
         self.psync = psync
         self._settlement = settlement
         self._tickets = tickets
@@ -894,8 +895,8 @@ class Clients(Part):
             # Skip sessions whose lanes go to another node, unless they also wait for the local engine.
             is_subscribed = self.forwarder is not None and self.forwarder.has_subscriptions(session)
             is_elsewhere = session.lanes.is_at_leader or (is_subscribed and not session.lanes.is_at_primary)
-            pipeline = session.pipeline
-            if pipeline.pending_request in self.cross_shard.awaiting_primary and pipeline.binding is None:
+            is_publishing = session.pending_request in self.cross_shard.awaiting_primary
+            if (is_publishing or self._search.is_reading_for(session)) and session.pipeline.binding is None:
                 session.close_own_lanes()  # its reply does not depend on the local engine
             elif not is_elsewhere or session.replies.waits_on_closed_lane:
                 session.on_engine_lost(why)

@@ -123,6 +123,7 @@ class Search(Part):
         self._queries = ShardQueries(host)
         self.has_postponed_queries = self._queries.has_postponed
         self._cursors = Cursors(host.now_us, lambda: self._memory.share_bytes)
+        self._reading: set[object] = set()  # the clients' pending requests that wait for a query
         self._accesses: dict[tuple[str, str], KeyAccess] = {}  # by user and command
         self._accesses_for: tuple[object, object] = (None, None)  # the users and the command table
 
@@ -173,6 +174,11 @@ class Search(Part):
         """Return the memory of the cursors and of the replies to queries in progress."""
         return self._cursors.held_bytes + self._memory.held_bytes
 
+    def is_reading_for(self, client: Client) -> bool:
+        """Return whether `client` waits for a query. A query needs only the primaries, so it continues when
+        this node changes its role or its engine."""
+        return client.pending_request is not None and client.pending_request in self._reading
+
     def authorize(self, client: Client, spec: CommandSpec) -> KeyAccess:
         """Return the keys that the client may access with a search command. Raises NoPermission if it may not
         run the command."""
@@ -192,7 +198,7 @@ class Search(Part):
 
     def execute(self, client: Client, spec: CommandSpec, args: list[bytes], on_done: OnReply) -> None:
         """Run a search command, and pass its reply to `on_done`, which is not called before this returns."""
-        on_done = partial(_count_reply, client, on_done)
+        on_done = partial(self._finish, client, client.pending_request, on_done)
         try:
             access = self.authorize(client, spec)
             call = _Call(spec.name, args, client.user, client.protocol, access, on_done, client)
@@ -200,6 +206,7 @@ class Search(Part):
             if spec.is_write:
                 self._change(call)
                 return
+            self._reading.add(client.pending_request)
             self._check_earlier_replies(client)
             if spec.name == "ft.cursor":
                 reply = self._cursors.answer(args, call.user, call.protocol, call.access.check)
@@ -208,6 +215,13 @@ class Search(Part):
                 self._read(call, self._plan(call))
         except ReplyError as error:
             self._context.host.call_soon(partial(on_done, error.resp()))
+
+    def _finish(self, client: Client, request: object, on_done: OnReply, reply: bytes) -> None:
+        """Charge `reply` to its client, and pass it to `on_done`. A transaction keeps it until its end."""
+        self._reading.discard(request)
+        if (meter := meter_of(client)) is not None:
+            meter.add_arriving_reply(len(reply))
+        on_done(reply)
 
     @property
     def spans_shards(self) -> bool:
@@ -431,13 +445,6 @@ class Search(Part):
             )
 
         delete_more([])
-
-
-def _count_reply(client: Client, on_done: OnReply, reply: bytes) -> None:
-    """Charge `reply` to its client, and pass it to `on_done`. A transaction keeps it until its end."""
-    if (meter := meter_of(client)) is not None:
-        meter.add_arriving_reply(len(reply))
-    on_done(reply)
 
 
 def _first_error(replies: Sequence[bytes]) -> bytes:
