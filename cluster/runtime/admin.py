@@ -209,7 +209,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             if process.engine is None or process.checker is None or first.term != process.node.raft.term:
                 raise ReadFailed("it has no engine, or follows another leader")
             process.checker.adopt(first.mismatches)
-            async with aclosing(serve_reads(process.node, process.engine, next_request)) as replies:
+            replies = serve_reads(process.node, process.engine, next_request, first.added_ms / 1000)
+            async with aclosing(replies):
                 async for reply in replies:
                     await context.write(reply)
         except (ReadFailed, TimeoutError) as error:

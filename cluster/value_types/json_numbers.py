@@ -17,6 +17,7 @@ ABSOLUTE_TOLERANCE: Final = 1e-9  # a subtraction can cancel all digits but the 
 FLOATS_MAX: Final = 1 << 14  # of a summary; in a document with more, neighbours are summed
 _CHUNK_BYTES: Final = 64 << 10  # a regular expression holds the interpreter lock while it runs
 _FLOAT: Final = re.compile(rb"(?<![^:,\[])(-?\d++(?:\.\d++(?:[eE][-+]?\d++)?|[eE][-+]?\d++))(?![^,\]}])")
+_CHUNK_END: Final = re.compile(rb",|[^-+.\deE](?=[^-+.\deE])")
 
 
 def summary(document: bytes) -> list[Any]:
@@ -46,9 +47,11 @@ def summaries_differ(ours: list[Any], theirs: list[Any]) -> bool:
 
 
 def _chunks(document: bytes) -> Iterator[bytes]:
-    """Yield `document` in pieces that end after a comma, and so never inside a number."""
+    """Yield `document` in pieces that end after a comma, or between two characters that no number has. So
+    a long string is split too, and the pieces have the same floats as the document."""
     start = 0
     while start < len(document):
-        end = document.find(b",", start + _CHUNK_BYTES) + 1 or len(document)
+        found = _CHUNK_END.search(document, start + _CHUNK_BYTES)
+        end = found.end() if found else len(document)
         yield document[start:end]
         start = end

@@ -41,6 +41,8 @@ from azimuth.cluster.value_types.comparison import Command, Replies
 PAUSE_S_MAX: Final = 1.0  # how long a replica waits for the offset with its feed paused
 CATCH_UP_S_MAX: Final = 5.0  # how long it may then take to reach the offset
 CALL_TIMEOUT_S: Final = 10.0
+SLOW_READ_FACTOR: Final = 3  # a slow read is repeated with so many times its duration added to these timeouts
+ADDED_S_MAX: Final = 120.0
 RETRY_S: Final = 0.3
 ROLE_POLL_S: Final = 0.01
 UNKNOWN_COMMAND: Final = "it does not know a command of the check"  # older versions send the same text
@@ -69,7 +71,10 @@ def pause_timeout_s(node: Node) -> float:
 
 
 async def serve_reads(
-    node: Node, engine: ValkeyEngine, next_request: Callable[[], Awaitable[admin_pb2.ReadAtOffsetRequest]]
+    node: Node,
+    engine: ValkeyEngine,
+    next_request: Callable[[], Awaitable[admin_pb2.ReadAtOffsetRequest]],
+    added_s: float = 0,
 ) -> AsyncGenerator[admin_pb2.ReadAtOffsetReply, None]:
     """Run one batch of consistency check reads on this replica, and yield the responses for the primary.
 
@@ -77,7 +82,7 @@ async def serve_reads(
     2. Awaits `next_request()`, which returns a replication offset and the commands.
     3. Lets the engine reach that offset, runs the commands, and yields their replies.
 
-    Raises ReadFailed or TimeoutError.
+    `added_s` lengthens the timeouts of steps 2 and 3. Raises ReadFailed or TimeoutError.
     """
     term = node.raft.term
 
@@ -88,12 +93,13 @@ async def serve_reads(
             raise ReadFailed(f"it is {node.replica.serving.value}, or the shard has another leader")
 
     check_role()
+    offset_timeout_s, read_timeout_s = pause_timeout_s(node) + added_s, CATCH_UP_S_MAX + added_s
     async with connect(engine) as reader:
-        with engine.pause_feed(pause_timeout_s(node) + CATCH_UP_S_MAX) as pause:
+        with engine.pause_feed(offset_timeout_s + read_timeout_s) as pause:
             yield admin_pb2.ReadAtOffsetReply()
             waiting = asyncio.ensure_future(next_request())
             try:
-                async with asyncio.timeout(pause_timeout_s(node)):
+                async with asyncio.timeout(offset_timeout_s):
                     while not (await asyncio.wait([waiting], timeout=ROLE_POLL_S))[0]:
                         check_role()
             finally:
@@ -103,7 +109,7 @@ async def serve_reads(
             if not all(map(is_allowed, commands)):
                 raise ReadFailed(UNKNOWN_COMMAND)
             pause.feed_up_to(Offset(request.offset))
-            async with asyncio.timeout(CATCH_UP_S_MAX):
+            async with asyncio.timeout(read_timeout_s):
                 await reader.wait_for_offset(Offset(request.offset), check_role)
                 replies = await reader.read(request.database, commands)
             if not pause.is_active:
@@ -223,7 +229,7 @@ class ShardMembers:
             async with self._lock:
                 started = time.monotonic()
                 try:
-                    found, failures = await self._read_once(replicas, database, commands, verbatim)
+                    found, failures = await self._try_read(replicas, database, commands, verbatim)
                 except ReadFailed as error:
                     if time.monotonic() >= deadline:
                         raise CheckInterrupted(f"{self.primary} cannot be read: {error}") from None
@@ -236,13 +242,23 @@ class ShardMembers:
                 return found
             await asyncio.sleep(RETRY_S)
 
-    async def _read_once(
-        self, replicas: list[NodeId], database: int, commands: Sequence[Command], verbatim: bool
+    async def _try_read(
+        self,
+        replicas: list[NodeId],
+        database: int,
+        commands: Sequence[Command],
+        verbatim: bool,
+        added_s: float = 0,
     ) -> tuple[Readings, dict[NodeId, str]]:
-        """Try once to run `commands` on the primary and on `replicas` at the same replication offset. Return
+        """Try to run `commands` on the primary and on `replicas` at the same replication offset. Return
         the replies, and an error message for each replica that failed. Raises ReadFailed if the primary's own
-        read fails."""
-        calls = {replica: self._stubs[replica].ReadAtOffset(timeout=CALL_TIMEOUT_S) for replica in replicas}
+        read fails.
+
+        A module's value may be read in one command, however large it is. So if a replica has failed and the
+        primary was slow too, the read is repeated once, with `added_s` more for each timeout.
+        """
+        call_timeout_s = CALL_TIMEOUT_S + added_s
+        calls = {replica: self._stubs[replica].ReadAtOffset(timeout=call_timeout_s) for replica in replicas}
         failures: dict[NodeId, str] = {}
 
         async def exchange(request: admin_pb2.ReadAtOffsetRequest, timeout_s: float) -> dict[NodeId, bytes]:
@@ -262,18 +278,28 @@ class ShardMembers:
 
         try:
             # A replica that does not answer must not keep the others paused until they give up.
-            pause = admin_pb2.ReadAtOffsetRequest(term=self._service[2], mismatches=self._mismatches())
+            pause = admin_pb2.ReadAtOffsetRequest(
+                term=self._service[2], mismatches=self._mismatches(), added_ms=round(1000 * added_s)
+            )
             await exchange(pause, pause_timeout_s(self._node) / 2)
+            unpaused, started = len(failures), time.monotonic()
             offset, ours = await self._reader.read_as_primary(database, commands)
+            own_s = time.monotonic() - started
             request = admin_pb2.ReadAtOffsetRequest(
                 offset=offset, database=database, commands=msgpack.packb(commands), verbatim=verbatim
             )
-            answers = await exchange(request, CALL_TIMEOUT_S)
+            answers = await exchange(request, call_timeout_s)
         finally:
             for call in calls.values():
                 call.cancel()
+        started = time.monotonic()
+        ours = await comparable(commands, ours)
+        own_s += time.monotonic() - started
+        if len(failures) > unpaused and own_s > PAUSE_S_MAX / 2 and not added_s:
+            added_s = min(SLOW_READ_FACTOR * own_s, ADDED_S_MAX)
+            return await self._try_read(replicas, database, commands, verbatim, added_s)
         theirs = {replica: msgpack.unpackb(answer) for replica, answer in answers.items()}
-        return Readings(await comparable(commands, ours), theirs), failures
+        return Readings(ours, theirs), failures
 
 
 async def _exchange(call: Any, request: admin_pb2.ReadAtOffsetRequest) -> bytes:

@@ -695,20 +695,22 @@ class CheckReply(_message.Message):
     def __init__(self, keys: _Optional[int] = ..., keys_total: _Optional[int] = ..., done: _Optional[bool] = ..., mismatches: _Optional[_Iterable[_Union[Mismatch, _Mapping]]] = ..., stopped_early: _Optional[bool] = ..., compared: _Optional[_Iterable[str]] = ..., skipped: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ReadAtOffsetRequest(_message.Message):
-    __slots__ = ("term", "mismatches", "offset", "database", "commands", "verbatim")
+    __slots__ = ("term", "mismatches", "offset", "database", "commands", "verbatim", "added_ms")
     TERM_FIELD_NUMBER: _ClassVar[int]
     MISMATCHES_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     DATABASE_FIELD_NUMBER: _ClassVar[int]
     COMMANDS_FIELD_NUMBER: _ClassVar[int]
     VERBATIM_FIELD_NUMBER: _ClassVar[int]
+    ADDED_MS_FIELD_NUMBER: _ClassVar[int]
     term: int
     mismatches: _containers.RepeatedCompositeFieldContainer[Mismatch]
     offset: int
     database: int
     commands: bytes
     verbatim: bool
-    def __init__(self, term: _Optional[int] = ..., mismatches: _Optional[_Iterable[_Union[Mismatch, _Mapping]]] = ..., offset: _Optional[int] = ..., database: _Optional[int] = ..., commands: _Optional[bytes] = ..., verbatim: _Optional[bool] = ...) -> None: ...
+    added_ms: int
+    def __init__(self, term: _Optional[int] = ..., mismatches: _Optional[_Iterable[_Union[Mismatch, _Mapping]]] = ..., offset: _Optional[int] = ..., database: _Optional[int] = ..., commands: _Optional[bytes] = ..., verbatim: _Optional[bool] = ..., added_ms: _Optional[int] = ...) -> None: ...
 
 class ReadAtOffsetReply(_message.Message):
     __slots__ = ("replies",)
