@@ -48,17 +48,17 @@ def main(directory: Path) -> None:
         return json.loads(run_azimuth(directory, "status", "--json").stdout)["shards"][0]["nodes"]
 
     with ExitStack() as undo:
-        first.has_limited_hold = second.is_throttling = True
+        first.is_throttling = second.is_throttling = True
         processes = [start_node(directory, number, undo) for number in (1, 2, 3)]
         wait_until(lambda: "start_delayed" in written_text(directory / "1.log"), "a node waits for its name")
-        first.is_down, second.has_limited_hold = True, False
+        first.is_down, second.is_throttling = True, False
         wait_until(all_nodes_take_writes, "the cluster serves with the second name server")
         wait_until(
             lambda: sorted(node["role"] for node in nodes()) == ["primary", "replica", "replica"],
             "status reaches all nodes",
         )
 
-        first.is_down = first.has_limited_hold = False
+        first.is_down = first.is_throttling = False
         for server in (first, second):
             del server.names["db3.example.test"]
         processes[2].kill()

@@ -169,8 +169,9 @@ def test_concurrent_commands_lose_no_update_across_a_failover(make_cluster: Make
     assert ended.returncode == 1 and "Nothing was changed" in ended.stderr
 
 
-def test_value_that_the_engine_refuses_is_undone_or_reported(make_cluster: MakeCluster) -> None:
+def test_value_that_the_engine_refuses_is_undone_or_reported(make_cluster: MakeCluster, monkeypatch) -> None:
     """The bundled engine is built without the allocator that defragmentation needs."""
+    monkeypatch.delenv("AZIMUTH_ENGINE", raising=False)
     cluster = make_cluster(shards=1)
     run(cluster, "parameters set activedefrag no")
     ended = run_azimuth(cluster, "parameters", "set", "activedefrag", "yes")

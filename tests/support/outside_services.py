@@ -21,7 +21,7 @@ class NameServer:
     def __init__(self, address: str, names: Mapping[str, str]) -> None:
         self.names = dict(names)
         self.latency_s = 0.0
-        self.has_limited_hold = False  # answers SERVFAIL
+        self.is_throttling = False  # answers SERVFAIL
         self.is_down = False  # does not answer
         self._socket = socket.socket(type=socket.SOCK_DGRAM)
         self._socket.bind((address, 53))
@@ -39,7 +39,7 @@ class NameServer:
             labels.append(query[at + 1 : at + 1 + length].decode().lower())
             at += 1 + length
         question, address = query[12 : at + 5], self.names.get(".".join(labels))
-        flags = SERVER_FAILURE if self.has_limited_hold else ANSWER if address else UNKNOWN_NAME
+        flags = SERVER_FAILURE if self.is_throttling else ANSWER if address else UNKNOWN_NAME
         record = b""
         if flags == ANSWER and question[-4:-2] == TYPE_A:
             record = b"\xc0\x0c" + TYPE_A + b"\0\1" + bytes(4) + b"\0\4" + socket.inet_aton(address)
