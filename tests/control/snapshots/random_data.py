@@ -97,7 +97,8 @@ def _hash(rng, key, expired):
     for _ in range(rng.randrange(4)):
         some = rng.sample(fields, rng.choice((1, len(fields))))
         yield rng.choice((
-            ("HPEXPIREAT", key, _deadline(rng, expired), "FIELDS", len(some), *some),
+            # Valkey 9.1 deletes the fields of a large hash at once if their deadline is 2**63 - 1.
+            ("HPEXPIREAT", key, min(_deadline(rng, expired), 2**53 + 1), "FIELDS", len(some), *some),
             ("HSETEX", key, "PXAT", _deadline(rng, expired), "FIELDS", 1, some[0], _word(rng)),
             ("HPERSIST", key, "FIELDS", len(some), *some), ("HSET", key, some[0], _word(rng)),
             ("HINCRBYFLOAT", key, some[0], _score(rng)), ("HDEL", key, "none", *fields[2:]),
