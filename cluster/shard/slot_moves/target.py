@@ -80,7 +80,7 @@ class Import:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the source of the arriving slots has been silent for long."""
+        """Return whether the source of the arriving slots has sent no request for `STALL_US`."""
         return bool(self.source) and self._host.now_us() > self._heard_us + STALL_US
 
     @property
