@@ -29,7 +29,7 @@ class Elections:
         self._next_request_ticked_us = 0
         self._votes: dict[NodeId, bool] = {}  # responses in the current campaign
         self._failed_campaigns = 0  # consecutive failed campaigns; only the first is logged at info
-        self._has_yielded = False  # since the last message from a leader
+        self._yielded_to: set[NodeId] = set()  # since the last message from a leader
         self._unanswered_terms = 0  # consecutive terms in which this candidate neither won nor lost
 
     @property
@@ -38,7 +38,7 @@ class Elections:
 
     def on_leader_heard(self) -> None:
         self._failed_campaigns = self._unanswered_terms = 0
-        self._has_yielded = False
+        self._yielded_to.clear()
 
     def end(self) -> None:
         """Discard the state of the current campaign."""
@@ -129,19 +129,19 @@ class Elections:
             node.clock.timeout_us = min(node.clock.timeout_us, node.clock.timeout_max_us)
         term = message.term if granted else node.term
         node.messages.append((from_node, VoteResponse(term, granted, pre_vote=True)))
-        if granted and node.role is Role.PRE_CANDIDATE and not self._has_yielded:
+        if granted and node.role is Role.PRE_CANDIDATE and from_node not in self._yielded_to:
             is_ahead = (message.last_term, message.last_index) != (node.log.last_term, node.log.last_index)
             if is_ahead or from_node < node.node_id:
-                self._yield_once()
+                self._yield_to(from_node)
 
-    def _yield_once(self) -> None:
+    def _yield_to(self, rival: NodeId) -> None:
         """Abandon this member's pre-vote campaign in favor of a rival candidate, to avoid a split vote.
 
-        A member does this only once until it next hears from a leader. The rival may be unable to receive
-        votes, and yielding to it every time would prevent any election.
+        A member does this only once for each rival until it next hears from a leader. The rival may be
+        unable to receive votes, and yielding to it every time would prevent any election.
         """
         node = self._node
-        self._has_yielded = True
+        self._yielded_to.add(rival)
         self._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)
         node.restart_clock()
 

@@ -158,3 +158,14 @@ def test_candidate_timeout_extension_is_capped() -> None:
         assert (peer.role(), peer.node.term) == ("candidate", term)
         peer.pass_time(10)
         assert peer.role() == "pre_candidate"
+
+
+def test_pre_candidate_yields_once_to_each_rival() -> None:
+    """A rival that cannot receive votes must neither prevent an election nor cause split votes."""
+    peer = Peer(rng=FixedRng(150))
+    roles = []
+    for rival in (B, B, C, C):
+        peer.pass_time(150)
+        peer.get(rival, RequestVote(Term(2), Index(1), Term(1), True, False))
+        roles.append(peer.role())
+    assert roles == ["follower", "pre_candidate"] * 2
