@@ -10,10 +10,9 @@ import redis
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.node.settlement.retention import RETENTION_US
 from tests.support.programs import azimuth
 from tests.support.running_cluster import RunningCluster
-from tests.support.waiting import DEADLINE_S, wait_until, written_text
+from tests.support.waiting import wait_until, written_text
 
 
 def pass_a_second() -> str:
@@ -24,15 +23,14 @@ def pass_a_second() -> str:
 
 
 def compact_log(cluster: RunningCluster, client: redis.Redis) -> None:
-    """Take snapshots until the primary has compacted its log, so that an archive needs a base snapshot. A
-    new shard keeps its log for `RETENTION_US`, because it begins with a record."""
+    """Take snapshots until the primary has compacted its log, so that an archive needs a base snapshot."""
 
     def is_compacted() -> bool:
         client.pipeline().set("temporary", 1).delete("temporary").execute()
         cluster.admin.snapshot(primary := cluster.primary(), lambda reply: None)
         return "log_compacted" in written_text(cluster.launcher.node_directory(primary) / "node.log")
 
-    wait_until(is_compacted, "the log is compacted", DEADLINE_S + RETENTION_US / 1e6)
+    wait_until(is_compacted, "the log is compacted")
 
 
 @contextmanager

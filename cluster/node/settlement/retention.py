@@ -20,6 +20,7 @@ class _Sample(NamedTuple):
     at_us: int
     point: StreamPoint
     payload_bytes: int  # of all effects and records up to `point`
+    record_count: int  # of the entries with completion records up to `point`
 
 
 class RecordRetention(Part):
@@ -28,6 +29,11 @@ class RecordRetention(Part):
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._samples: deque[_Sample] = deque()
+        self._record_count = 0
+
+    def on_records(self, body: bytes) -> None:
+        """Count a committed entry with completion records. A search reads its `body` from the log."""
+        self._record_count += 1
 
     def on_start(self) -> None:
         self._samples.clear()
@@ -36,7 +42,7 @@ class RecordRetention(Part):
     def on_slow_tick(self, now_us: int) -> None:
         stream = self._context.replica.stream
         point = StreamPoint(stream.index, Term(0), stream.offset, stream.crc)  # compaction ignores the term
-        self._samples.append(_Sample(now_us, point, stream.payload_bytes))
+        self._samples.append(_Sample(now_us, point, stream.payload_bytes, self._record_count))
         while self._samples[0].at_us < now_us - RETENTION_US:
             self._samples.popleft()
 
@@ -47,6 +53,6 @@ class RecordRetention(Part):
             return []
         return [
             point
-            for _, point, payload_bytes in self._samples
-            if stream.offset - point.offset < stream.payload_bytes - payload_bytes <= SEARCH_BYTES_MAX
+            for _, point, payload_bytes, record_count in self._samples
+            if record_count < self._record_count and stream.payload_bytes - payload_bytes <= SEARCH_BYTES_MAX
         ]
