@@ -488,7 +488,7 @@ class Simulation(OperatedCluster):
         if self._random_operators is not None and (failure := self._random_operators.finish()):
             self._fail_liveness(failure)
         for shard, job in self.planned.replacements.items():
-            if not self.go(CONVERGE_US, partial(self._is_replacement_over, shard)):
+            if not self._await_catch_up(partial(self._is_replacement_over, shard)):
                 self._fail_liveness(f"a replacement in shard {shard} does not end: {job.error or 'it waits'}")
         self.operators.kill_all()
         self.start_stopped_members()
@@ -553,14 +553,19 @@ class Simulation(OperatedCluster):
         Excuse.TRANSFER_RESTARTED.count(self.trace.marks, self.trace.marks["snapshot_transfer_replaced"])
 
     def _await_replicas(self) -> None:
-        """Wait until all replicas are at their primary's position. The deadline starts again while a long
-        pipeline is still being answered, because its writes keep moving that position."""
+        """Wait until all replicas are at their primary's position."""
+        if not self._await_catch_up(self._settled):
+            self._fail_liveness(f"replicas did not converge: {self._positions()}")
+
+    def _await_catch_up(self, is_done: Callable[[], bool]) -> bool:
+        """Wait for a condition that needs a member at its primary's position, and return whether it came in
+        time. The deadline starts again while a long pipeline is answered, which moves that position."""
         began_us = self.world.now
-        while not self.go(began_us + CONVERGE_US - self.world.now, self._settled):
+        while not self.go(began_us + CONVERGE_US - self.world.now, is_done):
             began_us = max((client.replied_us for client in self._reference_clients), default=0)
             if began_us + CONVERGE_US <= self.world.now:
-                self._fail_liveness(f"replicas did not converge: {self._positions()}")
-                return
+                return False
+        return True
 
     def _end_subscriptions(self) -> None:
         """Let the remaining listeners unsubscribe, once any lost message must have been reported."""
