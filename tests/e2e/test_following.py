@@ -84,9 +84,9 @@ def test_option_that_only_redis_8_has_stops_the_migration_and_undoes_its_transac
         server.client.mset({"b": 1, "{b}x": "a"})
         sharded.succeed("start", server.url, "--wait")
         transaction = server.client.pipeline().incr("b")
-        transaction.execute_command("BITOP", "DIFF", "{b}y", "{b}x", "b").execute()
+        transaction.execute_command("BITOP", "ONE", "{b}y", "{b}x", "b", "{b}z").execute()
         reason = sharded.wait_for("stopped")["reason"]
-        assert "BITOP '{b}y' '{b}x' 'b'" in reason and "option DIFF" in reason
+        assert "BITOP '{b}y' '{b}x' 'b'" in reason and "option ONE" in reason
         sharded.succeed("promote", "--force")
         assert sharded.primary_client().get("b") == b"1"
 

@@ -17,7 +17,7 @@ from tests.support.modules import ALL, BLOOM, JSON, SEARCH, needs_modules
 from tests.support.programs import azimuth, refusal
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_until, written_text
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, needs_modules]
 SCRIPT = "return redis.call('JSON.SET', KEYS[1], '$', '1')"
@@ -146,7 +146,7 @@ def test_encrypted_engines_load_snapshots_without_writing_them_to_disk(make_clus
         assert received and all(int(line.split("receiving ")[1].split()[0]) < 50 for line in received)
 
 
-def test_node_of_the_last_release_stops_instead_of_ignoring_commands_of_modules(tmp_path) -> None:
+def test_node_of_an_old_release_stops_instead_of_ignoring_commands_of_modules(tmp_path) -> None:
     old = install_release("0.2.0", tmp_path)
     with TemporaryClusters() as temporary, ExitStack() as undo:
         cluster = RunningCluster(temporary.launcher())
@@ -165,7 +165,7 @@ def test_node_of_the_last_release_stops_instead_of_ignoring_commands_of_modules(
         cluster.launcher.stop(["0001-003"])
         configure(cluster)
         subprocess.run([*old, "up", "--dir", directory], check=True)
-        wait_until(
-            lambda: "too old" in (cluster.overview()["shards"][0]["nodes"][2]["engine_trouble"] or ""),
-            "the old node has stopped its engine",
-        )
+        log = cluster.launcher.node_directory("0001-003") / "node.log"
+        wait_until(lambda: "entry kind 7 is unknown" in written_text(log), "the old node refuses the log")
+        node = cluster.overview()["shards"][0]["nodes"][2]
+        assert node["role"] == "rebuilding" and node["lag"] > 0

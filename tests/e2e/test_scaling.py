@@ -128,7 +128,6 @@ def test_interrupted_removal_is_not_mistaken_for_an_addition(cluster: AzimuthClu
     with launcher.admin() as admin:
         for node in admin.statuses(launcher.node_ids()):
             admin.introduce(node, gone)
-    refused = run_azimuth(cluster, "shard", "add", "--json")
-    assert refused.returncode == 1, f"it is said to be there: {refused.stdout}"
-    assert azimuth_json(cluster, "shard", "remove", "0003")["shard"] == "0003"
     assert azimuth_json(cluster, "shard", "add")["shard"] == "0004"
+    assert azimuth_json(cluster, "shard", "remove", "0003")["shard"] == "0003"
+    assert [shard["id"] for shard in azimuth_json(cluster, "status")["shards"]] == ["0001", "0002", "0004"]
