@@ -6,7 +6,7 @@ import hiredis
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.clients.memory_budget import STALL_S
+from azimuth.cluster.front.clients.memory_budget import STALL_S, Connections, Headroom
 from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, GROWTH_BYTES_MIN
 from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.front.session.read_window import INFLIGHT_MAX, next_window
@@ -357,3 +357,23 @@ def test_evicted_clients_transaction_is_freed_at_once_and_cannot_run_in_part(wor
     world.run(50_000)
     client.hang_up()  # or the read below would wait for the SET that has arrived before it
     assert world.client(member).call("EXISTS", "second") == 0
+
+
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_commands_wait_until_the_surplus_connections_are_freed(monkeypatch, is_reported) -> None:
+    monkeypatch.setattr(World, "native", False)
+    world = prepare(World())
+    budget, releases = world.primary().node.clients.memory_budget, []
+    oldest, newest = (world.client(world.primary()) for _ in range(2))
+    budget.on_surplus_closed.add(lambda: releases.append(list(oldest.replies)))
+    budget.measure_connections = lambda: Connections(2, surplus=int(not newest.closed))
+    budget.update_connections()
+    budget.measure_headroom = lambda: Headroom(free_bytes=-BUDGET)
+    budget.on_growth(oldest.session)
+    oldest.send("INCR", "counter")
+    world.run(SECOND)
+    assert newest.closed and not oldest.replies
+    if is_reported:
+        newest.hang_up()
+    world.run(50_000 if is_reported else STALL_S * SECOND)
+    assert (releases, oldest.replies) == ([[]], [1])

@@ -38,18 +38,20 @@ def test_process_near_its_bound_collects_garbage_although_no_client_has_closed(m
     assert events == [BUDGET_BYTES * 7 // 4]
 
 
-@pytest.mark.parametrize(("has_closed_surplus", "collections"), [(False, 1), (True, 2)])
-def test_only_connections_that_did_not_fit_are_collected_without_delay(
-    monkeypatch, has_closed_surplus, collections
+@pytest.mark.parametrize(("open_clients", "collections"), [(1000, 1), (2, 2)])
+def test_only_many_connections_that_did_not_fit_are_collected_without_delay(
+    monkeypatch, open_clients, collections
 ):
     monkeypatch.setattr(clients, "_resident_bytes", resident := Mock(return_value=0))
     monkeypatch.setattr(clients, "time", Mock(monotonic=count().__next__))
     monkeypatch.setattr(clients.gc, "collect", collect := Mock())
     budget = MemoryBudget(BUDGET_BYTES, Mock(), NullLog(), int)
-    release, budget.has_closed_surplus = clients.MemoryRelease(budget, Mock(), Mock()), has_closed_surplus
+    budget.measure_connections = lambda: Connections(open_clients)
+    clients.release_client_memory(budget, Mock())
     for factor in (2, 3):
         budget.closed_clients, resident.return_value = 1, factor * BUDGET_BYTES
-        release.check()
+        budget.on_measured.notify()
+    budget.on_surplus_closed.notify()
     assert collect.call_count == collections
 
 

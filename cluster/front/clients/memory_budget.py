@@ -23,7 +23,7 @@ Memory that is charged to no client takes up to half of the budget first: cached
 replies of search queries, and `fixed_bytes`. The fixed cost of the connections is subtracted as well
 (runtime/memory/connections.py), but only half of it: a process may grow by twice the budget because what
 clients hold is copied, and that cost is not. Connections beyond the budget are closed only if the headroom is
-exhausted.
+exhausted. New commands then wait until those connections have been freed, because each may open a link.
 
 Only clients that hold at least `flow.counted_bytes_min` are tracked, so the work does not grow with the
 number of ordinary clients. That threshold falls as connections are added, so that the untracked clients hold
@@ -131,7 +131,9 @@ class MemoryBudget:
         self.peak_bytes = 0  # of `held_bytes`, since the runtime last reset it
         self.evicted = 0  # clients since the node started
         self.closed_clients = 0  # since the runtime last reset it
-        self.has_closed_surplus = False  # since the headroom was exhausted
+        self._closing_surplus: set[Session] = set()  # evicted, but not reported as closed yet
+        self._exhausted_s = 0
+        self.on_surplus_closed = Subscribers[[]]()
         self.flow = FlowControl()
         self.on_measured = Subscribers[[]]()
         self.native_core: Core | None = None  # set by the native path
@@ -209,6 +211,9 @@ class MemoryBudget:
         if not session.memory.is_closed:
             self._record_usage(session, memory_usage(session), is_in_transfer=True)
             self._schedule_check_if_short()
+        if self._connections.surplus and self._is_exhausted(self.measure_headroom()):
+            self.flow.is_exhausted = True
+            self._schedule_check()
 
     def on_native_growth(self, session: object, held_bytes: int) -> None:
         """Record that C has held `held_bytes` for a client. The client is not measured, because C would then
@@ -235,7 +240,11 @@ class MemoryBudget:
         session.memory.is_closed = True
         self.closed_clients += 1
         self._waiting.pop(session, None)
+        self.flow.paused_clients.pop(session, None)
         self._record(session, 0, reserved_bytes=0)
+        self._closing_surplus.discard(session)
+        if self.flow.is_exhausted and not self._closing_surplus:
+            self._schedule_check()
 
     def update_connections(self) -> None:
         """Charge the connections that are open now."""
@@ -343,6 +352,8 @@ class MemoryBudget:
         resume the clients and lanes for which there is memory."""
         unsent_bytes, is_any_active = self._measure(seconds)
         self._evict_surplus()
+        if self.flow.is_exhausted:
+            self._resume_if_surplus_closed(seconds)
         stalled = [session for session, account in self._accounts.items() if account.stalled_s >= STALL_S]
         stalled_bytes_max = max(
             self.bytes_max // STALLED_SHARE,
@@ -420,10 +431,13 @@ class MemoryBudget:
         )
         self.flow.extra_reads_max = min(EXTRA_READS_MAX, self.bytes_max // BYTES_PER_EXTRA_READ)
 
+    def _is_exhausted(self, headroom: Headroom) -> bool:
+        """Return whether the process would use its reserve even if the clients held nothing."""
+        return headroom.free_bytes + self.held_bytes < 0
+
     def _evict_surplus(self) -> None:
         """Disconnect the newest sessions if connections have exhausted the headroom."""
-        if self.headroom.free_bytes + self.held_bytes >= 0:
-            self.has_closed_surplus = False
+        if not self._is_exhausted(self.headroom):
             return
         surplus, self._connections = self.measure_connections().surplus, self._connections._replace(surplus=0)
         for session in list(islice(reversed(self._sessions), surplus)):
@@ -431,8 +445,21 @@ class MemoryBudget:
                 self._log.warning(
                     "client_evicted", reason=TOO_MANY, client=session.client_id, address=session.address
                 )
-                self.has_closed_surplus = True
                 self._evict(session)
+                self._closing_surplus.add(session)
+                self.flow.is_exhausted = True
+
+    def _resume_if_surplus_closed(self, seconds: int) -> None:
+        """Let commands start again once the surplus connections are closed, or after `STALL_S` seconds."""
+        self._exhausted_s += seconds
+        if self._closing_surplus and self._exhausted_s < STALL_S:
+            return
+        self._closing_surplus.clear()
+        self.on_surplus_closed.notify()
+        paused, self.flow.paused_clients = self.flow.paused_clients, {}
+        self.flow.is_exhausted, self._exhausted_s = False, 0
+        for resume in paused.values():
+            resume()
 
     def _evict_largest(self, sessions: list[Session], bytes_max: int, reason: str) -> None:
         """Disconnect the largest of `sessions` until the others hold at most `bytes_max` together."""

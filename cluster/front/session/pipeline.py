@@ -252,6 +252,10 @@ class Pipeline:
         elif self._is_window_full:
             self.hold(command, Stall.DRAIN)
             return
+        if (flow := self._output.memory.flow).is_exhausted:
+            self.hold(command, Stall.TURN)
+            flow.paused_clients[self._client] = partial(turns.wait, self)
+            return
         if self._work_in_turn >= TURN_WORK or turns.left <= 0:
             self.hold(command, Stall.TURN)
             turns.wait(self)

@@ -25,6 +25,7 @@ DELAY_S: Final = 1.0  # until the buffers of evicted clients have been freed
 PERIOD_S: Final = 20.0  # between two releases that need no reason
 GROWTH_SHARE: Final = 8  # the memory must grow by 1/8 of the budget between two releases
 COLLECTION_SHARE: Final = 20  # garbage collections take at most 1/20 of the time
+SURPLUS_SHARE: Final = 8  # they may take more if 1/8 of the connections were closed while memory is short
 URGENT_FRACTION: Final = 3 / 2  # of the budget; after this much growth, a collection needs no closed client
 SESSION_WORK_BYTES: Final = 1024  # a garbage collection visits a session in the time that such a copy takes
 FIXED_SHARE: Final = 4  # 1/4 of a small budget is for the connections and the allocators' unused memory
@@ -112,14 +113,19 @@ class MemoryRelease:
                 self._collect_garbage(is_urgent=False)
             self._release()
 
+    def release_surplus(self) -> None:
+        """Free the connections that were closed for lack of memory without delay, unless they are few."""
+        if self._budget.closed_clients * SURPLUS_SHARE > self._budget.measure_connections().number:
+            self._next_collection_s = 0.0
+            self._collect_garbage(is_urgent=True)
+            self._release()
+
     def _collect_garbage(self, *, is_urgent: bool) -> None:
         """Free the sessions of closed clients. They are reference cycles, which the garbage collector would
         find only after millions of allocations. So are the lost links of open clients, which are collected
-        only if that `is_urgent`. Connections that were closed for lack of memory are freed without delay."""
+        only if that `is_urgent`."""
         began_s = time.monotonic()
-        is_needed = self._budget.closed_clients > 0 and self._budget.has_closed_surplus
-        may_begin = is_needed or began_s >= self._next_collection_s
-        if (self._budget.closed_clients or is_urgent) and may_begin:
+        if (self._budget.closed_clients or is_urgent) and began_s >= self._next_collection_s:
             self._before_collection(self._budget.closed_clients)
             self._budget.closed_clients = 0
             gc.collect()
@@ -147,5 +153,6 @@ def release_client_memory(
     """Return the memory that clients have released to the kernel from now on."""
     release = MemoryRelease(budget, loop, before_collection)
     budget.on_measured.add(release.check)
+    budget.on_surplus_closed.add(release.release_surplus)
     release.check()
     loop.call_later(PERIOD_S, release.release_periodically)
