@@ -368,7 +368,7 @@ def test_commands_wait_until_the_surplus_connections_are_freed(monkeypatch, is_r
     budget.on_surplus_closed.add(lambda: releases.append(list(oldest.replies)))
     budget.measure_connections = lambda: Connections(2, surplus=int(not newest.closed))
     budget.update_connections()
-    budget.measure_headroom = lambda: Headroom(free_bytes=-BUDGET)
+    budget.measure_headroom = lambda: Headroom(free_bytes=-100 * BUDGET)
     budget.on_growth(oldest.session)
     oldest.send("INCR", "counter")
     world.run(SECOND)
