@@ -1,7 +1,7 @@
 """Every excuse is needed by some run of the unmodified product.
 
-A short directed run shows that for each excuse that fewer than about one seed in 200 uses. The random
-runs must use all others, so an excuse that nothing uses fails the last test.
+A short directed run shows that for most excuses that few seeds use. The random runs must use all others,
+so an excuse that nothing uses fails the last test.
 """
 
 from pathlib import Path
@@ -211,6 +211,8 @@ DIRECTED_RUNS = {
     Excuse.ENGINE_BACKOFF: directed(
         *at("crash_engines", 470), duration_us=500 * MS, raft=scaled_timing(60), engine_boot_us=200 * MS
     ),
+    Excuse.UNHEALED_ENGINE: directed(*at("engine_slow", 900, lasts_ms=1_000, amount=0.1)),
+    Excuse.UNHEALED_CLIENT_LINK: directed(*at("isolate", 900, lasts_ms=1_000, amount=0.1)),
     Excuse.SNAPSHOT_TRANSFER: left_behind(
         workloads=work("list", 3, 20.0, sizes=ValueSizes((3_000,), count_max=12)),
         snapshot_bytes=400,
@@ -298,6 +300,7 @@ def test_directed_run_needs_its_excuse(excuse):
 
 
 @pytest.mark.extended
+@pytest.mark.timeout(5 * RANDOM_SEEDS_MAX)  # a seed takes a few seconds
 def test_random_runs_need_all_other_excuses():
     unused = set(Excuse) - set(DIRECTED_RUNS)
     for outcome in map(run_seed, range(RANDOM_SEEDS_MAX)):
