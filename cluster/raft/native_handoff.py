@@ -191,6 +191,8 @@ def _merge_follower_progress(node: RaftNode, leadership: Leadership, report: Han
             progress.inflight = deque([log.last_index] if is_behind else ())
             progress.sent_at_us = node.clock.now_us
             progress.sent_commit = Index(0) if report.is_over else log.last_index
+        elif report.is_over and leadership.is_heartbeat_late(peer):  # C sends nothing to such a peer
+            progress.heartbeat_due = leadership.send_wanted = True
     lease.adopt(report.round, report.peers)
     assert report.commit_index <= max(log.commit_index, node.quorum.value(reached)), (
         "committed without a quorum"

@@ -4,6 +4,7 @@ import pytest
 
 from azimuth.cluster.raft import native_handoff
 from azimuth.cluster.raft.config import RaftConfig
+from azimuth.cluster.raft.leader.progress import ProgressState
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from tests.raft.harness import Cluster, FixedRng, Member
 from tests.support.memory_storage import MemoryStorage
@@ -145,3 +146,15 @@ def test_answer_that_was_fetched_before_a_long_tick_keeps_its_age(answered_ago_u
     merge(is_over=True)
     leader.tick(now_us + 10_000, 0)
     assert leader.is_leader == stays
+
+
+@pytest.mark.parametrize(("handed_off_us", "is_due"), [(0, False), (50_000, True)])
+def test_absent_follower_gets_its_late_heartbeat_on_reclaim(handed_off_us: int, is_due: bool) -> None:
+    group = led_by_1()
+    leader = group.node("1")
+    absent = leader._leadership.progress["3"]
+    absent.state, absent.sent_at_us = ProgressState.PROBE, group.now_us
+    terms = native_handoff.hand_off(leader, ["2"], lambda: None, lambda: 0)
+    report = native_handoff.HandoffProgress([], [], terms.commit_index, terms.round, 0, terms.peers, True)
+    native_handoff.merge_progress(leader, report, group.now_us + handed_off_us)
+    assert absent.heartbeat_due == is_due

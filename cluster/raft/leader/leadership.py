@@ -97,20 +97,20 @@ class Leadership:
         if self._is_stalled_by_disk():
             self._events.warning("durable_quorum_lost", term=node.term, stable_index=self._log.stable_index)
             return False
-        heartbeat_us = self.timing.heartbeat_ms * 1000
         commit_index, transfer = self._log.commit_index, self.transfer
         for peer in node.peers:
             progress = self.progress[peer]
-            if (
-                progress.sent_at_us is None
-                or clock.now_us - progress.sent_at_us >= heartbeat_us
-                or progress.sent_commit < commit_index
-            ):
+            if self.is_heartbeat_late(peer) or progress.sent_commit < commit_index:
                 progress.heartbeat_due = True
                 self.send_wanted = True
                 if transfer is not None and transfer.timeout_now_sent and peer == transfer.to:
                     node.messages.append((peer, TimeoutNow(node.term)))  # the first one may have been lost
         return True
+
+    def is_heartbeat_late(self, peer: NodeId) -> bool:
+        """Return whether nothing has been sent to `peer` within the heartbeat interval."""
+        sent_us = self.progress[peer].sent_at_us
+        return sent_us is None or self._clock.now_us - sent_us >= self.timing.heartbeat_ms * 1000
 
     def announce_commit(self) -> None:
         """Schedule a heartbeat for each follower that has not been sent the commit index."""
