@@ -6,7 +6,12 @@ import hiredis
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.clients.memory_budget import STALL_S, Connections, Headroom
+from azimuth.cluster.front.clients.memory_budget import (
+    REPORTS_PER_HEADROOM_CHECK,
+    STALL_S,
+    Connections,
+    Headroom,
+)
 from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, GROWTH_BYTES_MIN
 from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.front.session.read_window import INFLIGHT_MAX, next_window
@@ -360,16 +365,17 @@ def test_evicted_clients_transaction_is_freed_at_once_and_cannot_run_in_part(wor
 
 
 @pytest.mark.parametrize("is_reported", [True, False])
-def test_commands_wait_until_the_surplus_connections_are_freed(monkeypatch, is_reported) -> None:
+def test_forwarded_commands_wait_until_the_surplus_connections_are_freed(monkeypatch, is_reported) -> None:
     monkeypatch.setattr(World, "native", False)
-    world = prepare(World())
-    budget, releases = world.primary().node.clients.memory_budget, []
-    oldest, newest = (world.client(world.primary()) for _ in range(2))
+    world = prepare(PlainWorld())
+    budget, releases = follower_of(world).node.clients.memory_budget, []
+    oldest, newest = (world.client(follower_of(world)) for _ in range(2))
     budget.on_surplus_closed.add(lambda: releases.append(list(oldest.replies)))
     budget.measure_connections = lambda: Connections(2, surplus=int(not newest.closed))
     budget.update_connections()
     budget.measure_headroom = lambda: Headroom(free_bytes=-100 * BUDGET)
-    budget.on_growth(oldest.session)
+    for _ in range(REPORTS_PER_HEADROOM_CHECK):
+        budget.on_growth(oldest.session)
     oldest.send("INCR", "counter")
     world.run(SECOND)
     assert newest.closed and not oldest.replies

@@ -23,7 +23,7 @@ Memory that is charged to no client takes up to half of the budget first: cached
 replies of search queries, and `fixed_bytes`. The fixed cost of the connections is subtracted as well
 (runtime/memory/connections.py), but only half of it: a process may grow by twice the budget because what
 clients hold is copied, and that cost is not. Connections beyond the budget are closed only if the headroom is
-exhausted. New commands then wait until those connections have been freed, because each may open a link.
+exhausted. Forwarding then waits until those connections have been freed, because it may open new links.
 
 Only clients that hold at least `flow.counted_bytes_min` are tracked, so the work does not grow with the
 number of ordinary clients. That threshold falls as connections are added, so that the untracked clients hold
@@ -73,6 +73,7 @@ PAUSE_US_MAX: Final = 1_000_000
 PAUSE_US_PER_S: Final = 100_000  # how fast a used pause becomes available again
 POLL_US: Final = 2_000  # between measurements, while clients or lanes wait
 POLL_US_PER_ACCOUNT: Final = 100  # so that measuring takes a bounded share of the time
+REPORTS_PER_HEADROOM_CHECK: Final = 32  # of growing clients, while some connections may not fit
 TOO_MUCH_MEMORY: Final = "clients hold too much memory"
 TOO_MANY: Final = "the connections no longer fit into memory"
 
@@ -132,7 +133,7 @@ class MemoryBudget:
         self.evicted = 0  # clients since the node started
         self.closed_clients = 0  # since the runtime last reset it
         self._closing_surplus: set[Session] = set()  # evicted, but not reported as closed yet
-        self._exhausted_s = 0
+        self._exhausted_s = self._growth_reports = 0
         self.on_surplus_closed = Subscribers[[]]()
         self.flow = FlowControl()
         self.on_measured = Subscribers[[]]()
@@ -211,7 +212,9 @@ class MemoryBudget:
         if not session.memory.is_closed:
             self._record_usage(session, memory_usage(session), is_in_transfer=True)
             self._schedule_check_if_short()
-        if self._connections.surplus and self._is_exhausted(self.measure_headroom()):
+        self._growth_reports += 1
+        is_due = self._connections.surplus and self._growth_reports % REPORTS_PER_HEADROOM_CHECK == 0
+        if is_due and self._is_exhausted(self.measure_headroom()):
             self.flow.is_exhausted = True
             self._schedule_check()
 
@@ -446,8 +449,10 @@ class MemoryBudget:
                     "client_evicted", reason=TOO_MANY, client=session.client_id, address=session.address
                 )
                 self._evict(session)
-                self._closing_surplus.add(session)
+                if session.output.is_aborted:  # an orderly close would depend on the peer
+                    self._closing_surplus.add(session)
                 self.flow.is_exhausted = True
+                self._schedule_check()
 
     def _resume_if_surplus_closed(self, seconds: int) -> None:
         """Let commands start again once the surplus connections are closed, or after `STALL_S` seconds."""

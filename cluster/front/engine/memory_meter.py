@@ -63,7 +63,7 @@ class FlowControl:
         self.is_nearly_full = False  # a forwarder reads no input ahead
         self.is_full = False  # a lane that receives a large reply must stop reading
         self.paused_lanes: list[Callable[[], None]] = []  # each resumes one lane
-        self.is_exhausted = False  # no command may start until the surplus connections have been freed
+        self.is_exhausted = False  # no command is forwarded until the surplus connections have been freed
         self.paused_clients: dict[object, Callable[[], None]] = {}  # each resumes the client that is its key
 
 

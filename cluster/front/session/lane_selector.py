@@ -144,7 +144,7 @@ class LaneSelector:
         if self._pipeline.stall is None:
             return self.has_returned_command
         if self.dedicated is None:
-            return self._pipeline.stall is Stall.TURN
+            return self._pipeline.stall in (Stall.TURN, Stall.SURPLUS)
         return self.awaits_leader if self.is_at_leader else not self.engine_client_id
 
     def retry(self) -> None:

@@ -44,6 +44,7 @@ class Stall(Enum):
     UNAVAILABLE = "unavailable"  # until the shard has a serving primary, or the wait times out
     TURN = "turn"  # until other clients have had their turn
     MEMORY = "memory"  # until the memory budget has room for a large reply
+    SURPLUS = "surplus"  # until the connections that no longer fit into memory have been freed
     ORDER = "order"  # until it cannot overtake an earlier command of another client
     BORROWED = "borrowed"  # until nothing is in flight; C then continues with the input
     CLOSING = "closing"  # QUIT or a protocol error: nothing more is read
@@ -252,9 +253,11 @@ class Pipeline:
         elif self._is_window_full:
             self.hold(command, Stall.DRAIN)
             return
-        if (flow := self._output.memory.flow).is_exhausted:
-            self.hold(command, Stall.TURN)
-            flow.paused_clients[self._client] = partial(turns.wait, self)
+        if (flow := self._output.memory.flow).is_exhausted and self._host.is_forwarding:
+            self.hold(command, Stall.SURPLUS)
+            flow.paused_clients[self._client] = partial(
+                call_for, self._client, self.resume_from, Stall.SURPLUS
+            )
             return
         if self._work_in_turn >= TURN_WORK or turns.left <= 0:
             self.hold(command, Stall.TURN)
