@@ -25,7 +25,8 @@ from azimuth.cluster.shard.routing.slots import key_slot
 # A longer pipeline that waits only for its own turn or replies is marked only if it may have a command whose
 # result depends on later commands. Clients with long pipelines for the same keys would otherwise take turns.
 SHORT_PIPELINE_BYTES: Final = 1 << 10
-_OBSERVER: Final = re.compile(rb"(?i)subscribe\r|\n(?:watch|xread|b[lrz](?:m?pop|move))")
+# Each pattern begins with a literal and is for lower case, because any other search is many times slower.
+_OBSERVERS: Final = (re.compile(rb"subscribe\r"), re.compile(rb"\n(?:watch|xread|b[lrz](?:m?pop|move))"))
 
 
 class ClientOrder:
@@ -138,7 +139,8 @@ class ClientOrder:
         if stall not in (Stall.TURN, Stall.DRAIN) or self._commands.buffered <= SHORT_PIPELINE_BYTES:
             return True
         held = b"".join(command.raw[:WINDOW_BYTES] for command in self._commands.deferred)
-        return _OBSERVER.search(held + self._commands.peek(0, WINDOW_BYTES)) is not None
+        text = (held + self._commands.peek(0, WINDOW_BYTES)).lower()
+        return any(pattern.search(text) for pattern in _OBSERVERS)
 
     def _mark(self, passed: Sequence[Command]) -> None:
         """Give an arrival to the unmarked commands among `passed`, the held ones and the buffered ones."""
