@@ -172,6 +172,8 @@ class _LaneSocket:
 class InlineConnection:
     """A client's connection to an `InlineCore`. It has the methods with which a transport feeds a session."""
 
+    may_delay_input = False  # `receive` limits the unread input itself
+
     def __init__(self, core: InlineCore, transport: Transport) -> None:
         self._transport = transport
         self._is_lost = False

@@ -365,6 +365,23 @@ def test_resumed_follower_reads_a_large_pipeline_to_see_whether_its_client_has_g
     assert has_gone or len(client.replies) == 6
 
 
+def test_resumed_follower_slows_down_large_pipelines_that_exceed_its_budget(monkeypatch):
+    setup = Forwarding("follower-python", monkeypatch)
+    world, budget = setup.world, setup.follower.clients.memory_budget
+    budget.bytes_max = budget.ceiling_bytes = 8 << 20
+    unsent = {setup.client(): 40 for _ in range(3)}
+    world.pause(setup.follower.id)
+    world.run(3 * SECOND)
+    world.resume(setup.follower.id)
+    for _ in range(300):
+        while readable := [one for one in unsent if unsent[one] and not (one.paused or one.closed)]:
+            for client in readable:
+                client.send("SET", setup.key, "x" * 100_000)
+                unsent[client] -= 1
+        world.run(10_000)
+    assert [client.replies for client in unsent] == [[b"OK"] * 40] * 3
+
+
 @every_forwarder
 def test_half_closed_client_gets_all_replies_unless_it_has_had_to_wait(kind, monkeypatch):
     setup = Forwarding(kind, monkeypatch)

@@ -198,7 +198,11 @@ class Pipeline:
         if is_stalled and state.may_read_ahead is not None and self._client.user:
             is_stalled = not state.may_read_ahead()
         was_paused = is_stalled and state.check_for_pause is not None and state.check_for_pause()
-        must_see_end = self.replies.blocked_in is not None or (was_paused and bool(self._client.user))
+        # Reading all long pipelines to their end could exceed the budget, which would disconnect clients.
+        has_room = self.commands.buffered <= BUFFERED_BYTES_MAX or not self._output.memory.flow.is_short
+        must_see_end = self.replies.blocked_in is not None or (
+            was_paused and has_room and bool(self._client.user)
+        )
         # A forwarder must notice that a waiting client has gone (abandonment.py), even if memory is short.
         may_be_abandoned = self.stall not in (None, Stall.TURN) and self._host.is_forwarding
         may_be_abandoned &= not self._output.memory.flow.is_nearly_full

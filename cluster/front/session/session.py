@@ -391,6 +391,13 @@ class Session:
 
     # -- events from the I/O layer -------------------------------------------------------------------------
 
+    @property
+    def may_delay_input(self) -> bool:
+        """Whether the rest of the input may be read later. After a pause, a forwarder has only a few
+        iterations of the event loop to find the end of a connection (forwarder/pause_detector.py)."""
+        check_for_pause = self._host.server_state.check_for_pause
+        return check_for_pause is None or not check_for_pause()
+
     @contained
     def receive(self, data: bytes, waiting_bytes: int = 0) -> None:
         """Handle input from the client: `data`, and `waiting_bytes` more bytes that stay in C for now."""

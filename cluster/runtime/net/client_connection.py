@@ -14,11 +14,16 @@ from azimuth.cluster.runtime.net.listener import cork
 HOLDS_SHARED_STATE = False
 
 WRITE_HIGH_WATER = 1 << 20
+# After so much input, a client waits for the next iteration of the event loop. uvloop would read up to 8 MB
+# from each socket, so a burst of pipelines would delay the timers as long as a pause of the process does.
+TURN_BYTES = 128 << 10
 
 
 class Receiver(Protocol):
     """A client's session, or its socket in memory if the event loop runs the native path."""
 
+    @property
+    def may_delay_input(self) -> bool: ...
     def receive(self, data: bytes, /) -> None: ...
     def end_of_input(self) -> bool | None: ...
     def set_backpressure(self, backpressured: bool, /) -> None: ...
@@ -36,7 +41,7 @@ class ClientConnection(asyncio.Protocol, SocketTransport):
         self._transport: asyncio.Transport | None = None
         self._session: Receiver | None = None
         self._reading = True
-        self._backpressured = False
+        self._backpressured = self._awaits_turn = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
@@ -60,6 +65,13 @@ class ClientConnection(asyncio.Protocol, SocketTransport):
     def data_received(self, data: bytes) -> None:
         if self._session is not None:
             self._session.receive(data)
+            if len(data) >= TURN_BYTES and self._session.may_delay_input:
+                self._set_awaits_turn(True)
+                asyncio.get_running_loop().call_soon(self._set_awaits_turn, False)
+
+    def _set_awaits_turn(self, awaits_turn: bool) -> None:
+        self._awaits_turn = awaits_turn
+        self._apply_reading()
 
     def write(self, data: bytes) -> None:
         if self._transport is not None:
@@ -117,7 +129,7 @@ class ClientConnection(asyncio.Protocol, SocketTransport):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if self._reading and (self._reads_ahead or not self._backpressured):
+        if self._reading and not self._awaits_turn and (self._reads_ahead or not self._backpressured):
             transport.resume_reading()
         else:
             transport.pause_reading()

@@ -1,4 +1,4 @@
-"""Test how a node without a data thread closes a client's connection that has unsent replies."""
+"""Test how a node without a data thread reads a client's connection, and closes one with unsent replies."""
 
 import asyncio
 import socket
@@ -54,3 +54,29 @@ def test_closed_connection_is_aborted_if_its_client_reads_nothing(monkeypatch) -
             await asyncio.wait_for(lost.wait(), DEADLINE_S)
 
     uvloop.run(close_with_unsent_output())
+
+
+@pytest.mark.parametrize("may_delay", [True, False])
+def test_long_input_is_read_once_in_an_iteration_unless_it_is_urgent(may_delay) -> None:
+    async def receive_twice() -> None:
+        received = asyncio.Queue()
+        session = SimpleNamespace(receive=received.put_nowait, may_delay_input=may_delay)
+        owner = SimpleNamespace(open_session=lambda *_: session, close_session=lambda _: None)
+        ours, theirs = socket.socketpair()
+        with theirs:
+            transport, connection = await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: ClientConnection(owner), ours
+            )
+            connection.data_received(bytes(client_connection.TURN_BYTES))
+            assert transport.is_reading() != may_delay
+            received.get_nowait()
+            theirs.sendall(b"more")
+            assert await asyncio.wait_for(received.get(), DEADLINE_S) == b"more"
+
+            connection.data_received(bytes(client_connection.TURN_BYTES))
+            connection.pause_reading()
+            await asyncio.sleep(0)
+            assert not transport.is_reading()
+            transport.abort()
+
+    uvloop.run(receive_twice())
