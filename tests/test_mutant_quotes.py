@@ -2,10 +2,12 @@
 
 import ast
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
 from tests.mutants import Mutant, mutants_by_area
+from tests.mutants import __main__ as runner
 
 ROOT = Path(__file__).resolve().parents[1]
 MUTANTS = [
@@ -30,3 +32,24 @@ def test_mutant_changes_one_place_and_names_an_existing_test(mutant: Mutant) -> 
         assert not mutant.not_swept, "only simulator mutants are swept"
     path, *names = mutant.test.partition("[")[0].split("::")
     assert (f"def {names[-1]}(" if names else "def test_") in (ROOT / path).read_text(encoding="utf-8")
+
+
+def test_resumed_run_repeats_only_the_mutants_that_were_not_caught(monkeypatch, tmp_path):
+    mutants, judged, path = mutants_by_area()["wait"], [], tmp_path / "caught"
+    results = {mutants[0]: (False, "SURVIVED"), mutants[1]: (True, "skipped")}
+
+    def judge(copies, mutant, options):
+        judged.append(mutant)
+        return results.pop(mutant, (True, "caught"))
+
+    monkeypatch.setattr(runner, "judge", judge)
+    monkeypatch.setattr(runner, "signal", MagicMock())
+    monkeypatch.setattr(runner, "ScratchCopies", lambda: MagicMock(run_module=lambda *_: (0, "")))
+    monkeypatch.setattr("sys.argv", ["mutants", "wait", "--jobs=1", f"--resume={path}"])
+    assert [runner.main(), runner.main()] == [1, 0]
+    assert judged == [*mutants, *mutants[:2]] and not path.exists()
+
+
+def test_labels_of_mutants_are_unique():
+    labels = [runner.label(area, one) for area, mutants in mutants_by_area().items() for one in mutants]
+    assert len(set(labels)) == len(labels)

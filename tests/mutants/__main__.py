@@ -10,7 +10,8 @@ import signal
 import sys
 import threading
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
 
 from pytest import ExitCode
 
@@ -28,6 +29,16 @@ from tests.mutants._scratch import ScratchCopies
 
 # Only simulator mutants run in parallel. The tests of the others could take each other's ports.
 _ONE_AT_A_TIME = threading.Lock()
+
+
+def label(area: str, mutant: Mutant) -> str:
+    return f"{area}: {mutant.why}"
+
+
+def not_yet_caught(chosen: Sequence[tuple[str, Mutant]], path: Path | None) -> list[tuple[str, Mutant]]:
+    """Return the mutants of `chosen` that the file at `path` does not list, or all if there is no file."""
+    caught = path.read_text(encoding="utf-8").splitlines() if path and path.exists() else []
+    return [(area, mutant) for area, mutant in chosen if label(area, mutant) not in caught]
 
 
 def pytest_command(tests: Sequence[str], options: argparse.Namespace) -> list[str]:
@@ -75,12 +86,15 @@ def run_mutants(
             return 1
     failures = 0
     with ThreadPoolExecutor(options.jobs) as pool:
-        futures = [(area, mutant, pool.submit(judge, copies, mutant, options)) for area, mutant in chosen]
+        labels = {pool.submit(judge, copies, mutant, options): label(area, mutant) for area, mutant in chosen}
         try:
-            for number, (area, mutant, future) in enumerate(futures, 1):
+            for number, future in enumerate(as_completed(labels), 1):
                 acceptable, result = future.result()
                 failures += not acceptable
-                print(f"[{number}/{len(chosen)}] {area}: {mutant.why}: {result}", flush=True)
+                print(f"[{number}/{len(chosen)}] {labels[future]}: {result}", flush=True)
+                if options.resume and result.startswith("caught"):
+                    with options.resume.open("a", encoding="utf-8") as file:
+                        file.write(f"{labels[future]}\n")
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
             copies.stop_processes()
@@ -100,6 +114,12 @@ def main() -> int:
     parser.add_argument("--pure", action="store_true", help="skip mutants whose test starts real nodes")
     parser.add_argument("--seeds", type=int, default=500, help="length of the sweep (500); 0 for no sweep")
     parser.add_argument("--jobs", type=int, default=2, help="simulator mutants that run at the same time (2)")
+    parser.add_argument(
+        "--resume",
+        type=Path,
+        metavar="FILE",
+        help="leave out the mutants in FILE, and add those that are caught",
+    )
     options = parser.parse_args()
     if unknown := sorted(set(options.areas) - set(areas)):
         parser.error(f"no such file in tests/mutants: {', '.join(unknown)}")
@@ -115,7 +135,10 @@ def main() -> int:
         parser.error("no mutant matches")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with contextlib.closing(ScratchCopies()) as copies:
-        return run_mutants(copies, chosen, options)
+        code = run_mutants(copies, not_yet_caught(chosen, options.resume), options)
+    if options.resume and not not_yet_caught(chosen, options.resume):
+        options.resume.unlink()
+    return code
 
 
 if __name__ == "__main__":

@@ -29,9 +29,13 @@ def release_checks(commit: str) -> list[Check]:
         seeds = f"{first}..{first + SEEDS_PER_SWEEP}"
         return Check(f"seeds-{number + 1}", [azimuth, "sim", "sweep", "--keep-going", "--seeds", seeds])
 
+    def resume(name: str) -> str:
+        return f"--resume={results_directory(commit) / name}.passed"
+
     def suite(name: str, target: str, *options: str) -> Check:
-        resume = f"--resume={results_directory(commit) / name}.passed"
-        return Check(name, [*make, target, f"PYTEST_OPTIONS={' '.join((resume, *options))}"], INAPPLICABLE)
+        return Check(
+            name, [*make, target, f"PYTEST_OPTIONS={' '.join((resume(name), *options))}"], INAPPLICABLE
+        )
 
     def on_nodes(name: str, *options: str) -> Check:
         return suite(name, "nightly-nodes", *options)
@@ -49,5 +53,5 @@ def release_checks(commit: str) -> list[Check]:
         Check("python-path", without_c, (*INAPPLICABLE, *NEEDS_C)),
         suite("extended", "nightly-extended"),
         Check("fuzz", [*make, "fuzz"]),
-        Check("mutants", [*make, "mutants"]),
+        Check("mutants", [sys.executable, "-m", "tests.mutants", resume("mutants")]),
     ]
