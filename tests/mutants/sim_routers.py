@@ -25,8 +25,8 @@ MUTANTS = (
     Mutant(
         why="a write that has waited is sent after its client has gone",
         file="cluster/front/session/abandonment.py",
-        old="if not self._commands.has_client_ended:",
-        new="if True:",
+        old="return self._commands.has_client_ended and self.is_abandoned_by_end",
+        new="return False",
         test=ROUTER_TESTS + "test_write_is_not_sent_after_its_client_has_timed_out[sharded]",
     ),
     Mutant(

@@ -365,6 +365,27 @@ def test_resumed_follower_reads_a_large_pipeline_to_see_whether_its_client_has_g
     assert has_gone or len(client.replies) == 6
 
 
+@pytest.mark.parametrize("cause", ["blocked", "late reply", "pause"])
+def test_input_is_not_delayed_if_its_end_would_cancel_a_command(cause, monkeypatch):
+    setup = Forwarding("follower-python", monkeypatch)
+    world, client = setup.world, setup.client()
+    client.call("GET", setup.key)
+    assert client.session.may_delay_input
+    if cause == "blocked":
+        client.send("BLPOP", setup.key + "list", 0)
+        world.run(WAIT_US_MAX // 10)
+    elif cause == "late reply":
+        world.pause(world.primary().id)
+        client.send("GET", setup.key)
+        world.run(WAIT_US_MAX)
+    else:
+        world.pause(setup.follower.id)
+        world.run(SECOND)
+        world.resume(setup.follower.id)
+        client.send("PING")
+    assert not client.session.may_delay_input
+
+
 def test_resumed_follower_slows_down_large_pipelines_that_exceed_its_budget(monkeypatch):
     setup = Forwarding("follower-python", monkeypatch)
     world, budget = setup.world, setup.follower.clients.memory_budget

@@ -36,8 +36,11 @@ class Abandonment:
     @property
     def is_abandoned(self) -> bool:
         """Whether the client's commands that are not sent yet must never be sent."""
-        if not self._commands.has_client_ended:
-            return False
+        return self._commands.has_client_ended and self.is_abandoned_by_end
+
+    @property
+    def is_abandoned_by_end(self) -> bool:
+        """Whether the end of the client's input would abandon its commands."""
         if self._client.farewell and self._host.is_forwarding:
             return True
         if self._has_waited or self._was_abandoned:

@@ -32,7 +32,7 @@ from azimuth.cluster.front.session.blocking_timeout import BlockingTimeout
 from azimuth.cluster.front.session.cached_replies import SWITCHING_COMMANDS, fields_set_by, without_client_id
 from azimuth.cluster.front.session.client_order import ClientOrder
 from azimuth.cluster.front.session.closing import Closing
-from azimuth.cluster.front.session.command_queue import CommandQueue
+from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX, CommandQueue
 from azimuth.cluster.front.session.dispatcher import Dispatcher
 from azimuth.cluster.front.session.host import SessionHost, Transport
 from azimuth.cluster.front.session.lane_selector import LaneSelector
@@ -393,8 +393,12 @@ class Session:
 
     @property
     def may_delay_input(self) -> bool:
-        """Whether the rest of the input may be read later. After a pause, a forwarder has only a few
-        iterations of the event loop to find the end of a connection (forwarder/pause_detector.py)."""
+        """Whether the rest of the input may be read later. It may not if the end of the connection would
+        cancel a command: one that blocks, or that has waited (abandonment.py), also for a pause."""
+        if self.pipeline.abandonment.is_abandoned_by_end and self.input.buffered <= BUFFERED_BYTES_MAX:
+            return False
+        if self.replies.blocked_in is not None:
+            return False
         check_for_pause = self._host.server_state.check_for_pause
         return check_for_pause is None or not check_for_pause()
 
