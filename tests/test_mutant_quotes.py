@@ -1,6 +1,7 @@
 """The mutants in tests/mutants still match the source. `make mutants` shows that their tests catch them."""
 
 import ast
+import signal
 from pathlib import Path
 from unittest.mock import MagicMock
 
@@ -53,3 +54,9 @@ def test_resumed_run_repeats_only_the_mutants_that_were_not_caught(monkeypatch, 
 def test_labels_of_mutants_are_unique():
     labels = [runner.label(area, one) for area, mutants in mutants_by_area().items() for one in mutants]
     assert len(set(labels)) == len(labels)
+
+
+@pytest.mark.parametrize(("number", "is_caught"), [(signal.SIGSEGV, True), (signal.SIGKILL, False)])
+def test_signal_counts_as_a_failed_test_only_if_it_is_a_crash(number, is_caught):
+    copies = MagicMock(run_module=lambda *_: (-number, ""))
+    assert runner.judge(copies, mutants_by_area()["wait"][0], MagicMock(seeds=0))[0] == is_caught

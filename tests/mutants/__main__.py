@@ -29,6 +29,7 @@ from tests.mutants._scratch import ScratchCopies
 
 # Only simulator mutants run in parallel. The tests of the others could take each other's ports.
 _ONE_AT_A_TIME = threading.Lock()
+CRASH_SIGNALS = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
 
 
 def label(area: str, mutant: Mutant) -> str:
@@ -55,7 +56,7 @@ def judge(copies: ScratchCopies, mutant: Mutant, options: argparse.Namespace) ->
             return True, "skipped, the test starts real nodes"
         if code == ExitCode.OK:
             return False, f"SURVIVED {mutant.test}"
-        if code != ExitCode.TESTS_FAILED and code > 0:  # a negative code is a crash in C
+        if code != ExitCode.TESTS_FAILED and -code not in CRASH_SIGNALS:
             return False, f"THE TEST DID NOT RUN\n{output[-3000:]}"
         if not mutant.is_simulated or not options.seeds:
             return True, "caught"

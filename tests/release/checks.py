@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from tests.release.runner import Check, results_directory
+from tests.release.runner import Check, progress_file
 
 SWEEPS, SEEDS_PER_SWEEP = 4, 500  # an interruption repeats only one sweep
 UPGRADES = (
@@ -30,7 +30,7 @@ def release_checks(commit: str) -> list[Check]:
         return Check(f"seeds-{number + 1}", [azimuth, "sim", "sweep", "--keep-going", "--seeds", seeds])
 
     def resume(name: str) -> str:
-        return f"--resume={results_directory(commit) / name}.passed"
+        return f"--resume={progress_file(commit, name)}"
 
     def suite(name: str, target: str, *options: str) -> Check:
         return Check(

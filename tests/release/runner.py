@@ -48,6 +48,11 @@ def results_directory(commit: str) -> Path:
     return Path(".release", commit[:12])
 
 
+def progress_file(commit: str, name: str) -> Path:
+    """Return the file in which the check `name` may list its passed tests, relative to the work tree."""
+    return results_directory(commit) / f"{name}.passed"
+
+
 def clean_commit(root: Path) -> str:
     """Return the commit that is checked out in `root`. Raises ReleaseError if any file differs from it."""
     if changes := _git(root, "status", "--porcelain", "--untracked-files=normal"):
@@ -96,8 +101,10 @@ class ReleaseRun:
         log = self._directory / f"{check.name}.{attempt}.log"
         print(f"running {check.name}; its output is in {log}", flush=True)
         began_s = time.monotonic()
-        code = _execute(check.command, self._root, log)
-        self._require_same_commit()
+        try:
+            code = _execute(check.command, self._root, log)
+        finally:
+            self._reject_progress_if_changed(check)
         reasons = SKIP_LINE.findall(log.read_text(encoding="utf-8", errors="replace"))
         skips = sorted({why for why in reasons if not any(text in why for text in check.inapplicable)})
         if code != 0:
@@ -110,6 +117,14 @@ class ReleaseRun:
         temporary = self._directory / "result.tmp"
         temporary.write_text(json.dumps(asdict(result)), encoding="utf-8")
         temporary.replace(self._directory / f"{check.name}.json")
+
+    def _reject_progress_if_changed(self, check: Check) -> None:
+        """Delete the list of the check's passed tests and raise ReleaseError if the work tree has changed."""
+        try:
+            self._require_same_commit()
+        except ReleaseError:
+            (self._root / progress_file(self._commit, check.name)).unlink(missing_ok=True)
+            raise
 
     def _require_same_commit(self) -> None:
         if clean_commit(self._root) != self._commit:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.release.checks import release_checks
-from tests.release.runner import Check, ReleaseError, ReleaseRun, clean_commit
+from tests.release.runner import Check, ReleaseError, ReleaseRun, clean_commit, progress_file
 
 pytestmark = pytest.mark.process
 
@@ -130,3 +130,11 @@ def test_resumed_suite_repeats_only_the_tests_whose_call_or_teardown_has_failed(
     assert "1 failed, 2 passed, 1 error" in run_suite()
     (tmp_path / "broken").unlink()
     assert "= 2 passed in" in run_suite() and not (tmp_path / "passed").exists()
+
+
+def test_tests_that_passed_in_a_changed_work_tree_are_forgotten(clone):
+    progress = clone / progress_file(clean_commit(clone), "a")
+    assert not run(clone, a=f"touch {progress}; false") and progress.exists()
+    with pytest.raises(ReleaseError, match="differs"):
+        run(clone, a="touch edited")
+    assert not progress.exists()
