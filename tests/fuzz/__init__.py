@@ -5,7 +5,6 @@ An input of a parser is `SPLIT_BYTES` bytes that give the sizes of the reads, us
 client's stream. native_front.c, native_login.c and native_multiplex.c describe their own inputs.
 """
 
-from collections.abc import Collection
 from pathlib import Path
 
 SPLIT_BYTES = 4  # as in native_parser.c
@@ -23,12 +22,13 @@ NOT_IN_FRONT = {
     "thread",
     "tls",
 }
+# The files of the targets that need only a part of the front.
+PARTS = {"native_multiplex": {"buffer_limits", "bytes", "fatal", "multiplex"}}
 
 
-def compiler_arguments(*names: str, only: Collection[str] = ()) -> list[str]:
-    """Return the options and sources that build the C files `names` of this folder with the C front, or
-    with its files `only`."""
+def compiler_arguments(target: str, *others: str) -> list[str]:
+    """Return the options and sources that build the C files `target` and `others` of this folder."""
     sources = [path for path in sorted(NATIVE.glob("c/*.c")) if path.stem not in NOT_IN_FRONT]
-    sources = [path for path in sources if not only or path.stem in only]
-    sources += [Path(__file__).with_name(f"{name}.c") for name in names]
+    sources = [path for path in sources if target not in PARTS or path.stem in PARTS[target]]
+    sources += [Path(__file__).with_name(f"{name}.c") for name in (target, *others)]
     return ["-std=gnu11", "-g", f"-I{NATIVE / 'include'}", *map(str, sources)]

@@ -36,10 +36,7 @@ def test_front_keeps_its_rules(flags, inputs, tmp_path):
     ],
 )
 def test_connection_without_login_cannot_use_up_memory(flags, inputs, tmp_path):
-    arguments = compiler_arguments(
-        "native_multiplex", "random_inputs", only={"buffer_limits", "bytes", "fatal", "multiplex"}
-    )
-    run_target(arguments, flags, inputs, tmp_path)
+    run_target(compiler_arguments("native_multiplex", "random_inputs"), flags, inputs, tmp_path)
 
 
 @pytest.mark.nightly
