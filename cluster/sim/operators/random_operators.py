@@ -269,7 +269,17 @@ class RandomOperators:
             it.gone for it in members
         )
         for line in (found.undo if is_blocked and found.undo else found.finish).split(" && "):
-            yield self._run(line.removeprefix("azimuth "), directory)
+            yield self._run_with_replicas(line.removeprefix("azimuth "), directory)
+
+    def _run_with_replicas(self, line: str, directory: Directory) -> str:
+        """Run `line`, and add the replicas that it rightly asks for. An unfinished upgrade needs that if a
+        shard's last replica was removed meanwhile. Returns the failure, or ""."""
+        failure = self._run(line, directory)
+        for shard in self._sim.shards:
+            engines = sum(not it.spec.journal_only for it in self._sim.members_of(shard))
+            if engines == 1 and f"run `azimuth replica add {shard}` first" in failure:
+                failure = self._run(f"replica add {shard}", directory) or self._run(line, directory)
+        return failure
 
     def check_wrong_files(self) -> None:
         """Check that `node sync` corrects wrong addresses. All nodes must know the last members."""
