@@ -62,6 +62,17 @@ class CommandId(NamedTuple):
     number: int
 
 
+def recordable_bytes(waiting_bytes: int) -> int:
+    """Return the size of the largest reply that is recorded while `waiting_bytes` of others wait."""
+    return max(SHORT_REPLY_BYTES, min(RECORDED_REPLY_BYTES_MAX, UNLOGGED_BYTES_MAX - waiting_bytes))
+
+
+def shortened_reply(reply: bytes) -> bytes:
+    """Return what is recorded instead of a reply that is too large. An error keeps its code, because that may
+    mean that the command has not run."""
+    return reply[: SHORT_REPLY_BYTES - 2] + b"\r\n" if reply[:1] == b"-" else REPLY_LOST
+
+
 def encode_record(command: CommandId, outcome: bytes | Marker) -> bytes:
     if isinstance(outcome, Marker):
         return _HEAD.pack(*command, outcome)
@@ -202,10 +213,8 @@ class PythonLedger:
             self._lost.append(command)
             self._blocked += 1
         elif outcome is not None:
-            size = len(outcome)
-            fits = size <= RECORDED_REPLY_BYTES_MAX and self.unlogged_bytes + size <= UNLOGGED_BYTES_MAX
-            if not fits and size > SHORT_REPLY_BYTES:  # an error keeps its code, as it may mean "not run"
-                outcome = outcome[: SHORT_REPLY_BYTES - 2] + b"\r\n" if outcome[:1] == b"-" else REPLY_LOST
+            if len(outcome) > recordable_bytes(self.unlogged_bytes):
+                outcome = shortened_reply(outcome)
             self._add(_Record(command, self.cut, end, encode_record(command, outcome)))
         self._running -= 1
         self.on_boundary(end)

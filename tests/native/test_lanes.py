@@ -256,6 +256,21 @@ def test_errors_name_the_clients_digest_but_data_stay_unchanged(front):
     assert front.replies(client) == replies.format(THEIRS, OURS).encode()
 
 
+@pytest.mark.parametrize("rest", [0, 5])
+def test_discarded_reply_of_a_transaction_is_not_searched_for_digests(front, rest):
+    front.core.learn_script(SCRIPT)
+    gone, other = front.client(), front.client()
+    front.send(gone, f"MULTI; EVALSHA {THEIRS} 0; EXEC")
+    front.core.close(gone)
+    reply = OK + QUEUED + encode_command([b"*" * 20_000, b"*"]) + role()
+    cut = len(reply) - len(role()) - rest if rest else 1
+    front.answer(front.shared, reply[:cut])
+    front.answer(front.shared, reply[cut:])
+    front.send(other, "GET k")
+    front.answer(front.shared, b"$1\r\nv\r\n" + role())
+    assert front.replies(other) == b"$1\r\nv\r\n"
+
+
 def test_full_script_table_starts_again(front):
     for number in range(3_000):
         front.core.learn_script(SCRIPT._replace(given=b"%040d" % number))

@@ -1,5 +1,7 @@
 """A forwarder never makes a client library repeat a write that has run."""
 
+from functools import partial
+
 import pytest
 
 from azimuth.cluster.front.protocol.resp import ParserLimits
@@ -7,6 +9,7 @@ from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST
 from azimuth.cluster.shard.publications import COPY, publications_in
+from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.node.sharded_world import key_of
 from tests.router.forwarders import FOLLOWERS, PATHS, ROUTERS, Forwarding, every_forwarder, every_router
 from tests.router.router_world import SECOND, RouterClient, WorldRouter
@@ -44,6 +47,61 @@ def test_write_with_a_lost_large_reply_is_reported_as_executed(kind, monkeypatch
     setup.crash_primary()
     assert outcomes(client, 3) == ["EXECUTED", 1, LARGE]
     assert client.call("LRANGE", key, 0, -1) == [b"next"]
+
+
+def break_links_before_large_reply(monkeypatch, kind: str, edit=lambda reply: reply) -> Forwarding:
+    """Return a cluster whose forwarder loses its connections just before the engine's first large reply
+    arrives. That reply passes through `edit`, and arrives in pieces."""
+    open_lane, is_broken = ModelEngine.open_lane, False
+
+    def open_delayed(engine, on_data, on_closed):
+        due_us = 0
+
+        def delay(data):
+            nonlocal is_broken, due_us
+            if not is_broken and b"x" * 16_000 in data:
+                is_broken, due_us, data = True, setup.world.now + 5_000, edit(data)
+                for session in list(setup.world.primary().node.clients.sessions.values()):
+                    if session.farewell:
+                        session.abort()
+            if not due_us or setup.world.now > due_us:
+                on_data(data)
+                return
+            for start in range(0, len(data), 100_000):
+                due_us += 100
+                setup.world.at(due_us, partial(on_data, data[start : start + 100_000]))
+
+        return open_lane(engine, delay, on_closed)
+
+    monkeypatch.setattr(ModelEngine, "open_lane", open_delayed)
+    setup = Forwarding(kind, monkeypatch)
+    return setup
+
+
+@every_forwarder
+@pytest.mark.parametrize("size", [20_000, 400_000, 900_000])
+@pytest.mark.parametrize("is_transaction", [False, True])
+def test_large_reply_is_recorded_although_its_connection_has_ended(kind, size, is_transaction, monkeypatch):
+    setup = break_links_before_large_reply(monkeypatch, kind)
+    key, client, value = setup.key, setup.client(), b"x" * size
+    setup.client().call("RPUSH", key, value, "short", "next")
+    commands = [("LPOP", key)] * 2
+    expected = [value if size < len(LARGE) else "EXECUTED", b"short"]
+    if is_transaction:
+        commands = [("MULTI",), *commands, ("EXEC",)]
+        expected = [b"OK", b"QUEUED", b"QUEUED", expected if size < len(LARGE) else "EXECUTED"]
+    client.send_all(*commands)
+    assert outcomes(client, len(commands)) == expected
+    assert client.call("LRANGE", key, 0, -1) == [b"next"]
+
+
+@every_forwarder
+def test_huge_error_keeps_its_code_although_its_connection_has_ended(kind, monkeypatch):
+    setup = break_links_before_large_reply(monkeypatch, kind, lambda it: it.replace(b"$900000\r\n", b"-OWN "))
+    client = setup.client()
+    setup.client().call("RPUSH", setup.key, b"x" * 900_000)
+    client.send("LPOP", setup.key)
+    assert outcomes(client, 1) == ["OWN"]
 
 
 @pytest.mark.parametrize(

@@ -676,14 +676,14 @@ class ClientLane:
             return
         for reply in complete:
             is_large = large.is_in_progress or len(reply) >= GROWTH_BYTES_MIN
-            whole = large.on_complete(self._next_client, reply) if is_large else reply
+            whole = large.on_complete(self._next_client, reply, self._recordable_bytes) if is_large else reply
             if self._sequencer is None:
                 self._take_reply(whole)
             else:
                 for ready in self._sequencer.on_reply(whole, is_for_login=self._awaits_login):
                     self._take_reply(ready)
         if self._splitter.buffered >= GROWTH_BYTES_MIN:
-            large.on_incomplete(self._next_client)
+            large.on_incomplete(self._next_client, self._recordable_bytes)
             self._discard_unwanted()
         if self.completions and self._splitter.buffered and self._pending:
             self.completions.on_reply_begun(self._pending[0])
@@ -706,6 +706,13 @@ class ClientLane:
     def _next_client(self) -> object:
         """The client that gets the engine's next reply, or None if no reply is expected."""
         return client_of(self._pending[0]) if self._pending else None
+
+    @property
+    def _recordable_bytes(self) -> int:
+        """The size up to which the engine's next reply is needed for a completion record."""
+        return (
+            self.completions.recordable_bytes(self._pending[0]) if self.completions and self._pending else 0
+        )
 
     @property
     def _awaits_login(self) -> bool:

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from azimuth.cluster.front.engine.client_errors import ErrorOwner, call_for
 from azimuth.cluster.front.engine.memory_meter import DISCARDED
-from azimuth.cluster.shard.ledger import CommandId, Hold, Ledger, Marker
+from azimuth.cluster.shard.ledger import REPLY_LOST, CommandId, Hold, Ledger, Marker, recordable_bytes
 from azimuth.cluster.types import Offset
 
 HOLDS_SHARED_STATE = True
@@ -54,6 +54,8 @@ class Completion:
         """Set the outcome from the engine's reply."""
         if self.may_block and reply.startswith(b"-UNBLOCKED"):
             self.outcome = None  # the session may run it again
+        elif reply is REPLY_LOST:
+            self.outcome = self._engine_reply = reply
         elif reply is not DISCARDED:
             call_for(self.receiver, self._set_outcome, reply)
 
@@ -103,6 +105,7 @@ class LaneCompletions:
         self._unsent: list[tuple[object, Completion]] = []
         self._sent: deque[tuple[object, Completion]] = deque()
         self._answered: deque[tuple[object, Completion]] = deque()
+        self._answered_bytes = 0  # of the replies since the last offset that fit into a record
         self._held_until = 0
 
     def __bool__(self) -> bool:
@@ -140,13 +143,18 @@ class LaneCompletions:
         self._unsent = []
         return True
 
+    def recordable_bytes(self, receiver: object) -> int:
+        """Return the size up to which the reply for `receiver` can be recorded, or 0 if it gets no record."""
+        return recordable_bytes(self._answered_bytes) if self._sent and receiver is self._sent[0][0] else 0
+
     def on_reply_begun(self, receiver: object | None) -> None:
         """Record that the reply for `receiver` has begun to arrive. None stands for any receiver."""
         if self._sent and (receiver is None or receiver is self._sent[0][0]):
             self._wake(self._sent[0][1])
 
     def on_reply(self, receiver: object, reply: bytes) -> None:
-        if self._sent and receiver is self._sent[0][0]:
+        if bytes_max := self.recordable_bytes(receiver):
+            self._answered_bytes += len(reply) if len(reply) <= bytes_max else 0
             _, completion = self._sent.popleft()
             self._wake(completion)
             self._answered.append((receiver, completion))
@@ -154,7 +162,7 @@ class LaneCompletions:
 
     def on_offset(self, offset: Offset) -> None:
         """Record the answered commands, which have ended at or before `offset`."""
-        answered, self._answered = self._answered, deque()
+        answered, self._answered, self._answered_bytes = self._answered, deque(), 0
         for _, completion in answered:
             self._finish(completion, completion.outcome, offset)
 

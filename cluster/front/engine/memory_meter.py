@@ -10,6 +10,7 @@ from typing import Final
 
 from azimuth.cluster.front.commands.effect_guards import EFFECT_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX, ReplySplitter
+from azimuth.cluster.shard.ledger import REPLY_LOST, shortened_reply
 
 HOLDS_SHARED_STATE = True
 
@@ -103,25 +104,32 @@ def meter_of(client: object) -> MemoryMeter | None:
 
 class LargeReplies:
     """The accounting of the large replies on one lane. Each is charged to its client as it arrives, or is
-    discarded piece by piece if that client has disconnected."""
+    discarded piece by piece if that client has disconnected. But the reply to a numbered command is kept for
+    its completion record if it has at most `recordable_bytes`, which is 0 for other commands."""
 
     def __init__(self, splitter: ReplySplitter) -> None:
         self.is_in_progress = False  # a large reply is incomplete
         self.flow: FlowControl | None = None  # known once a client has got a large reply
         self._splitter = splitter
-        self._charged_bytes = 0  # of that reply
+        self._charged_bytes = self._discarded_bytes = 0  # of that reply
 
-    def on_incomplete(self, client: object) -> None:
+    def on_incomplete(self, client: object, recordable_bytes: int) -> None:
         """Account for the bytes in the splitter, which begin the next reply to `client`."""
         self.is_in_progress = True
-        if not self._maybe_charge(client, self._splitter.buffered):
-            self._splitter.discard_scanned()
+        size = self._discarded_bytes + self._splitter.buffered
+        if not self._maybe_charge(client, size) and size > recordable_bytes:
+            self._discarded_bytes += self._splitter.discard_scanned()
 
-    def on_complete(self, client: object, reply: bytes) -> bytes:
-        """Account for a whole reply to `client`. Returns it, or a short error if the client has gone."""
-        is_kept = self._maybe_charge(client, len(reply))
-        self.is_in_progress, self._charged_bytes = False, 0
-        return reply if is_kept else DISCARDED
+    def on_complete(self, client: object, reply: bytes, recordable_bytes: int) -> bytes:
+        """Account for a whole reply to `client`. Returns it, or a short error if it is discarded."""
+        is_kept = self._maybe_charge(client, len(reply)) or len(reply) <= recordable_bytes
+        is_whole = not self._discarded_bytes
+        self.is_in_progress, self._charged_bytes, self._discarded_bytes = False, 0, 0
+        if is_kept and is_whole:
+            return reply
+        if not recordable_bytes:
+            return DISCARDED
+        return shortened_reply(reply) if is_whole else REPLY_LOST  # an error is one line, so it stays whole
 
     def _maybe_charge(self, client: object, size: int) -> bool:
         """Charge the current reply, which now has `size` bytes. Returns False if nobody will read it."""

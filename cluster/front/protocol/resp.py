@@ -581,10 +581,11 @@ class ReplySplitter:
             self._line = bytearray(buffer[position:])
         return replies
 
-    def discard_scanned(self) -> None:
-        """Drop the scanned part of the incomplete reply. `feed` still finds its end, but returns only the
-        rest of it."""
-        self._scanned = BytesIO()
+    def discard_scanned(self) -> int:
+        """Drop the scanned part of the incomplete reply, and return its size. `feed` still finds the reply's
+        end, but returns only the rest of it."""
+        size, self._scanned = self._scanned.tell(), BytesIO()
+        return size
 
     def _completed_with(self, last_part: memoryview) -> bytes:
         """Remove the buffered beginning of a reply, and return the whole reply."""

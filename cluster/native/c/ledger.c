@@ -115,14 +115,18 @@ void ledger_add_lost(Ledger *ledger, const CommandId *id) {
     ledger->blocked++;
 }
 
+static const char REPLY_LOST[] = "-EXECUTED The command ran, but its reply was too large to keep. Do not repeat it\r\n";
+
+Slice ledger_lost_reply(void) { return (Slice){REPLY_LOST, sizeof REPLY_LOST - 1}; }
+
+bool ledger_can_record(size_t size, size_t waiting) {
+    return size <= SHORT_REPLY_BYTES || (size <= RECORDED_REPLY_BYTES_MAX && waiting + size <= UNLOGGED_BYTES_MAX);
+}
+
 void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end) {
-    static const char REPLY_LOST[] =
-        "-EXECUTED The command ran, but its reply was too large to keep. Do not repeat it\r\n";
     size_t size = head.size + rest.size;
     const char *ending = "";
-    bool fits =
-        size <= RECORDED_REPLY_BYTES_MAX && buffer_size(&ledger->records) + size <= UNLOGGED_BYTES_MAX;
-    if (!fits && size > SHORT_REPLY_BYTES) {
+    if (!ledger_can_record(size, buffer_size(&ledger->records))) {
         bool is_error = (head.size > 0 ? head : rest).data[0] == '-';
         size = is_error ? SHORT_REPLY_BYTES - 2 : 0;
         head.size = head.size < size ? head.size : size;

@@ -12,6 +12,8 @@ static Slice final_text(const Lane *lane, const Reply *reply) {
 static bool shows_nothing(const Lane *lane, const Reply *reply) {
     static const char BUSY[] = "-BUSY ", RUNS[] = " is busy running a ";
     static const char ABORTED[] = "-EXECABORT Transaction discarded ";
+    if (reply->is_discarded)
+        return false;
     Slice text = final_text(lane, reply);
     if (reply->kind == REPLY_EXEC && text.size >= sizeof ABORTED && memcmp(text.data, ABORTED, sizeof ABORTED - 1) == 0)
         return true;
@@ -62,6 +64,7 @@ static void stamp_replies(Front *front, Lane *lane, uint64_t offset, bool has_of
     Replies *replies = &lane->replies;
     note_if_slow(front, lane, now_us);
     front->stamps++;
+    replies->kept_bytes = has_offset ? 0 : replies->kept_bytes;
     for (; replies->stamped < replies->answered; replies->stamped++) {
         Reply *reply = reply_at(lane, replies->stamped);
         bool is_wanted = !reply->is_done || (reply->progress != PROGRESS_NONE && !reply->is_damaged);
@@ -154,8 +157,33 @@ static void on_reply(Front *front, Lane *lane, size_t size, int64_t now_us) {
         reply->is_damaged = true;
     else if (reply->kind == REPLY_ATTEMPT || reply->kind == REPLY_BLOCKING)
         blocking_on_reply(front, lane, reply, now_us);
-    else if (reply->digests_size > 0)
+    else if (reply->digests_size > 0 && !reply->is_discarded)
         restore_digests_in(lane, reply);
+}
+
+/* Drop the scanned part of the next reply, of which `size` bytes are in the lane and whose client has gone. A numbered
+   command keeps what its record needs. Returns the number of dropped bytes. */
+static size_t discard_unneeded(Lane *lane, size_t size, bool is_complete) {
+    Replies *replies = &lane->replies;
+    Reply *reply = reply_at(lane, replies->answered);
+    char *text = lane_text(lane, lane->scanned);
+    size_t scanned = is_complete ? size : lane->scan.position;
+    bool is_recorded = reply->progress != PROGRESS_NONE && !reply->is_discarded;
+    if (is_recorded && ledger_can_record(size, replies->kept_bytes)) {
+        replies->kept_bytes += is_complete ? size : 0;
+        return 0;
+    }
+    if (scanned == 0)
+        return 0;
+    if (is_recorded && *text == '-') { /* it is one line, so it is complete */
+        scanned -= SHORT_REPLY_BYTES;
+        memmove(text + scanned, text, SHORT_REPLY_BYTES - 2);
+    } else {
+        reply->is_discarded = true;
+    }
+    lane_discard(lane, scanned);
+    lane->scan.position = 0;
+    return scanned;
 }
 
 void lane_on_replies(Front *front, Lane *lane, int64_t now_us) {
@@ -181,13 +209,9 @@ void lane_on_replies(Front *front, Lane *lane, int64_t now_us) {
         size_t arrived = is_complete ? size : (size_t)(end - lane->scanned);
         if (arrived >= LARGE_REPLY_BYTES && lane->state != LANE_GREETING &&
             !reply_charge(front, reply_at(lane, replies->answered), arrived)) {
-            /* Nobody will read this reply, so drop the elements that have been scanned. */
-            reply_at(lane, replies->answered)->is_damaged = true;
-            size_t scanned = is_complete ? size : lane->scan.position;
-            if (scanned > 0)
-                lane_discard(lane, scanned);
-            end -= scanned;
-            size = lane->scan.position = 0;
+            size_t discarded = discard_unneeded(lane, arrived, is_complete);
+            end -= discarded;
+            size = arrived - discarded;
         }
         if (!is_complete)
             break;

@@ -64,6 +64,7 @@ typedef struct {
     bool writes, runs_script;
     bool delays_entry;             /* counted in `writes_submitted`, and not yet in `writes_executed` */
     bool is_damaged;               /* its client has gone, and the text is not what that client would have got */
+    bool is_discarded;             /* its client has gone, and the text was too large to keep */
     bool is_done;                  /* released or failed */
     Acknowledgements owed;         /* sent to the client before this reply */
     uint32_t skipped;              /* engine replies still expected before the one for the client */
@@ -101,6 +102,7 @@ typedef struct {
     uint64_t answered; /* all earlier replies have arrived from the engine */
     uint64_t sent;     /* all earlier commands have been flushed */
     uint64_t queued;
+    size_t kept_bytes; /* of the large replies without an offset that are kept only for their records */
 } Replies;
 
 typedef struct {

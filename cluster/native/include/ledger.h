@@ -47,6 +47,10 @@ void ledger_set_hold(Ledger *ledger, Hold hold);
 bool ledger_may_span(const Ledger *ledger, uint64_t offset);
 void ledger_start(Ledger *ledger, uint32_t running, uint32_t blocked);
 void ledger_wake(Ledger *ledger); /* counts a blocked command as running */
+/* Return whether a reply of `size` bytes is recorded in full while `waiting` bytes of others wait. */
+bool ledger_can_record(size_t size, size_t waiting);
+/* Return the error that is recorded instead of a larger reply. */
+Slice ledger_lost_reply(void);
 /* Record a reply, which consists of `head` and `rest`. The command has ended at or before the offset `end`.
  */
 void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end);
