@@ -7,8 +7,8 @@ MUTANTS = (
     Mutant(
         why="an unreachable member is assumed to have every feature",
         file="cluster/node/features.py",
-        old="self._usable.get(node, ())",
-        new="self._usable.get(node, self._own)",
+        old="else (node, feature) in self.recorded",
+        new="else True",
         test=NODE + "test_restarted_node_assumes_nothing_about_an_unreachable_member",
     ),
     Mutant(
