@@ -5,7 +5,7 @@ report being its primary, and the one with the higher term is right. local/statu
 `azimuth status` from the same statuses.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from azimuth.cluster.operations.node_status import NodeStatus, ServingState
 from azimuth.cluster.operations.waiting import Deadline
@@ -39,6 +39,17 @@ def lacks_functions(statuses: Iterable[NodeStatus], shard: ShardId, first: Shard
     return any(
         it not in primaries or shard in primaries[it].shards_lacking_functions for it in (first, shard)
     )
+
+
+def may_have_newest_functions(statuses: Collection[NodeStatus], shard: ShardId, first: ShardId) -> bool:
+    """Return whether a running node of `shard` may have functions or index definitions that the `first` shard
+    has lost with its disks, and has not taken back yet (shard/sequencer.py)."""
+    if not any(it.shard == shard and it.commit_index for it in statuses):
+        return False
+    lacking = {name: it.shards_lacking_functions for name, it in primaries_by_shard(statuses).items()}
+    if first not in lacking or first in lacking[first]:
+        return True
+    return shard in lacking[first] and shard in lacking and shard not in lacking[shard]
 
 
 def commit_offsets(statuses: Iterable[NodeStatus]) -> dict[ShardId, int]:

@@ -32,7 +32,12 @@ from azimuth.cluster.node.shard_changes import (
 )
 from azimuth.cluster.operations.address_claims import nodes_to_withdraw, read_other_nodes
 from azimuth.cluster.operations.admin import Admin, Unreachable, ask
-from azimuth.cluster.operations.cluster_status import describe_states, lacks_functions, primary_of
+from azimuth.cluster.operations.cluster_status import (
+    describe_states,
+    lacks_functions,
+    may_have_newest_functions,
+    primary_of,
+)
 from azimuth.cluster.operations.complete_archive import (
     ArchiveIncomplete,
     complete_and_verify,
@@ -516,6 +521,7 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
         warnings = [""]
         if not is_removed:
             _close_and_archive(platform, admin, shard, on_progress, warnings.append)
+            _await_functions_kept(admin, others[0], shard, on_progress)
         platform.stop([node.id for node in shard.nodes])
         behind = _announce_removal(admin, others, gone, supervised, on_progress)
         owners = _owners_without(platform, admin, shard.id)
@@ -525,6 +531,18 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
                 platform.delete_node(spec.id)
         platform.note_begun(REMOVE, {})
     return Removed(shard.nodes, supervised, behind, warnings[-1])
+
+
+def _await_functions_kept(admin: Admin, first: ShardSpec, shard: ShardSpec, on_progress: Progress) -> None:
+    """Wait until the `first` shard needs no functions or indexes of `shard`. Raises LaunchError at the
+    timeout."""
+    advice = "check `azimuth status`, and repeat the command once all shards have a primary"
+    waiter = admin.clock.waiter(
+        USERS_S, poll_s=POLL_S, error=LaunchError, advice=advice, on_progress=on_progress
+    )
+    nodes = [node.id for node in (*first.nodes, *shard.nodes)]
+    while may_have_newest_functions(admin.statuses(nodes).values(), shard.id, first.id):
+        waiter.sleep_or_raise(f"shard {first.id} to confirm that it has the functions and indexes")
 
 
 def _is_removed(platform: Platform, admin: Admin, shard: ShardId) -> bool:

@@ -38,6 +38,8 @@ class WorldAdmin:
                 is_primary=node.is_primary,
                 is_leader=node.raft.is_leader,
                 term=node.raft.term,
+                commit_index=node.raft.commit_index,
+                shards_lacking_functions=node.functions.shards_behind(),
                 confirmed=node.raft.lease_valid(self.world.now),
                 serving=node.replica.serving.value,
                 version="1",
@@ -281,3 +283,16 @@ def test_shard_is_removed_before_the_upgrade_only_if_no_node_knows_it(monkeypatc
     shards.remove_shard(launcher, SECOND_SHARD, print)
     launcher.change_shards.assert_called_once_with(list(world.topology.shards))
     launcher.delete_node.assert_not_called()
+
+
+@pytest.mark.parametrize("behind", [[FIRST, SECOND_SHARD], [SECOND_SHARD]], ids=["lost disks", "old disks"])
+def test_shard_stays_until_the_first_shard_has_compared_their_functions(monkeypatch, behind):
+    world = with_shards()
+    launcher, _ = control(world, monkeypatch)
+    give_all(world, SECOND_SHARD, FIRST)
+    world.run(3 * SECOND)
+    compared_us, stopped_us = world.now + 3 * SECOND, []
+    world.primary().node.functions.shards_behind = lambda: behind if world.now < compared_us else []
+    launcher.stop = lambda names: stopped_us.append(world.now)
+    shards.remove_shard(launcher, SECOND_SHARD, print)
+    assert stopped_us[0] >= compared_us

@@ -123,3 +123,15 @@ def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
 )
 def test_rare_run_has_no_violations(seed: int) -> None:
     assert Simulation(replace(swarm.draw_client_config(seed), uneven_timeouts=False)).run().violations == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(7593922304094, id="a link breaks before a large reply"),
+        pytest.param(7593922304123, id="the last replica leaves during an upgrade"),
+    ],
+)
+def test_rare_run_of_a_sweep_has_no_violations(seed: int) -> None:
+    assert Simulation(swarm.draw_config(seed)).run().violations == []
