@@ -100,7 +100,8 @@ class ForeignSlots(Part):
     def _poll_later(self) -> None:
         if self._changes and not self._is_polling:
             self._is_polling = True
-            self._context.call_later(POLL_US, self._poll)
+            # The installation of a snapshot would cancel a timer of the context, and leave the flag set.
+            self._context.host.call_later(POLL_US, self._poll)
 
     def _poll(self) -> None:
         self._is_polling, replica = False, self._context.replica

@@ -165,3 +165,12 @@ def test_foreign_random_key_is_replaced_and_a_repeated_key_is_counted_once() -> 
     assert served.correct_size(b":7\r\n") == b":1\r\n"
     served.on_flush(b"+OK\r\n")
     assert served.correct_size(b":2\r\n") == b":2\r\n"
+
+
+def test_replica_applies_the_log_although_its_timers_were_cancelled_during_a_change_of_filters(world):
+    primary, replica = primary_and_replica(world, SECOND_SHARD)
+    world.primary(FIRST).node.moves.start({SLOT}, SECOND_SHARD)
+    world.run_until(lambda: not replica.node.clients.foreign_slots.is_current)
+    replica.node._generation += 1  # as the installation of a snapshot does
+    world.run(SECOND)
+    assert set(replica.engine.keys()) == set(primary.engine.keys()) > set(MOVING)
