@@ -42,14 +42,16 @@ def lacks_functions(statuses: Iterable[NodeStatus], shard: ShardId, first: Shard
 
 
 def may_have_newest_functions(statuses: Collection[NodeStatus], shard: ShardId, first: ShardId) -> bool:
-    """Return whether a running node of `shard` may have functions or index definitions that the `first` shard
-    has lost with its disks, and has not taken back yet (shard/sequencer.py)."""
-    if not any(it.shard == shard and it.commit_index for it in statuses):
-        return False
-    lacking = {name: it.shards_lacking_functions for name, it in primaries_by_shard(statuses).items()}
-    if first not in lacking or first in lacking[first]:
+    """Return whether `shard` may have functions or index definitions that the `first` shard has lost with its
+    disks, and has not taken back yet (shard/sequencer.py). A shard without a primary must stay removable, so
+    it counts only after an accepted loss."""
+    primaries = primaries_by_shard(statuses)
+    if first not in primaries:
         return True
-    return shard in lacking[first] and shard in lacking and shard not in lacking[shard]
+    lacking = {name: it.shards_lacking_functions for name, it in primaries.items()}
+    if first in lacking[first]:
+        return shard in primaries or any(it.loss_accepted for it in statuses if it.shard == first)
+    return shard in lacking[first] and shard in primaries and shard not in lacking[shard]
 
 
 def commit_offsets(statuses: Iterable[NodeStatus]) -> dict[ShardId, int]:

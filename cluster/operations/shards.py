@@ -521,7 +521,6 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
         warnings = [""]
         if not is_removed:
             _close_and_archive(platform, admin, shard, on_progress, warnings.append)
-            _await_functions_kept(admin, others[0], shard, on_progress)
         platform.stop([node.id for node in shard.nodes])
         behind = _announce_removal(admin, others, gone, supervised, on_progress)
         owners = _owners_without(platform, admin, shard.id)
@@ -533,16 +532,17 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
     return Removed(shard.nodes, supervised, behind, warnings[-1])
 
 
-def _await_functions_kept(admin: Admin, first: ShardSpec, shard: ShardSpec, on_progress: Progress) -> None:
-    """Wait until the `first` shard needs no functions or indexes of `shard`. Raises LaunchError at the
+def _await_functions_kept(platform: Platform, admin: Admin, shard: ShardId, on_progress: Progress) -> None:
+    """Wait until the first shard needs no functions or indexes of `shard`. Raises LaunchError at the
     timeout."""
-    advice = "check `azimuth status`, and repeat the command once all shards have a primary"
+    advice = f"start the nodes of all shards, also those of {shard}, and repeat the command"
     waiter = admin.clock.waiter(
         USERS_S, poll_s=POLL_S, error=LaunchError, advice=advice, on_progress=on_progress
     )
-    nodes = [node.id for node in (*first.nodes, *shard.nodes)]
-    while may_have_newest_functions(admin.statuses(nodes).values(), shard.id, first.id):
-        waiter.sleep_or_raise(f"shard {first.id} to confirm that it has the functions and indexes")
+    first = platform.topology.shards[0].id
+    nodes = [node.id for node in platform.topology.nodes if node.shard in (first, shard)]
+    while may_have_newest_functions(admin.statuses(nodes).values(), shard, first):
+        waiter.sleep_or_raise(f"shard {first} to confirm that it has the functions and indexes")
 
 
 def _is_removed(platform: Platform, admin: Admin, shard: ShardId) -> bool:
@@ -575,6 +575,8 @@ def _remove_unlisted(
         check_shard(platform, gone.shard)
     if not is_removed:
         _close(platform, admin, gone.shard, on_progress)
+        if not nodes:  # a shard that is still being added has no functions of its own
+            _await_functions_kept(platform, admin, gone.shard, on_progress)
     # The shard may have left cluster.toml before its nodes in this directory were deleted.
     found = [node for node in platform.nodes_with_files() if shard_of(node) == gone.shard]
     local = [node for node in found if not platform.is_supervised(node)]
@@ -599,7 +601,8 @@ def _close_and_archive(
     serves = any(it.shard == shard.id and it.is_primary and not it.awaits_slots for it in statuses)
     archives = any(it.archive_enabled for it in statuses) and (serves or _is_known(platform, admin, shard.id))
     # An interrupted attempt has stopped the nodes only after it had completed the archive.
-    was_closed = shard.id in _first_record(platform, admin).closed
+    record = _first_record(platform, admin)
+    was_closed = shard.id in record.closed
     archives &= not (was_closed and platform.load_notes().get(REMOVE, {}).get(shard.id))
     verify = partial(verify_on_primary, admin, shard, warn)
     try:
@@ -618,6 +621,8 @@ def _close_and_archive(
             f"{error}: fix that and try again, or turn the archive off with "
             "`azimuth snapshot schedule --archive-days 0`"
         ) from None
+    if record.reservation is None or record.reservation.shard != shard.id:
+        _await_functions_kept(platform, admin, shard.id, on_progress)
     platform.note_begun(REMOVE, {shard.id: 1})  # earlier releases note 0, without having closed the shard
 
 

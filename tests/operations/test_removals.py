@@ -38,7 +38,7 @@ class WorldAdmin:
                 is_primary=node.is_primary,
                 is_leader=node.raft.is_leader,
                 term=node.raft.term,
-                commit_index=node.raft.commit_index,
+                loss_accepted=False,
                 shards_lacking_functions=node.functions.shards_behind(),
                 confirmed=node.raft.lease_valid(self.world.now),
                 serving=node.replica.serving.value,
@@ -296,3 +296,11 @@ def test_shard_stays_until_the_first_shard_has_compared_their_functions(monkeypa
     launcher.stop = lambda names: stopped_us.append(world.now)
     shards.remove_shard(launcher, SECOND_SHARD, print)
     assert stopped_us[0] >= compared_us
+
+
+@pytest.mark.parametrize("loss_accepted", [True, False])
+def test_stopped_shard_stays_only_if_the_first_needs_it_after_a_loss(loss_accepted):
+    first = MagicMock(
+        shard=FIRST, shards_lacking_functions={FIRST, SECOND_SHARD}, loss_accepted=loss_accepted
+    )
+    assert shards.may_have_newest_functions([first], SECOND_SHARD, FIRST) == loss_accepted
