@@ -467,7 +467,7 @@ class Simulation(OperatedCluster):
         for machine in machines:
             machine.free_disk()
             machine.disk.fail_syncs = 0
-            machine.disk.misdirect_next = False
+            machine.disk.misdirect_next = machine.disk.misread_next = False
             machine.kill_at = None
             machine.engine_slow_us = 0
             machine.wanted = True
