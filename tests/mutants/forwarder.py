@@ -25,8 +25,8 @@ MUTANTS = (
     Mutant(
         why="C sends the waiting write of a client that has gone",
         file=FORWARD_C,
-        old="if (client->ended && forward_has_waited(client))",
-        new="if (false)",
+        old="waited_bytes = client->record.bytes_in;\n    if (client->ended && forward_has_waited(client))",
+        new="waited_bytes = 0;\n    if (false)",
         test=SLOW_READ_TEST,
     ),
     Mutant(
@@ -116,8 +116,8 @@ MUTANTS = (
     Mutant(
         why="HELLO closes the lane with redirected tracking",
         file="cluster/front/session/lane_selector.py",
-        old="not self._watch.is_lost) or self._tracking.is_redirected",
-        new="not self._watch.is_lost) or self._tracking.relay is not None",
+        old="old.protocol and not (is_needed or self._tracking.is_on):",
+        new="old.protocol:",
         test=STATE + "test_redirected_tracking_survives_hello",
     ),
     Mutant(

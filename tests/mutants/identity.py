@@ -54,6 +54,6 @@ MUTANTS = (
         file="cluster/router/logins.py",
         old="if may_be_behind and self._next is not None:",
         new="if False:",
-        test=LOGINS + "test_node_that_lacks_a_new_password_does_not_make_that_login_invalid",
+        test=LOGINS + "test_other_shard_accepts_logins_but_refuses_none_while_the_first_is_down",
     ),
 )

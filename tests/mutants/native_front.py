@@ -185,7 +185,7 @@ MUTANTS = (
         file="cluster/native/c/client.c",
         old="lane_abandon(front, client->dedicated, NULL);",
         new=";",
-        test=GUARANTEES + "test_blocked_client_delays_no_other_client_and_takes_nothing_after_it_disconnects",
+        test=LANES + "test_script_of_a_disconnected_client_is_checked_for_keys_of_other_shards",
     ),
     Mutant(
         why="a slot of another shard is served",
@@ -213,7 +213,7 @@ MUTANTS = (
         file="cluster/native/c/blocking.c",
         old="    if (!client->blocking.waits && !forward_has_waited(client))\n        return;\n",
         new="    return;\n",
-        test=GUARANTEES + "test_client_that_half_closes_its_connection_while_blocked_takes_nothing",
+        test=LANES + "test_lane_of_a_blocked_client_is_closed_as_soon_as_it_disconnects",
     ),
     Mutant(
         why="a command's keys may be in several slots",
@@ -277,7 +277,7 @@ MUTANTS = (
         file="cluster/native/c/blocking.c",
         old="attempts ? usual_lane(front, client) : dedicated_lane(front, client)",
         new="usual_lane(front, client)",
-        test=GUARANTEES + "test_blocked_client_delays_no_other_client_and_takes_nothing_after_it_disconnects",
+        test=LANES + "test_lost_dedicated_lane_fails_only_its_client",
     ),
     Mutant(
         why="an attempt that finds no element returns null instead of blocking",
