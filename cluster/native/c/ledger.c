@@ -115,12 +115,14 @@ void ledger_add_lost(Ledger *ledger, const CommandId *id) {
     ledger->blocked++;
 }
 
-static const char REPLY_LOST[] = "-EXECUTED The command ran, but its reply was too large to keep. Do not repeat it\r\n";
+static const char REPLY_LOST[] =
+    "-EXECUTED The command ran, but its reply was too large to keep. Do not repeat it\r\n";
 
 Slice ledger_lost_reply(void) { return (Slice){REPLY_LOST, sizeof REPLY_LOST - 1}; }
 
 bool ledger_can_record(size_t size, size_t waiting) {
-    return size <= SHORT_REPLY_BYTES || (size <= RECORDED_REPLY_BYTES_MAX && waiting + size <= UNLOGGED_BYTES_MAX);
+    return size <= SHORT_REPLY_BYTES ||
+           (size <= RECORDED_REPLY_BYTES_MAX && waiting + size <= UNLOGGED_BYTES_MAX);
 }
 
 void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end) {
