@@ -65,7 +65,7 @@ MUTANTS = (
         file="cluster/router/routing_lane.py",
         old=" or any(link.lane.busy for link in self._links.values())",
         new="",
-        test=ROUTING_TESTS + "test_reply_to_a_copied_command_is_not_given_to_the_client",
+        test=ROUTING_TESTS + "test_discarded_reply_to_unwatch_is_not_given_to_the_client",
     ),
     Mutant(
         why="a returned write whose reply is lost runs again",

@@ -22,8 +22,8 @@ MUTANTS = (
     Mutant(
         why="an import repeats a write that was executed, and brings back a deleted key",
         file="cluster/control/snapshots/restore/key_writer.py",
-        old="if not exist or write > exist[-1]]",
-        new="if write not in exist]",
+        old="in keys.items() if key not in written]",
+        new="in keys.items()]",
         test=UNDO + "test_retry_after_a_lost_reply_does_not_bring_back_a_deleted_key",
     ),
     Mutant(

@@ -111,7 +111,7 @@ MUTANTS = (
         file=IN_FLIGHT,
         old="(request.needs_total_order or self._needs_total_order)",
         new="self._needs_total_order",
-        test=KEYLESS,
+        test=ORDER + "test_message_is_not_published_before_an_earlier_write_in_slot_order",
     ),
     Mutant(
         why="a command overtakes an earlier one without keys",

@@ -18,7 +18,7 @@ MUTANTS = (
         file="cluster/node/node.py",
         old="        self.clients.before_users_change()\n",
         new="",
-        test=TESTS + "test_login_outlasts_a_change_of_the_password_and_a_failover_of_a_plain_cluster",
+        test=TESTS + "test_login_between_the_proposal_and_the_commit_of_a_new_password_outlasts_a_failover",
     ),
     Mutant(
         why="the client of a deleted user stays connected if it has no session",

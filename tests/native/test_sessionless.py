@@ -236,6 +236,23 @@ def test_login_outlasts_a_change_of_the_password_and_a_failover_of_a_plain_clust
     assert client.call("SET", "k", "v") == b"OK"
 
 
+def test_login_between_the_proposal_and_the_commit_of_a_new_password_outlasts_a_failover():
+    world, member = with_users(NativePlainWorld)
+    world.run(3 * SECOND)  # for the tickets' keys
+    login = f"AUTH {WRITER} {temporary_password(1)}"
+    leave(sessionless_client(world, login))
+    member.node.propose_access(access_of(2))
+    client = world.client(member, "test:1")
+    assert run(client, login) == [b"OK"]
+    assert client.connection.session is None and member.node.users.access.version == 1
+    world.run_until(lambda: member.node.users.access.version == 2)
+    world.isolate(member.id)
+    world.primary(but=member.id)
+    world.heal()
+    world.run(2 * SECOND)
+    assert client.call("SET", "k", "v") == b"OK"
+
+
 def test_login_outlasts_a_change_of_the_password_that_the_next_primary_commits():
     world, member = with_users(NativePlainWorld)
     world.run(3 * SECOND)  # for the tickets' keys

@@ -175,6 +175,20 @@ def test_command_waits_for_those_that_were_sent_before_slots_moved(world, keys):
     world.run_until(lambda: client.replies == [1, 2])
 
 
+def test_discarded_reply_to_unwatch_is_not_given_to_the_client(world, keys):
+    a, _ = keys
+    client = WorldRouter(world).client()
+    client.pipeline(("DBSIZE",), ("WATCH", a))  # behind DBSIZE, Python handles the WATCH too
+    with paused(world, FIRST):
+        assert client.call("UNWATCH") == b"OK"
+        client.call("ECHO", "only UNWATCH is in flight")
+        client.replies.clear()
+        client.send("INCR", a)
+        world.run(MOMENT)
+    world.run(MOMENT)
+    assert client.replies == [1]
+
+
 def test_reply_to_a_copied_command_is_not_given_to_the_client(world, keys):
     a, _ = keys
     router = WorldRouter(world)

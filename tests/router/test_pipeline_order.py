@@ -4,6 +4,7 @@ import hashlib
 
 import pytest
 
+from azimuth.cluster.front.commands.tracking_redirect import INVALIDATE_ALL, invalidation_of
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.front.settlement.refusals import OUTAGE
 from azimuth.cluster.router.host import PipelineOrder
@@ -73,6 +74,18 @@ def test_command_without_keys_keeps_its_place_in_slot_order(world, keys):
         client.send_all(("PUBLISH", "news", "changing"), ("SET", b, 2))
         world.run(MOMENT)
         assert observer.call("GET", b) is None
+
+
+def test_message_is_not_published_before_an_earlier_write_in_slot_order(world, keys):
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client, subscriber = connected_client(router, keys), router.client()
+    subscriber.call("SUBSCRIBE", "news")
+    subscriber.replies.clear()
+    with paused(world, SECOND_SHARD):
+        client.send_all(("SET", keys[1], 1), ("PUBLISH", "news", "changed"))
+        world.run(MOMENT)
+        assert subscriber.replies == []
+    world.run_until(lambda: subscriber.replies == [[b"message", b"news", b"changed"]])
 
 
 def test_script_is_known_to_a_call_that_follows_it_for_another_shard(world, keys, monkeypatch):
@@ -167,17 +180,19 @@ def test_invalidation_does_not_overtake_a_reply_that_waits_for_another_shard(
     (at_node,) = (
         one for one in world.primary(SECOND_SHARD).node.clients.sessions.values() if one.protocol == 3
     )
+    # After a lost connection, the router also names the keys that it knows, but a script may read others.
+    invalidation = invalidation_of(b.encode()) if event == "message" else INVALIDATE_ALL
     client.raw = b""
     with paused(world, FIRST):
         client.send_all(*([("MGET", b, a)] if is_split else [("GET", a), ("GET", b)]))
         world.run(MOMENT)
         if event == "message":
-            at_node.output.write(b">2\r\n$10\r\ninvalidate\r\n_\r\n")
+            at_node.output.write(invalidation)
         else:
             at_node.disconnect()
         world.run(MOMENT)
     world.run(MOMENT)
-    assert b"invalidate" in client.raw.partition(b"cached")[2]
+    assert invalidation in client.raw.partition(b"cached")[2]
 
 
 @pytest.mark.parametrize(("order", "is_mentioned"), [(TOTAL, True), (SLOT, False)])

@@ -10,6 +10,7 @@ from azimuth.cluster.forwarder import forwarder, handshake
 from azimuth.cluster.forwarder.resumption import Resumption
 from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.settlement.protocol import NoReply
+from azimuth.cluster.node.member_features import MemberFeatures
 from azimuth.cluster.node.settlement import recorder, retention
 from azimuth.cluster.node.settlement.record_search import RecordSearch
 from azimuth.cluster.raft import RaftConfig
@@ -129,7 +130,9 @@ def test_write_is_settled_if_its_primary_loses_power_and_is_elected_again(has_ro
 
 
 @paths
-def test_write_does_not_wait_unbound_at_a_primary_that_has_restarted(is_native) -> None:
+def test_write_does_not_wait_unbound_at_a_primary_that_has_restarted(is_native, monkeypatch) -> None:
+    """No leader has recorded the members' features, so the node can learn them only from handshakes."""
+    monkeypatch.setattr(MemberFeatures, "on_tick", lambda self, now_us: None)
     stage = plain_stage(native=is_native, raft=scaled_timing(1_500), unavailable_wait_us=7 * SECOND)
 
     def script() -> None:
