@@ -184,8 +184,24 @@ def _late_timeout_now(stage: Stage) -> None:
     stage.heal()
 
 
+@played_on(lambda: Stage("counter", op_timeout_us=3 * SECOND))
+def _write_in_the_engine(stage: Stage) -> None:
+    """Start a planned failover while the log is committed and the engine has not yet executed a write. The
+    transfer must wait for that write."""
+    stage.acked(stage.incr())
+    stage.settle()
+    old = stage.primary()
+    stage.sim.faults.hang_engine(old, 50 * MS)
+    write = stage.incr(old)
+    stage.go(10 * MS)
+    stage.expect(stage.node(old).inner.clients.lanes_busy(), "test setup failed: the engine has no command")
+    _transfer(stage, old, stage.others(old)[0])
+    stage.acked(write)
+    stage.primary(but=old, within_us=SERVES_US)
+
+
 def scenario_33_planned_failover() -> list[str]:
-    return _under_load() + _late_timeout_now()
+    return _under_load() + _write_in_the_engine() + _late_timeout_now()
 
 
 def _goes_on(stage: Stage, client: ScriptClient, primary: Machine) -> None:
