@@ -25,7 +25,8 @@ MUTANTS = (
     Mutant(
         why="a replica shows a slot that has come before its engine has the keys",
         file="cluster/shard/slot_moves/manager.py",
-        old="            held |= self._behind[0]",
+        # A received slot is also held while its keys are hidden, so the change removes both guards.
+        old="            held |= self._behind[0]\n        held |= self.host.hidden_owned_slots",
         new="            held |= frozenset()",
         test=regression(35),
         not_swept="few runs read from replicas, and a slot has to come back to one that had shown it before",
