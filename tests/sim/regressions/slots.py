@@ -127,6 +127,29 @@ def _decision_is_cut_off() -> list[str]:
     return stage.play(script)
 
 
+def _write_during_decision() -> list[str]:
+    """Send a write while the decision is not committed yet. The copy is complete, so the write must wait and
+    then run at the target."""
+    move = Move("counter", op_timeout_us=3 * SECOND)
+    stage = move.stage
+
+    def script() -> None:
+        stage.acked(stage.incr())
+        source = move.start()
+        move.until_phase(source, Phase.DECIDE)
+        for other in stage.others(source):
+            stage.sim.network.clog(other.id, source.id)
+        write = stage.incr(source)
+        stage.go(20 * MS)
+        move.until_phase(source, Phase.DECIDE)  # fails if the decision has committed meanwhile
+        for other in stage.others(source):
+            stage.sim.network.unclog(other.id, source.id)
+        stage.acked(write)
+        move.until_owner(TARGET)
+
+    return stage.play(script)
+
+
 def _replicas_read() -> list[str]:
     """Read from replicas of both shards during moves. None may return an empty list.
 
@@ -167,7 +190,7 @@ def _replicas_read() -> list[str]:
 
 
 def scenario_35_slot_move() -> list[str]:
-    lines = _under_load() + _decision_is_cut_off() + _replicas_read()
+    lines = _under_load() + _decision_is_cut_off() + _write_during_decision() + _replicas_read()
     for phase in (Phase.VERIFY, Phase.HOLD, Phase.COPY, Phase.DECIDE, Phase.TELL, Phase.END):
         for victims in ([SHARD], [TARGET], [SHARD, TARGET]):
             lines += _dies_in(phase, victims, lose=phase is Phase.DECIDE)
