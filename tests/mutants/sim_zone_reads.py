@@ -138,8 +138,8 @@ MUTANTS = (
     Mutant(
         why="a command behind AZIMUTH.READ runs with the node's own rights",
         file="cluster/native/c/dispatch.c",
-        old="client->zone.is_in_run && !front->zone.is_on",
-        new="false",
+        old="return true; /* the lane of AZIMUTH.READ has the node's own user */",
+        new="return false;",
         test=IN_WORLD + "test_command_behind_a_replica_read_has_no_other_rights_at_a_replica_of_a_shard",
     ),
 )
