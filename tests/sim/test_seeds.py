@@ -133,6 +133,7 @@ def test_rare_run_has_no_violations(seed: int) -> None:
         pytest.param(7593922304123, id="the last replica leaves during an upgrade"),
         pytest.param(5175595796004, id="a new replica replays a move and a restore"),
         pytest.param(3784845344023, id="a disk is healed before it misreads"),
+        pytest.param(7415536460127, id="a repeated command replaces a file's last node"),
     ],
 )
 def test_rare_run_of_a_sweep_has_no_violations(seed: int) -> None:

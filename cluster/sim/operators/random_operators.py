@@ -177,12 +177,6 @@ class RandomOperators:
         self._sim.faults.kill(
             [it for it in self._sim.machines_in_order if it.runs_previous_release], lose_unsynced=False
         )()
-        for directory in self._directories.values():
-            # A file whose nodes have all left cannot find the cluster, so the operator copies another.
-            if all(
-                it.gone or directory.topology.find(it.id) != it.spec for it in self._sim.machines_in_order
-            ):
-                directory.topology = self._sim.topology
         failed = {run.directory: run.line for run in self._runs if run.process.error}
         if failure := self._retry(self._finish_unfinished):
             return failure
@@ -194,12 +188,21 @@ class RandomOperators:
     def _retry(self, attempt: Callable[[], str]) -> str:
         """Call `attempt` until it returns no failure. The cluster may need some time to recover first."""
         for _ in range(ATTEMPTS_MAX):
+            self._replace_unusable_files()
             self._sim.start_stopped_members()
             self._go(SETTLE_US, self._all_nodes_serve)
             if not (failure := attempt()):
                 return ""
             self._go(SETTLE_US, lambda: False)
         return f"{failure}, although everything is healed (37)"
+
+    def _replace_unusable_files(self) -> None:
+        """Copy the current cluster.toml over each one whose nodes have all left, as the commands advise."""
+        for directory in self._directories.values():
+            if all(
+                it.gone or directory.topology.find(it.id) != it.spec for it in self._sim.machines_in_order
+            ):
+                directory.topology = self._sim.topology
 
     def _all_nodes_serve(self) -> bool:
         members = self._sim.machines_in_order
