@@ -6,7 +6,7 @@ slot record's position in the log, while nothing writes the affected slots:
 
 1. The engine applies everything before the record, and a replica's feed stops there.
 2. The engine's scripts get the new slots, and each subscriber's connection gets a fence. If more slots are
-   hidden than before, the commands in flight finish.
+   hidden than before, the commands in flight finish, and a replica redirects the readers that block on them.
 3. The feed continues. A primary now copies or deletes keys, or serves the slots that it has received.
 """
 
@@ -33,13 +33,20 @@ FENCE_POLLS_MAX: Final = 50
 class ForeignSlots(Part):
     """The slots whose keys this node hides from clients. It implements `HiddenSlots`."""
 
-    def __init__(self, context: NodeContext, lanes: Lanes, sessions: Mapping[int, Session]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        lanes: Lanes,
+        sessions: Mapping[int, Session],
+        unblock_readers: Callable[[frozenset[Slot]], bool],
+    ) -> None:
         self.in_engine: frozenset[Slot] = frozenset()
         self.in_listings: frozenset[Slot] = frozenset()
         self.owned: frozenset[Slot] = frozenset()  # slots that were received, and are still hidden
         self._context = context
         self._lanes = lanes
         self._sessions = sessions
+        self._unblock_readers = unblock_readers
         self._newest: frozenset[Slot] = frozenset()  # according to the last committed record
         self._changes: deque[tuple[Index, frozenset[Slot]]] = deque()
         self._conditions: list[Callable[[], bool]] | None = None  # for the end of step 2; None in step 1
@@ -86,9 +93,11 @@ class ForeignSlots(Part):
     def on_serving_changed(self, serving: Serving) -> None:
         if not self._changes:
             return
-        self._changes, self._conditions = deque([self._changes[-1]]), None
-        if serving is Serving.PRIMARY:
+        self._changes = deque([self._changes[-1]])
+        if serving is Serving.PRIMARY:  # also in a planned failover, whose commands stay in flight
             self._change_filters()
+        else:
+            self._conditions = None
         self._context.host.call_soon(self._resume_feed)
         self._poll_later()
 
@@ -134,6 +143,9 @@ class ForeignSlots(Part):
         dedicated = [one.lanes.dedicated for one in self._sessions.values() if one.replies.blocked_in is None]
         lanes = (*self._lanes.all_shared(), *dedicated)
         self._conditions += [_start_drain(lane) for lane in lanes if lane is not None and lane.busy]
+        # This precedes the next condition, which waits for readers of all moved slots, also of later records.
+        if not self._context.is_primary:
+            self._conditions.append(lambda: self._unblock_readers(self.in_listings))
         if (native_path := self._lanes.native_path) is not None:
             self._conditions.append(partial(native_path.core.has_settled, native_path.standing.submitted))
 

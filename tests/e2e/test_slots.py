@@ -5,7 +5,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 import pytest
@@ -15,10 +15,12 @@ from click.testing import CliRunner
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.node.clients.unblock_queue import BATCH_CLIENTS_MAX
 from azimuth.cluster.operations import slot_sizes
 from azimuth.cluster.operations.move_slots import read_owners
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId
+from tests.e2e.raw import Connection, code
 from tests.support.programs import AZIMUTH, azimuth_json, run_azimuth
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -138,6 +140,35 @@ def test_a_watch_a_blocked_client_and_a_subscription_follow_their_slot(make_clus
         assert popped == [(b"{q}jobs", b"job")]
 
 
+@pytest.mark.parametrize("native", ["1", "0"], ids=["native", "python"])
+def test_replica_redirects_the_blocked_readers_of_a_moved_slot_and_serves_the_others(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, native: str
+) -> None:
+    monkeypatch.setenv("AZIMUTH_NATIVE", native)
+    cluster = make_cluster(shards=2, replicas=1)
+    nodes = cluster.launcher.topology.shard("0001").nodes
+    replica = next(node.id for node in nodes if not node.journal_only and node.id != cluster.primary())
+    with ExitStack() as stack, cluster.node_client(replica) as observer, cluster.client() as client:
+
+        def read_blocking(key: str, last_id: str) -> Connection:
+            reader = stack.enter_context(closing(Connection(cluster.address(replica))))
+            assert reader.call("READONLY") == b"OK"
+            assert reader.call("XLEN", key) == 0
+            reader.send("XREAD", "BLOCK", 0, "STREAMS", key, last_id)
+            return reader
+
+        moving = [read_blocking("b", "0") for _ in range(BATCH_CLIENTS_MAX + 1)]
+        newest_only, staying = read_blocking("b", "$"), read_blocking("c", "$")
+        wait_until(lambda: observer.info("clients")["blocked_clients"] == len(moving) + 2, "they block")
+
+        azimuth_json(cluster, "slots", "move", str(key_slot(b"b")), "--to", "0002")
+
+        client.xadd("c", {"field": "value"}, id="1-1")
+        assert staying.read() == [[b"c", [[b"1-1", [b"field", b"value"]]]]]
+        assert {code(reader.read()) for reader in moving} == {"MOVED"}
+        assert code(newest_only.read()) == "UNBLOCKED"
+
+
 def test_slots_of_nodes_that_a_supervisor_started_move(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=2, replicas=1)
     # This file lists the nodes that the launcher started
@@ -176,16 +207,18 @@ def test_operator_measures_limits_cancels_and_balances_by_size(make_cluster: Mak
         "--dir",
         str(cluster.launcher.directory),
     ]
-    for code, message in (130, "the move has stopped"), (1, "the move was cancelled"):
+    for exit_code, message in (130, "the move has stopped"), (1, "the move was cancelled"):
         with subprocess.Popen([*AZIMUTH, *slow], stderr=subprocess.PIPE, text=True) as command:
             try:
                 wait_until(lambda: any(it["copied_bytes"] for it in cluster.overview()["moves"]), "it copies")
-                if code == 130:
+                if exit_code == 130:
                     assert "moving slots from shard 0001 to 0002: " in run_azimuth(cluster, "status").stdout
                     command.send_signal(signal.SIGINT)
                 else:
                     assert azimuth_json(cluster, "slots", "cancel")["moves"][0]["cancelled"]
-                assert message in command.communicate(timeout=DEADLINE_S)[1] and command.returncode == code
+                assert (
+                    message in command.communicate(timeout=DEADLINE_S)[1] and command.returncode == exit_code
+                )
             finally:
                 command.kill()
         assert not cluster.overview()["moves"]

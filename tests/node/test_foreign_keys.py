@@ -86,19 +86,22 @@ def test_leftovers_stay_hidden_after_a_restart(world: World) -> None:
     assert len(replica.engine.keys()) == 1 + len(MOVING)
 
 
-@pytest.mark.parametrize("position", [0, 1], ids=["primary", "replica"])
-def test_no_key_arrives_before_a_listing_in_flight_has_run(world: World, monkeypatch, position: int) -> None:
+@pytest.mark.parametrize("role", ["primary", "replica", "primary whose failover times out"])
+def test_no_key_arrives_before_a_listing_in_flight_has_run(world: World, monkeypatch, role: str) -> None:
     write, slow_lanes = ModelLane.write, set()
 
     def write_slowly(lane: ModelLane, data: bytes) -> None:
         if b"\nKEYS\r" in data:
             slow_lanes.add(lane)
-        (delay(world, write, SECOND) if lane in slow_lanes else write)(lane, data)
+        (delay(world, write, 4 * SECOND) if lane in slow_lanes else write)(lane, data)
 
     monkeypatch.setattr(ModelLane, "write", write_slowly)
-    client = world.client(primary_and_replica(world, SECOND_SHARD)[position])
+    primary, replica = primary_and_replica(world, SECOND_SHARD)
+    client = world.client(replica if role == "replica" else primary)
     client.call("DBSIZE")  # opens the lane
     client.send("KEYS", "*")
+    if "failover" in role:
+        delay(world, primary.node.replica.drain_and_transfer, SECOND // 4)(replica.id)
     copy_without_decision(world)
     world.run_until(lambda: len(client.replies) == 2)
     assert client.replies == [1, [STAYING[SECOND_SHARD]]]

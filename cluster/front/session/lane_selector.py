@@ -432,8 +432,9 @@ class LaneSelector:
     @property
     def can_be_unblocked(self) -> bool:
         """Whether the node can interrupt the client with CLIENT UNBLOCK. The client must have a blocking
-        command in flight on the local primary, and its client ID in the engine must be known."""
-        return self._replies.blocking is not None and self.engine_client_id > 0 and self.awaits_primary
+        command in flight in the local engine, and its client ID there must be known."""
+        awaits_engine = self.dedicated is not None and not self.is_at_leader and self.dedicated.busy
+        return self._replies.blocking is not None and self.engine_client_id > 0 and awaits_engine
 
     def begin_unblock(self) -> int:
         """Record that the node is about to interrupt the blocking command. Returns the client ID to pass to

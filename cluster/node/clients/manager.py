@@ -153,7 +153,7 @@ class Clients(Part):
         self.sessions = sessions
         self.turns = turns
         self.lanes = lanes
-        self.foreign_slots = ForeignSlots(context, lanes, sessions)
+        self.foreign_slots = ForeignSlots(context, lanes, sessions, self._unblock_readers)
         self.forwarder = forwarder = lanes.forwarder
         self.tokens = tokens
         self.parameters = parameters
@@ -210,7 +210,7 @@ class Clients(Part):
         self._waiting = HeldClients(self._conditions)
         self._no_timeout_until_us = 0  # waiting commands do not time out while blocked clients are unblocked
         self._unblock_queue = UnblockQueue(
-            sessions, partial(lanes.shared, Route.PRIMARY, 2, None), self._on_unblocked
+            sessions, lambda: lanes.shared(self._local_route, 2, None), self._on_unblocked
         )
         self._lane_queue = LaneQueue(host.now_us, host.call_later)
         self._order = ArrivalOrder(host, self._ping_engine)
@@ -570,9 +570,13 @@ class Clients(Part):
         session = self.sessions.get(session_id)
         return 0 if session is None else session.lanes.engine_client_id or session.native.status.engine_client
 
+    @property
+    def _local_route(self) -> Route:
+        return Route.PRIMARY if self.is_primary else Route.REPLICA
+
     def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         self.sessionless.open_those_with_state()
-        lane = self.shared_lane(Route.PRIMARY if self.is_primary else Route.REPLICA, 2, session.user, 0)
+        lane = self.shared_lane(self._local_route, 2, session.user, 0)
         unblock(session, lane, self.sessions, self.replicas.reply_now, words, on_done)
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
@@ -917,11 +921,15 @@ class Clients(Part):
         else:
             self._unblock_queue.start(partial(self._blocks_in, slots))
 
+    def _unblock_readers(self, slots: frozenset[Slot]) -> bool:
+        """Interrupt the commands of a replica that block on `slots`, and return whether none is left."""
+        self.sessionless.open_those_with_state()
+        if has_readers := any(self._blocks_in(slots, session) for session in self.sessions.values()):
+            self.unblock_for_failover(slots)
+        return not has_readers
+
     def _blocks_in(self, slots: frozenset[Slot], session: Session) -> bool:
-        if session.lanes.blocks_in(slots):
-            return True
-        native_path, client = self.native_path, session.native.client_id
-        return native_path is not None and native_path.core.status(client).blocked_slot in slots
+        return session.lanes.blocks_in(slots) or session.native.status.blocked_slot in slots
 
     def _on_unblocked(self) -> None:
         """Extend the timeouts of a planned failover and of delayed client commands.
