@@ -131,6 +131,17 @@ def test_subscribers_get_all_real_events_and_none_of_a_move(world: World, slow: 
     assert not any(one.node.clients.native_policy().holds_listings for one in world.members.values())
 
 
+def test_half_closed_client_does_not_count_as_blocked_on_a_slot(monkeypatch) -> None:
+    """Its socket stays open while it has unread replies, and a replica's feed would wait for it."""
+    monkeypatch.setattr(World, "native", False)
+    world = World()
+    client = world.client(world.primary())
+    client.send("BLPOP", "b", 0)
+    world.run_until(lambda: client.session.lanes.blocks_in(frozenset({SLOT})))
+    client.session.end_of_input()
+    assert not client.session.closed and not client.session.lanes.blocks_in(frozenset({SLOT}))
+
+
 def test_copy_waits_until_the_target_knows_the_foreign_slots(world: World) -> None:
     target = world.primary(SECOND_SHARD)
     target.node.users.engine._send_foreign_slots = lambda: None

@@ -446,7 +446,7 @@ class LaneSelector:
     def blocks_in(self, slots: frozenset[Slot]) -> bool:
         """Return whether the client may be blocked on a key in one of `slots`."""
         command, table = self._replies.blocked_in, self._host.table
-        if command is None or table is None:
+        if command is None or table is None or self.dedicated is None:  # a half-close ends only the lane
             return False
         return table.lookup(command.args).slot(command.args) in slots
 
