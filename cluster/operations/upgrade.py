@@ -108,9 +108,11 @@ def upgrade_nodes(
         platform.note_begun(UPGRADE, dict.fromkeys([*silent, *due], now_ms))
         if save_engine is not None:
             save_engine()
-        if silent:
-            _restart_nodes(platform, admin, silent, done, on_progress, restart)
-        restart_each(platform, admin, due, done, on_progress, restart)
+        # A node that runs may only have answered late, and its shard may need it.
+        running = [node for node in silent if node in platform.running()]
+        if stopped := [node for node in silent if node not in running]:
+            _restart_nodes(platform, admin, stopped, done, on_progress, restart)
+        restart_each(platform, admin, [*running, *due], done, on_progress, restart)
         platform.note_begun(UPGRADE, {})
         await_modules(platform, on_progress)
 
@@ -142,12 +144,13 @@ def restart_each(
 
 
 def _observe(platform: Platform, admin: Admin, outdated: Sequence[NodeId]) -> list[RestartState]:
-    """Return the `outdated` nodes as one group. All count as running and ready, because each restart waits
-    for its node to catch up, and `prepare_restart` checks the others."""
-    primaries = {node for node, it in ask(platform.topology, admin, outdated).items() if it.is_primary}
+    """Return the `outdated` nodes as one group, beginning with those that do not answer. All count as running
+    and ready, because each restart waits for its node to catch up, and `prepare_restart` checks the rest."""
+    answers = ask(platform.topology, admin, outdated)
+    primaries = {node for node, it in answers.items() if it.is_primary}
     return [
         RestartState(platform.node(node), is_outdated=True, is_running=True, is_primary=node in primaries)
-        for node in outdated
+        for node in sorted(outdated, key=lambda node: node in answers)
     ]
 
 
