@@ -63,10 +63,14 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
     with platform.admin() as admin:
         while True:
             answers = ask(topology, admin, list(nodes))
-            for answer in answers.values():
-                if not answer.version:
-                    raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
-                for node in decode_nodes(answer.members).nodes:
+            if not all(answer.version for answer in answers.values()):
+                raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
+            member_lists = [answer.members for answer in answers.values()]
+            # An interrupted command resumes with the nodes in cluster.toml, which may all have left since.
+            if not answers and (record := read_records(admin, topology).get(shard)):
+                member_lists.append(record.data)
+            for members_data in member_lists:
+                for node in decode_nodes(members_data).nodes:
                     if node.id not in nodes or nodes[node.id].joining:
                         nodes[node.id] = node
             admin.learn(nodes.values())
