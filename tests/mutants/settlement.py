@@ -122,7 +122,7 @@ MUTANTS = (
     Mutant(
         why="a restarted node that does not lead accepts an unbound connection",
         file="cluster/node/settlement/service.py",
-        old="if not self.can_bind and (has_old_member or self._leads_with_applied_log):",
+        old="if not self.can_bind and (has_old_member or self._serves_with_applied_log):",
         new="if not self.can_bind:",
         test=SIMULATED + "test_write_does_not_wait_unbound_at_a_primary_that_has_restarted",
     ),

@@ -52,8 +52,9 @@ class SettlementService(Part):
         return context.features.all_have(context.raft.membership.members, Feature.COMPLETIONS)
 
     @property
-    def _leads_with_applied_log(self) -> bool:
-        return self._context.raft.is_leader and self._context.has_applied_entry_of_term()
+    def _serves_with_applied_log(self) -> bool:
+        context = self._context
+        return context.is_primary and context.raft.is_leader and context.has_applied_entry_of_term()
 
     @property
     def awaits_promotion(self) -> bool:
@@ -66,10 +67,10 @@ class SettlementService(Part):
         context = self._context
         if parse_key(key) in self._bound or session.pipeline.binding is not None:
             raise Err("the key or the connection is bound already")
-        # A node that has just restarted may not know the members' features yet, and a forwarder may take it
-        # for the primary. Commands must not wait there unbound, because they could not be settled.
+        # A node may not know the features of all members yet, after its restart or while one joins. Commands
+        # must not wait unbound at a node that does not serve, because they could not be settled.
         has_old_member = context.features.known_to_lack(context.raft.membership.members, Feature.COMPLETIONS)
-        if not self.can_bind and (has_old_member or self._leads_with_applied_log):
+        if not self.can_bind and (has_old_member or self._serves_with_applied_log):
             return UNBOUND
         if not (context.is_primary and context.raft.is_leader) or session.leader is not None:
             raise Err(_NOT_PRIMARY)
