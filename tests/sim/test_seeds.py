@@ -134,6 +134,9 @@ def test_rare_run_has_no_violations(seed: int) -> None:
         pytest.param(5175595796004, id="a new replica replays a move and a restore"),
         pytest.param(3784845344023, id="a disk is healed before it misreads"),
         pytest.param(7415536460127, id="a repeated command replaces a file's last node"),
+        pytest.param(2081872157067, id="all nodes of a shard leave after an interrupted command"),
+        pytest.param(2081872156755, id="running nodes answer a resumed upgrade late"),
+        pytest.param(2081872157331, id="a leader loses its engine while a member joins"),
     ],
 )
 def test_rare_run_of_a_sweep_has_no_violations(seed: int) -> None:
