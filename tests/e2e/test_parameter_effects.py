@@ -14,7 +14,10 @@ from tests.support.running_cluster import RunningCluster
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 
 
-def test_parameter_is_applied_refused_or_marked(make_cluster: Callable[..., RunningCluster]) -> None:
+def test_parameter_is_applied_refused_or_marked(
+    make_cluster: Callable[..., RunningCluster], monkeypatch
+) -> None:
+    monkeypatch.delenv("AZIMUTH_ENGINE", raising=False)  # the bundled engine refuses activedefrag
     cluster = make_cluster(shards=1)
     directory = cluster.launcher.directory
     run_azimuth(directory, "parameters", "set", "HASH-max-ziplist-value", "1KB").check_returncode()

@@ -33,7 +33,8 @@ def test_benchmark_measures_both_targets_by_default() -> None:
     done = subprocess.run([*AZIMUTH, "bench", *options], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     rows = {row["name"]: row for row in json.loads(done.stdout)["results"]}
-    assert list(rows) == ["json-set", "knn", "knn.recall"] and all(row["ratio"] > 0 for row in rows.values())
+    assert list(rows) == ["json-set", "knn", "knn.recall", "knn.one-shard", "knn.one-shard.recall"]
+    assert all(row["ratio"] > 0 for row in rows.values())
     assert rows["knn.recall"]["reached"]
 
 
