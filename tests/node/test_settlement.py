@@ -8,6 +8,7 @@ from azimuth.cluster import native
 from azimuth.cluster.forwarder.resumption import RESENDS_MAX
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.settlement import record_search, recorder
+from azimuth.cluster.node.settlement.service import SettlementService
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.sim.model.replies import Refused
 from tests.node.plain_world import SECOND, PlainWorld
@@ -399,6 +400,18 @@ def test_unsent_write_survives_the_loss_of_an_unbound_connection(monkeypatch):
 
     monkeypatch.setattr(FrontLane, "deliver_reply", close_after_first_greeting)
     assert world.client(others[0]).call("INCR", "n") == 1 and closed
+
+
+def test_leader_without_an_engine_accepts_no_unbound_connection(monkeypatch):
+    """The leader does not know the features of a member that is joining, and so cannot bind."""
+    world, primary, _ = started()
+    monkeypatch.setattr(SettlementService, "can_bind", False)
+    assert world.client(primary).call("AZIMUTH.SESSION", KEY) == b"unbound"
+    primary.node.on_died("killed by the test")
+    client = world.client(primary)
+    send_all(client, ("AZIMUTH.SESSION", KEY))
+    assert primary.node.raft.is_leader
+    assert "not the shard's primary" in text(await_replies(world, client, 1)[0])
 
 
 def test_only_data_commands_can_have_a_number():

@@ -17,7 +17,7 @@ from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.members import start_scaling
 from tests.sim.regressions.slots import TARGET, Move
-from tests.sim.regressions.stage import SECOND
+from tests.sim.regressions.stage import SECOND, Stage
 from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.nightly
@@ -35,6 +35,27 @@ def test_only_engine_of_a_shard_is_replaced_after_its_loss_during_a_slot_move() 
         sim.faults.lose(lost)
         replacement = sim.planned.replace([lost])
         stage.until(lambda: replacement.is_done and sim.primary_of(TARGET), "it serves", 10 * SECOND)
+
+    assert stage.play(script) == []
+
+
+@pytest.mark.parametrize("silent_count", [1, 2])
+def test_resumed_upgrade_restarts_silent_nodes_only_if_their_shard_can_do_without(silent_count) -> None:
+    stage = Stage("counter")
+    sim = stage.sim
+
+    def script() -> None:
+        silent = stage.others(stage.primary())[:silent_count]
+        processes = [machine.process for machine in silent]
+        interrupted = sim.operators.run("upgrade", run_upgrade)
+        stage.until(lambda: sim.operators.directory.engine_version != "", "the upgrade has begun")
+        interrupted.kill()
+        sim.client_cut |= {machine.id for machine in silent}
+        job = sim.operators.run("upgrade", run_upgrade)
+        stage.until(lambda: bool(job.error) or not processes[0].alive, "it acts", 30 * SECOND)
+        assert all(process.alive for process in processes) == (silent_count == 2), job.error
+        sim.client_cut.clear()
+        stage.until(lambda: job.is_done, "the upgrade ends", 60 * SECOND)
 
     assert stage.play(script) == []
 
