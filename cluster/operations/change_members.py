@@ -65,14 +65,9 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
             answers = ask(topology, admin, list(nodes))
             if not all(answer.version for answer in answers.values()):
                 raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
-            member_lists = [answer.members for answer in answers.values()]
-            # An interrupted command resumes with the nodes in cluster.toml, which may all have left since.
-            if not answers and (record := read_records(admin, topology).get(shard)):
-                member_lists.append(record.data)
-            for members_data in member_lists:
-                for node in decode_nodes(members_data).nodes:
-                    if node.id not in nodes or nodes[node.id].joining:
-                        nodes[node.id] = node
+            for node in _find_members(admin, topology, shard, answers):
+                if node.id not in nodes or nodes[node.id].joining:
+                    nodes[node.id] = node
             admin.learn(nodes.values())
             if missing := [node for node in nodes if node not in answers]:  # newly learned, late or dead
                 answers |= ask(topology, admin, missing)
@@ -87,6 +82,16 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
                     return members
                 return reported_members(_with_stored_newcomers(admin, members), shard, answers) or members
             waiter.sleep_or_raise(f"a leader of shard {shard}", "it has no majority that is connected")
+
+
+def _find_members(
+    admin: Admin, topology: Topology, shard: ShardId, answers: Mapping[NodeId, NodeStatus]
+) -> list[NodeSpec]:
+    """Return the members that the nodes of `shard` list in their `answers`. If none has answered, ask the
+    other shards, because an interrupted command resumes with nodes that may all have left since."""
+    if not answers and (record := read_records(admin, topology).get(shard)):
+        return list(decode_nodes(record.data).nodes)
+    return [node for answer in answers.values() for node in decode_nodes(answer.members).nodes]
 
 
 def _with_stored_newcomers(admin: Admin, members: ShardMembers) -> Topology:
@@ -321,10 +326,10 @@ def _repeat_request(
     with platform.admin() as admin:
         while True:
             answers = ask(platform.topology, admin, nodes)
-            for answer in answers.values():  # a member that another command has added may lead by now
-                added = [it for it in decode_nodes(answer.members).nodes if it.id not in nodes]
-                admin.learn(added)
-                nodes += [it.id for it in added]
+            for member in _find_members(admin, platform.topology, shard, answers):
+                if member.id not in nodes:  # another command has added it, and it may lead by now
+                    admin.learn([member])
+                    nodes.append(member.id)
             newcomer = answers.get(came[0]) if came else None
             can_serve = all(node in answers and can_become_voter(answers[node]) for node in came)
             for leader in (answer for answer in answers.values() if answer.is_leader):
