@@ -42,6 +42,7 @@ from azimuth.cluster.shard.modules import Versions, describe
 from azimuth.cluster.types import NodeId
 
 RESTART_S = 120.0  # from the end of the operator's command until the node answers
+SUPERVISED_ANSWER_S = 5.0  # a supervised node that is silent for longer counts as stopped
 
 # Asks a supervisor to restart a node, and returns the command that it has used, for messages.
 Restart = Callable[[NodeSpec], str]
@@ -96,7 +97,7 @@ def upgrade_nodes(
     with platform.locked(on_progress), platform.admin() as admin:
         check_can_restart(platform, restart)
         now_ms = platform.clock.unix_ms()
-        answers = ask(platform.topology, admin, platform.node_ids())
+        answers = _ask_all(platform, admin, SUPERVISED_ANSWER_S if restart else 0.0)
         check_can_upgrade(platform, answers, done, restart)
         begun = platform.load_notes().get(UPGRADE, {})
         silent = [node for node in platform.node_ids() if node not in answers]
@@ -115,6 +116,16 @@ def upgrade_nodes(
         restart_each(platform, admin, [*running, *due], done, on_progress, restart)
         platform.note_begun(UPGRADE, {})
         await_modules(platform, on_progress)
+
+
+def _ask_all(platform: Platform, admin: Admin, timeout_s: float) -> dict[NodeId, NodeStatus]:
+    """Return the status of each node that answers, and ask the others again for up to `timeout_s`."""
+    answers = dict[NodeId, NodeStatus]()
+    for _ in platform.clock.waiter(timeout_s).polls():
+        answers |= ask(platform.topology, admin, [it for it in platform.node_ids() if it not in answers])
+        if len(answers) == len(platform.node_ids()):
+            break
+    return answers
 
 
 def restart_each(

@@ -6,13 +6,18 @@ from functools import partial
 
 import pytest
 
+from azimuth import __version__
 from azimuth.cluster.operations.drain import drain
+from azimuth.cluster.operations.replace_node import replace_node
+from azimuth.cluster.operations.upgrade import Upgraded, upgrade_nodes
 from azimuth.cluster.shard.slot_moves.source import Phase
 from azimuth.cluster.sim.client import Connection, SimClient
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
+from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.operators import platform as sim_platform
 from azimuth.cluster.sim.operators.commands import run_upgrade
+from azimuth.cluster.sim.operators.platform import Directory
 from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.members import start_scaling
@@ -39,6 +44,14 @@ def test_only_engine_of_a_shard_is_replaced_after_its_loss_during_a_slot_move() 
     assert stage.play(script) == []
 
 
+def interrupt_upgrade(stage: Stage) -> None:
+    """Start an upgrade, and kill it once it has noted the nodes to restart."""
+    operators = stage.sim.operators
+    job = operators.run("upgrade", run_upgrade)
+    stage.until(lambda: operators.directory.engine_version != "", "the upgrade has begun")
+    job.kill()
+
+
 @pytest.mark.parametrize("silent_count", [1, 2])
 def test_resumed_upgrade_restarts_silent_nodes_only_if_their_shard_can_do_without(silent_count) -> None:
     stage = Stage("counter")
@@ -47,15 +60,65 @@ def test_resumed_upgrade_restarts_silent_nodes_only_if_their_shard_can_do_withou
     def script() -> None:
         silent = stage.others(stage.primary())[:silent_count]
         processes = [machine.process for machine in silent]
-        interrupted = sim.operators.run("upgrade", run_upgrade)
-        stage.until(lambda: sim.operators.directory.engine_version != "", "the upgrade has begun")
-        interrupted.kill()
+        interrupt_upgrade(stage)
         sim.client_cut |= {machine.id for machine in silent}
         job = sim.operators.run("upgrade", run_upgrade)
         stage.until(lambda: bool(job.error) or not processes[0].alive, "it acts", 30 * SECOND)
         assert all(process.alive for process in processes) == (silent_count == 2), job.error
         sim.client_cut.clear()
         stage.until(lambda: job.is_done, "the upgrade ends", 60 * SECOND)
+
+    assert stage.play(script) == []
+
+
+def test_resumed_upgrade_waits_for_a_supervised_node_that_answers_late(monkeypatch) -> None:
+    stage, restarted = Stage("counter"), []
+    sim = stage.sim
+
+    def restart(node) -> str:
+        restarted.append(node.id)
+        return "restart"
+
+    def upgrade(platform) -> None:
+        sim.world.after(SECOND // 10, sim.client_cut.clear)  # after the first request for the statuses
+        upgrade_nodes(
+            platform, Upgraded(__version__, NEWER_VERSION), ignore, all_nodes=False, restart=restart
+        )
+
+    def script() -> None:
+        late, dead = stage.others(stage.primary())
+        interrupt_upgrade(stage)
+        monkeypatch.setattr(sim_platform.SimPlatform, "running", lambda self: [])
+        stage.kill(dead)
+        sim.client_cut.add(late.id)
+        job = sim.operators.run("upgrade", upgrade)
+        stage.until(lambda: bool(restarted), "a node is restarted", 30 * SECOND)
+        job.kill()
+        assert restarted == [dead.id]
+        stage.start(dead)
+
+    assert stage.play(script) == []
+
+
+def test_interrupted_replacement_ends_after_all_nodes_of_its_file_have_left_the_shard() -> None:
+    stage = Stage("counter", shards=2)
+    sim = stage.sim
+
+    def start_replacing(node: str, directory: Directory | None = None):
+        return sim.operators.run("node replace", lambda it: replace_node(it, node, ignore), directory)
+
+    def script() -> None:
+        stage.primary()
+        other, interrupted = Directory("other", sim.topology), start_replacing("0001-002")
+        stage.until(lambda: "0001-004" in sim.machines, "the new node starts")
+        interrupted.kill()
+        for node in ("0001-002", "0001-001", "0001-003", "0001-004"):
+            job = start_replacing(node, other)
+            stage.until(lambda job=job: job.is_done, f"{node} is replaced", 20 * SECOND)
+        stage.go(SECOND)
+        resumed = start_replacing("0001-002")
+        stage.until(lambda: resumed.is_done, "the first command ends")
+        assert sim.operators.directory.topology.shard("0001") == sim.topology.shard("0001")
 
     assert stage.play(script) == []
 
