@@ -36,6 +36,7 @@ def test_wait_does_not_count_a_replica_that_lacks_the_write(
     cluster.launcher.pause([other])
     try:
         assert one.call("SET", "{here}waited", "more") == b"OK"
+        assert one.call("WAIT", 1, 0) == 1  # the running replica can need more than 50 ms to apply it
         assert one.call("WAIT", 2, 50) == 1
     finally:
         cluster.launcher.resume([other])
