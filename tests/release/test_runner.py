@@ -127,7 +127,9 @@ def test_resumed_suite_repeats_only_the_tests_whose_call_or_teardown_has_failed(
 
     (tmp_path / "test_suite.py").write_text(SUITE)
     (tmp_path / "broken").touch()
-    assert "1 failed, 2 passed, 1 error" in run_suite()
+    progress, summary = run_suite().split("= ERRORS =")
+    assert "1 failed, 2 passed, 1 error" in summary
+    assert progress.count("has failed:") == 2 and "assert not fails" in progress
     (tmp_path / "broken").unlink()
     assert "= 2 passed in" in run_suite() and not (tmp_path / "passed").exists()
 

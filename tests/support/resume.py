@@ -32,6 +32,8 @@ class ResumedRun:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._has_skipped |= report.skipped
+        if report.failed and not self._is_worker:  # the summary comes hours later, or never
+            print(f"\n{report.nodeid} has failed:\n{report.longreprtext}", flush=True)
         if self._is_worker or not report.passed:
             return
         if report.when == "call":
