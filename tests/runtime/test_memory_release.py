@@ -38,12 +38,25 @@ def test_process_near_its_bound_collects_garbage_although_no_client_has_closed(m
     assert events == [BUDGET_BYTES * 7 // 4]
 
 
+@pytest.mark.parametrize(("cpu_s", "collections"), [(0.01, 2), (1.0, 1)])
+def test_only_the_cpu_time_of_a_collection_delays_the_next(monkeypatch, cpu_s, collections):
+    clocks = Mock(monotonic=count().__next__, thread_time=count(step=cpu_s).__next__)
+    monkeypatch.setattr(clients, "time", clocks)
+    monkeypatch.setattr(clients, "_resident_bytes", resident := Mock(return_value=0))
+    monkeypatch.setattr(clients.gc, "collect", collect := Mock())
+    release = clients.MemoryRelease(MemoryBudget(BUDGET_BYTES, Mock(), NullLog(), int), Mock(), Mock())
+    for factor in (2, 3):
+        resident.return_value = factor * BUDGET_BYTES
+        release.check()
+    assert collect.call_count == collections
+
+
 @pytest.mark.parametrize(("open_clients", "collections"), [(1000, 1), (2, 2)])
 def test_only_many_connections_that_did_not_fit_are_collected_without_delay(
     monkeypatch, open_clients, collections
 ):
     monkeypatch.setattr(clients, "_resident_bytes", resident := Mock(return_value=0))
-    monkeypatch.setattr(clients, "time", Mock(monotonic=count().__next__))
+    monkeypatch.setattr(clients, "time", Mock(monotonic=count().__next__, thread_time=count().__next__))
     monkeypatch.setattr(clients.gc, "collect", collect := Mock())
     budget = MemoryBudget(BUDGET_BYTES, Mock(), NullLog(), int)
     budget.measure_connections = lambda: Connections(open_clients)

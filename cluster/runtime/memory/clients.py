@@ -24,7 +24,7 @@ from azimuth.cluster.runtime.system.process_setup import keep_little_memory, rel
 DELAY_S: Final = 1.0  # until the buffers of evicted clients have been freed
 PERIOD_S: Final = 20.0  # between two releases that need no reason
 GROWTH_SHARE: Final = 8  # the memory must grow by 1/8 of the budget between two releases
-COLLECTION_SHARE: Final = 20  # garbage collections take at most 1/20 of the time
+COLLECTION_SHARE: Final = 20  # garbage collections take at most 1/20 of a core
 SURPLUS_SHARE: Final = 8  # they may take more if 1/8 of the connections were closed while memory is short
 URGENT_FRACTION: Final = 3 / 2  # of the budget; after this much growth, a collection needs no closed client
 SESSION_WORK_BYTES: Final = 1024  # a garbage collection visits a session in the time that such a copy takes
@@ -128,8 +128,10 @@ class MemoryRelease:
         if (self._budget.closed_clients or is_urgent) and began_s >= self._next_collection_s:
             self._before_collection(self._budget.closed_clients)
             self._budget.closed_clients = 0
+            # Only CPU time counts, or a pause during one collection would delay the next for many seconds.
+            used_s = time.thread_time()
             gc.collect()
-            self._next_collection_s = began_s + (time.monotonic() - began_s) * COLLECTION_SHARE
+            self._next_collection_s = began_s + (time.thread_time() - used_s) * COLLECTION_SHARE
 
     def _release_after_delay(self) -> None:
         self._is_release_due = False
