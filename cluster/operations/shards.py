@@ -350,7 +350,10 @@ def _begun(platform: Platform, admin: Admin, reserved: ShardSpec | None) -> Shar
     last = shards[-1]
     others = [node for node in platform.node_ids() if node not in [member.id for member in last.nodes]]
     known = [answer.shards_numbers_used for answer in admin.statuses(others).values()]
-    return last if known and min(known) < int(last.id) else None
+    if not known or min(known) >= int(last.id):
+        return None
+    # If the log has reserved the id, that addition has ended, and the node is only behind.
+    return None if last.id in _first_record(platform, admin).reserved_ids else last
 
 
 def _check_same_request(shard: ShardSpec, wanted: ShardId | None, hosts: Hosts) -> None:

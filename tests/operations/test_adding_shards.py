@@ -1,5 +1,6 @@
 """A new shard gets no slots while it lacks the cluster's functions, and no address of another shard."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -10,6 +11,7 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import move_slots, shards
 from azimuth.cluster.runtime.pb.admin_pb2 import SlotsReply
 from azimuth.cluster.shard.routing.members import members_of
+from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
 from azimuth.cluster.shard.routing.slots import ranges_of
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
@@ -32,6 +34,17 @@ def test_addition_fails_with_the_reason_why_the_functions_do_not_arrive(monkeypa
     admin = admin_with(counters={"lacks_functions_0002": 1}, problems=["they take more than 64 MB"])
     with pytest.raises(AzimuthError, match=r"64 MB.*shard add --id 0002"):
         shards._await_functions(admin, *TOPOLOGY.shards, print)
+
+
+@pytest.mark.parametrize(("reserved_ids", "is_half_added"), [({"0002"}, False), (set(), True)])
+def test_node_that_is_behind_indicates_an_unfinished_addition_only_by_an_earlier_release(
+    reserved_ids, is_half_added
+):
+    admin, platform = admin_with(counters={"shards_numbers_used": 1}), MagicMock(topology=TOPOLOGY)
+    record = SlotRecord(reserved_ids=frozenset(reserved_ids))
+    admin.slots = lambda nodes: {"0001-002": SlotsReply(record=record.encode())}
+    platform.admin.return_value, platform.load_notes = nullcontext(admin), dict
+    assert shards.is_half_added(platform) is is_half_added
 
 
 def test_slots_do_not_move_to_a_shard_whose_addition_is_unfinished():

@@ -137,6 +137,7 @@ def test_rare_run_has_no_violations(seed: int) -> None:
         pytest.param(2081872157067, id="all nodes of a shard leave after an interrupted command"),
         pytest.param(2081872156755, id="running nodes answer a resumed upgrade late"),
         pytest.param(2081872157331, id="a leader loses its engine while a member joins"),
+        pytest.param(7741210150376, id="a node that is behind answers shard add"),
     ],
 )
 def test_rare_run_of_a_sweep_has_no_violations(seed: int) -> None:
