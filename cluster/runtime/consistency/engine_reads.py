@@ -19,6 +19,8 @@ from azimuth.cluster.value_types.comparison import COMPRESSION_OFF, COMPRESSION_
 
 OFFSET_POLL_S: Final = 0.002
 READ_BYTES: Final = 256 << 10
+WRITE_BYTES: Final = 256 << 10
+_STOPPED: Final = "its engine has stopped"
 # A peer chooses the commands that a replica runs, so they are limited to these.
 ALLOWED: Final = frozenset(
     b"DBSIZE GETRANGE HLEN HMGET HPEXPIRETIME LLEN LRANGE PEXPIRETIME SCAN SCARD SMISMEMBER STRLEN TIME TYPE "
@@ -83,7 +85,7 @@ class EngineReader:
 
     async def pipeline(self, commands: Sequence[Command]) -> list[Any]:
         """Run `commands` and return their replies. An error reply is a `hiredis.ReplyError` in the list."""
-        self._writer.write(b"".join(command(*words) for words in commands))
+        await self._send(commands)
         replies: list[Any] = []
         while len(replies) < len(commands):
             reply = self._parser.gets()
@@ -95,13 +97,28 @@ class EngineReader:
                 replies.append(reply)
         return replies
 
+    async def _send(self, commands: Sequence[Command]) -> None:
+        """Send `commands` in parts, so that a batch of long key names does not block the event loop."""
+        part = bytearray()
+        for words in commands:
+            if len(part) >= WRITE_BYTES:
+                self._writer.write(bytes(part))
+                part.clear()
+                await asyncio.sleep(0)  # `drain` returns at once if the engine keeps up
+                try:
+                    await self._writer.drain()
+                except OSError:
+                    raise ReadFailed(_STOPPED) from None
+            part += command(*words)
+        self._writer.write(bytes(part))
+
     async def _receive(self) -> bytes:
         try:
             data = await self._reader.read(READ_BYTES)
         except OSError:
             data = b""
         if not data:
-            raise ReadFailed("its engine has stopped")
+            raise ReadFailed(_STOPPED)
         return data
 
     async def read(self, database: int, commands: Sequence[Command]) -> list[Any]:
