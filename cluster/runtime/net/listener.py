@@ -31,6 +31,9 @@ INHERITS_OPTIONS = sys.platform == "linux"  # an accepted socket has the TCP opt
 UNIX_PEER = ("localhost", 0)  # the address of a client on a Unix socket
 NO_DESCRIPTOR_PAUSE_S = 0.1
 ACCEPTED_A_ROUND = 16  # per turn of the event loop, so that a burst of clients does not delay heartbeats
+# The same for TLS, because accepted clients can all send their next message at once. A handshake has two
+# steps, and a waiting step runs two turns after another, so this keeps up with the accepted clients.
+HANDSHAKE_STEPS_A_ROUND = 4 * ACCEPTED_A_ROUND
 
 
 def prepare(connection: socket.socket) -> None:
@@ -103,6 +106,7 @@ class Listener:
         self.on_accept_failed = Subscribers[[]]()  # for lack of descriptors or memory, at each retry
         self._arriving: Counter[str] = Counter()
         self._tasks: OrderedDict[asyncio.Task[None], float] = OrderedDict()  # with their start times
+        self._handshake_steps = asyncio.Semaphore(HANDSHAKE_STEPS_A_ROUND)
         self._loop = asyncio.get_running_loop()
         self._watch()
 
@@ -227,7 +231,7 @@ class Listener:
             if self._context is not None:
                 tls = Tls(self._context())
                 async with asyncio.timeout(TLS_HANDSHAKE_S):
-                    await tls.handshake(connection)
+                    await tls.handshake(connection, self._handshake_steps)
                 if not self._admits(host):  # the allowlist changed during the handshake
                     connection.close()
                     return

@@ -42,8 +42,11 @@ class Tls:
             connection = native.core.create_tls(wrap_bio)
             self.object, self.for_core = connection.owner, connection
 
-    async def handshake(self, connection: socket.socket) -> None:
-        """Perform the TLS handshake on `connection`. Raises OSError. The caller must apply a timeout."""
+    async def handshake(self, connection: socket.socket, steps: asyncio.Semaphore | None = None) -> None:
+        """Perform the TLS handshake on `connection`. Raises OSError. The caller must apply a timeout.
+
+        Handshakes that share `steps` process at most that many messages in one turn of the event loop.
+        """
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -60,6 +63,9 @@ class Tls:
             if not received:
                 raise ConnectionResetError("closed during the TLS handshake")
             self._incoming.write(received)
+            if steps is not None:
+                await steps.acquire()
+                loop.call_soon(steps.release)
 
     def decrypt(self, data: bytes) -> bytes:
         """Decrypt the received bytes `data`, and return all plaintext that is now available. Sets `has_ended`

@@ -3,8 +3,10 @@
 import asyncio
 import socket
 import ssl
+from collections import Counter
+from contextlib import ExitStack, closing, suppress
 
-from azimuth.cluster.runtime.net.listener import KEEPALIVE, Listener, bind, listen
+from azimuth.cluster.runtime.net.listener import HANDSHAKE_STEPS_A_ROUND, KEEPALIVE, Listener, bind, listen
 from azimuth.cluster.types import NullLog
 
 
@@ -36,6 +38,38 @@ async def test_pending_tls_handshakes_are_limited(monkeypatch) -> None:
                 each.close()
     finally:
         listener.close()
+
+
+def client_hello() -> bytes:
+    output = ssl.MemoryBIO()
+    with suppress(ssl.SSLWantReadError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(
+            ssl.MemoryBIO(), output, False, "node"
+        ).do_handshake()
+    return output.read()
+
+
+async def test_simultaneous_tls_handshakes_are_spread_over_turns_of_the_event_loop() -> None:
+    count, turn, hellos_by_turn = 3 * HANDSHAKE_STEPS_A_ROUND, 0, Counter()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.sni_callback = lambda *_: hellos_by_turn.update([turn])
+    listening, hello = socket.create_server(("127.0.0.1", 0), backlog=count), client_hello()
+    listener = Listener(listening, asyncio.Protocol, lambda *_: "", lambda: context, NullLog())
+    with closing(listener), ExitStack() as stack:
+        clients = [
+            stack.enter_context(socket.create_connection(listening.getsockname())) for _ in range(count)
+        ]
+        async with asyncio.timeout(30):
+            while listener.handshakes < count:
+                await asyncio.sleep(0)
+                turn += 1
+            for client in clients:
+                client.sendall(hello)
+            while listener.handshakes:  # each fails, because the server has no certificate
+                await asyncio.sleep(0)
+                turn += 1
+    assert hellos_by_turn.total() == count
+    assert max(hellos_by_turn.values()) <= HANDSHAKE_STEPS_A_ROUND
 
 
 async def test_client_that_is_not_admitted_is_disconnected_unread() -> None:
