@@ -91,10 +91,13 @@ class EngineReader:
             reply = self._parser.gets()
             if reply is False:
                 self._parser.feed(await self._receive())
-            elif isinstance(reply, hiredis.ReplyError) and str(reply).startswith(("BUSY ", "LOADING ")):
-                raise ReadFailed("its engine runs a long script or loads data")
             else:
                 replies.append(reply)
+        # All replies are read first, because the next call would take the remaining ones for its own.
+        if any(
+            isinstance(it, hiredis.ReplyError) and str(it).startswith(("BUSY ", "LOADING ")) for it in replies
+        ):
+            raise ReadFailed("its engine runs a long script or loads data")
         return replies
 
     async def _send(self, commands: Sequence[Command]) -> None:
@@ -102,7 +105,7 @@ class EngineReader:
         part = bytearray()
         for words in commands:
             if len(part) >= WRITE_BYTES:
-                self._writer.write(bytes(part))
+                self._write(part)
                 part.clear()
                 await asyncio.sleep(0)  # `drain` returns at once if the engine keeps up
                 try:
@@ -110,7 +113,12 @@ class EngineReader:
                 except OSError:
                     raise ReadFailed(_STOPPED) from None
             part += command(*words)
-        self._writer.write(bytes(part))
+        self._write(part)
+
+    def _write(self, data: bytearray) -> None:
+        if self._writer.is_closing():  # uvloop would raise RuntimeError
+            raise ReadFailed(_STOPPED)
+        self._writer.write(bytes(data))
 
     async def _receive(self) -> bytes:
         try:
