@@ -140,6 +140,8 @@ class Listener:
         self._listening.close()
         for connection, address in waiting:
             self._take(connection, *address[:2])
+        for _ in self._tasks:  # no handshake may wait for another now
+            self._handshake_steps.release()
         if self._tasks:
             await asyncio.wait(list(self._tasks), timeout=LAST_HANDSHAKES_S)
         self.close()

@@ -49,7 +49,8 @@ def client_hello() -> bytes:
     return output.read()
 
 
-async def test_simultaneous_tls_handshakes_are_spread_over_turns_of_the_event_loop() -> None:
+async def most_hellos_in_one_turn(*, is_closing: bool) -> int:
+    """Let many accepted clients begin their TLS handshakes at once, and count the server's steps."""
     count, turn, hellos_by_turn = 3 * HANDSHAKE_STEPS_A_ROUND, 0, Counter()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.sni_callback = lambda *_: hellos_by_turn.update([turn])
@@ -65,11 +66,21 @@ async def test_simultaneous_tls_handshakes_are_spread_over_turns_of_the_event_lo
                 turn += 1
             for client in clients:
                 client.sendall(hello)
+            closed = asyncio.create_task(listener.close_gently() if is_closing else asyncio.sleep(0))
             while listener.handshakes:  # each fails, because the server has no certificate
                 await asyncio.sleep(0)
                 turn += 1
+            await closed
     assert hellos_by_turn.total() == count
-    assert max(hellos_by_turn.values()) <= HANDSHAKE_STEPS_A_ROUND
+    return max(hellos_by_turn.values())
+
+
+async def test_simultaneous_tls_handshakes_are_spread_over_turns_of_the_event_loop() -> None:
+    assert await most_hellos_in_one_turn(is_closing=False) <= HANDSHAKE_STEPS_A_ROUND
+
+
+async def test_tls_handshakes_do_not_wait_for_each_other_when_the_listener_closes() -> None:
+    assert await most_hellos_in_one_turn(is_closing=True) > HANDSHAKE_STEPS_A_ROUND
 
 
 async def test_client_that_is_not_admitted_is_disconnected_unread() -> None:
