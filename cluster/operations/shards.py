@@ -352,8 +352,18 @@ def _begun(platform: Platform, admin: Admin, reserved: ShardSpec | None) -> Shar
     known = [answer.shards_numbers_used for answer in admin.statuses(others).values()]
     if not known or min(known) >= int(last.id):
         return None
-    # If the log has reserved the id, that addition has ended, and the node is only behind.
-    return None if last.id in _first_record(platform, admin).reserved_ids else last
+    return None if _has_addition_ended(platform, admin, last.id) else last  # the node may only be behind
+
+
+def _has_addition_ended(platform: Platform, admin: Admin, shard: ShardId) -> bool:
+    """Return whether the first shard's log has reserved `shard`, and has ended that reservation. Raises
+    ConfigError unless its primary answers, because another node may lack these entries."""
+    first = platform.topology.shards[0].id
+    primary = find_primary(admin, platform, first)
+    if primary is None or (reply := admin.slots([primary]).get(primary)) is None:
+        raise ConfigError(f"shard {first} has no primary to say whether shard {shard} was added: try again")
+    record = decode_record(reply.record) if reply.record else SlotRecord()
+    return shard in record.reserved_ids and (record.reservation is None or record.reservation.shard != shard)
 
 
 def _check_same_request(shard: ShardSpec, wanted: ShardId | None, hosts: Hosts) -> None:

@@ -11,7 +11,7 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import move_slots, shards
 from azimuth.cluster.runtime.pb.admin_pb2 import SlotsReply
 from azimuth.cluster.shard.routing.members import members_of
-from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
+from azimuth.cluster.shard.routing.slot_ownership import Reservation, SlotRecord
 from azimuth.cluster.shard.routing.slots import ranges_of
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
@@ -36,15 +36,31 @@ def test_addition_fails_with_the_reason_why_the_functions_do_not_arrive(monkeypa
         shards._await_functions(admin, *TOPOLOGY.shards, print)
 
 
-@pytest.mark.parametrize(("reserved_ids", "is_half_added"), [({"0002"}, False), (set(), True)])
-def test_node_that_is_behind_indicates_an_unfinished_addition_only_by_an_earlier_release(
-    reserved_ids, is_half_added
-):
+def is_half_added_with_a_node_behind(monkeypatch, *records):
+    """Return `is_half_added` if the first shard's nodes answer successive requests with `records`."""
+    monkeypatch.setattr(shards, "find_primary", lambda *_: "0001-001")
     admin, platform = admin_with(counters={"shards_numbers_used": 1}), MagicMock(topology=TOPOLOGY)
-    record = SlotRecord(reserved_ids=frozenset(reserved_ids))
-    admin.slots = lambda nodes: {"0001-002": SlotsReply(record=record.encode())}
+    replies = ({node: SlotsReply(record=it.encode()) for node, it in each.items()} for each in records)
+    admin.slots = lambda nodes: next(replies)
     platform.admin.return_value, platform.load_notes = nullcontext(admin), dict
-    assert shards.is_half_added(platform) is is_half_added
+    return shards.is_half_added(platform)
+
+
+ENDED = SlotRecord(reserved_ids=frozenset({"0002"}))
+RESERVED = replace(ENDED, reservation=Reservation("0002", members_of(TOPOLOGY.shards[1].nodes).encode()))
+
+
+@pytest.mark.parametrize(
+    ("record", "is_half_added"), [(ENDED, False), (RESERVED, True), (SlotRecord(), True)]
+)
+def test_first_primary_decides_whether_a_node_is_only_behind(monkeypatch, record, is_half_added):
+    assert is_half_added_with_a_node_behind(monkeypatch, {}, {"0001-001": record}) is is_half_added
+
+
+@pytest.mark.parametrize("answers", [{}, {"0001-002": SlotRecord()}])
+def test_addition_is_not_taken_for_unfinished_if_the_first_primary_is_silent(monkeypatch, answers):
+    with pytest.raises(AzimuthError, match="no primary to say whether shard 0002 was added"):
+        is_half_added_with_a_node_behind(monkeypatch, {"0001-001": ENDED}, answers)
 
 
 def test_slots_do_not_move_to_a_shard_whose_addition_is_unfinished():
