@@ -218,8 +218,12 @@ def change_members_request(change: Change, *, can_serve: bool) -> admin_pb2.Chan
 
 
 def ask(topology: Topology, admin: Admin, nodes: Sequence[NodeId]) -> dict[NodeId, NodeStatus]:
-    """Return the status of each of `nodes` that answers with the right cluster id and node id. The ids are
-    checked because another cluster may be using the ports of a dead node."""
-    found = admin.statuses(nodes)
+    """Return the status of each of `nodes` that answers with the right cluster id and node id."""
+    return own_statuses(topology, admin.statuses(nodes))
+
+
+def own_statuses(topology: Topology, found: Mapping[NodeId, NodeStatus]) -> dict[NodeId, NodeStatus]:
+    """Return the statuses in `found` that have the right cluster id and node id. The ids are checked because
+    another cluster may be using the ports of a dead node."""
     ours = topology.cluster_id
     return {node: it for node, it in found.items() if it.cluster_id == ours and it.node == node}

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.errors import ConfigError, LaunchError
-from azimuth.cluster.operations.admin import Admin, ask
+from azimuth.cluster.operations.admin import Admin, ask, own_statuses
 from azimuth.cluster.operations.drain import (
     await_caught_up,
     await_clients,
@@ -97,7 +97,11 @@ def upgrade_nodes(
     with platform.locked(on_progress), platform.admin() as admin:
         check_can_restart(platform, restart)
         now_ms = platform.clock.unix_ms()
-        answers = _ask_all(platform, admin, SUPERVISED_ANSWER_S if restart else 0.0)
+        answers = (
+            _ask_supervised(platform, admin)
+            if restart
+            else ask(platform.topology, admin, platform.node_ids())
+        )
         check_can_upgrade(platform, answers, done, restart)
         begun = platform.load_notes().get(UPGRADE, {})
         silent = [node for node in platform.node_ids() if node not in answers]
@@ -118,11 +122,12 @@ def upgrade_nodes(
         await_modules(platform, on_progress)
 
 
-def _ask_all(platform: Platform, admin: Admin, timeout_s: float) -> dict[NodeId, NodeStatus]:
-    """Return the status of each node that answers, and ask the others again for up to `timeout_s`."""
+def _ask_supervised(platform: Platform, admin: Admin) -> dict[NodeId, NodeStatus]:
+    """Return the status of each node that answers within SUPERVISED_ANSWER_S, repeating failed requests."""
     answers = dict[NodeId, NodeStatus]()
-    for _ in platform.clock.waiter(timeout_s).polls():
-        answers |= ask(platform.topology, admin, [it for it in platform.node_ids() if it not in answers])
+    for _ in platform.clock.waiter(SUPERVISED_ANSWER_S).polls():
+        silent = [it for it in platform.node_ids() if it not in answers]
+        answers |= own_statuses(platform.topology, admin.statuses(silent, SUPERVISED_ANSWER_S))
         if len(answers) == len(platform.node_ids()):
             break
     return answers

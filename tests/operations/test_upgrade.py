@@ -1,12 +1,16 @@
 """Which nodes an upgrade restarts, and the refusal of downgrades."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.unfinished import ROTATION, UPGRADE, unfinished_cluster_changes
-from azimuth.cluster.operations.upgrade import Upgraded, check_no_step_back, is_old
+from azimuth.cluster.operations.upgrade import Upgraded, _ask_supervised, check_no_step_back, is_old
+from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
+from tests.support.topologies import make_topology
 
 
 def node(version: str, engine: str) -> NodeStatus:
@@ -42,3 +46,14 @@ def test_status_names_the_commands_that_finish_an_upgrade_and_a_key_rotation():
     assert commands([], "0.7.0") == []
     assert commands([UPGRADE], "0.7.0") == commands([], "0.6.0", "0.7.0") == ["azimuth upgrade"]
     assert commands([ROTATION], "0.7.0") == ["azimuth keys rotate --to 'file:a key'"]
+
+
+def test_supervised_node_that_needs_two_seconds_for_each_answer_is_not_taken_for_stopped() -> None:
+    topology, clock = make_topology(shards=1), SleepClock()
+
+    def statuses(nodes, timeout_s=1.0):
+        clock.sleep(min(timeout_s, 2))
+        return {it: node_status(node=it, cluster_id=topology.cluster_id) for it in nodes if timeout_s >= 2}
+
+    platform = SimpleNamespace(topology=topology, clock=clock, node_ids=lambda: ["0001-001"])
+    assert list(_ask_supervised(platform, SimpleNamespace(statuses=statuses))) == ["0001-001"]
