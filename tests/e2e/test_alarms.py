@@ -260,6 +260,11 @@ def small_disk(cluster: RunningCluster, node: NodeId) -> Iterator[None]:
 
 
 def fail_snapshot(cluster: RunningCluster, node: NodeId) -> None:
+    """Ask `node`, whose disk is full, for a snapshot. A write comes first, because the node may have taken a
+    snapshot while its disk was filling, and would return that one."""
+    with client(cluster, cluster.primary()) as writer:
+        writer.set("key", "which no snapshot has")
+    cluster.wait_caught_up()
     with pytest.raises(Unreachable, match="room"):
         cluster.admin.snapshot(node, lambda reply: None)
 
