@@ -1,10 +1,5 @@
-"""A shard whose nodes each run in a memory cgroup, full to the default `maxmemory` and under load.
+"""A shard whose nodes each run in a memory cgroup, full to the default `maxmemory` and under load."""
 
-AZIMUTH_TEST_CGROUP names a directory of the memory controller, version 1 or 2, in which the test may create
-cgroups.
-"""
-
-import os
 import random
 from contextlib import suppress
 
@@ -14,14 +9,15 @@ import redis
 from azimuth.cluster.control.local.up import down
 from azimuth.cluster.runtime.config import SnapshotSettings
 from tests.e2e.small_logs import NODES, SmallLogs
-from tests.support.cgroups import memory_cgroups, oom_kills, start_in_cgroup
+from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_in_cgroup
 from tests.support.programs import azimuth_json, run_azimuth
 
-PARENT = os.environ.get("AZIMUTH_TEST_CGROUP", "")
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.nightly,
-    pytest.mark.skipif(not PARENT, reason="needs a writable memory cgroup in AZIMUTH_TEST_CGROUP"),
+    pytest.mark.skipif(
+        parent_cgroup() is None, reason="needs a writable memory cgroup in AZIMUTH_TEST_CGROUP"
+    ),
 ]
 LIMIT_BYTES = 768 << 20
 VALUE_BYTES = 4000
