@@ -97,11 +97,9 @@ def upgrade_nodes(
     with platform.locked(on_progress), platform.admin() as admin:
         check_can_restart(platform, restart)
         now_ms = platform.clock.unix_ms()
-        answers = (
-            _ask_supervised(platform, admin)
-            if restart
-            else ask(platform.topology, admin, platform.node_ids())
-        )
+        answers = ask(platform.topology, admin, platform.node_ids())
+        if restart:
+            answers |= _ask_again(platform, admin, [it for it in platform.node_ids() if it not in answers])
         check_can_upgrade(platform, answers, done, restart)
         begun = platform.load_notes().get(UPGRADE, {})
         silent = [node for node in platform.node_ids() if node not in answers]
@@ -122,13 +120,13 @@ def upgrade_nodes(
         await_modules(platform, on_progress)
 
 
-def _ask_supervised(platform: Platform, admin: Admin) -> dict[NodeId, NodeStatus]:
-    """Return the status of each node that answers within SUPERVISED_ANSWER_S, repeating failed requests."""
+def _ask_again(platform: Platform, admin: Admin, nodes: Sequence[NodeId]) -> dict[NodeId, NodeStatus]:
+    """Return the status of each of `nodes` that answers within SUPERVISED_ANSWER_S."""
     answers = dict[NodeId, NodeStatus]()
     for _ in platform.clock.waiter(SUPERVISED_ANSWER_S).polls():
-        silent = [it for it in platform.node_ids() if it not in answers]
+        silent = [it for it in nodes if it not in answers]
         answers |= own_statuses(platform.topology, admin.statuses(silent, SUPERVISED_ANSWER_S))
-        if len(answers) == len(platform.node_ids()):
+        if len(answers) == len(nodes):
             break
     return answers
 

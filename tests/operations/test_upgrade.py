@@ -7,7 +7,7 @@ import pytest
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.unfinished import ROTATION, UPGRADE, unfinished_cluster_changes
-from azimuth.cluster.operations.upgrade import Upgraded, _ask_supervised, check_no_step_back, is_old
+from azimuth.cluster.operations.upgrade import Upgraded, _ask_again, check_no_step_back, is_old
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
@@ -55,5 +55,5 @@ def test_supervised_node_that_needs_two_seconds_for_each_answer_is_not_taken_for
         clock.sleep(min(timeout_s, 2))
         return {it: node_status(node=it, cluster_id=topology.cluster_id) for it in nodes if timeout_s >= 2}
 
-    platform = SimpleNamespace(topology=topology, clock=clock, node_ids=lambda: ["0001-001"])
-    assert list(_ask_supervised(platform, SimpleNamespace(statuses=statuses))) == ["0001-001"]
+    platform = SimpleNamespace(topology=topology, clock=clock)
+    assert list(_ask_again(platform, SimpleNamespace(statuses=statuses), ["0001-001"])) == ["0001-001"]
