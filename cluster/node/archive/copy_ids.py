@@ -10,7 +10,7 @@ from typing import Final
 from azimuth.cluster.types import NodeId
 
 IDS_MAX: Final = 4  # while the store is being changed, the newest id may be that of the former store
-DIGITS_MAX: Final = 100  # far more than any id has; `int` raises ValueError for thousands
+COPY_ID_DIGITS_MAX: Final = 100  # far more than any id has; `int` raises ValueError for thousands
 
 
 class CopyIds:
@@ -29,7 +29,9 @@ class CopyIds:
         return b" ".join(b"%d" % copy_id for copy_id in self.known)
 
     def on_gossip(self, sender: NodeId, body: bytes) -> None:
-        self._maybe_add({int(word) for word in body.split() if word.isdigit() and len(word) <= DIGITS_MAX})
+        self._maybe_add(
+            {int(word) for word in body.split() if word.isdigit() and len(word) <= COPY_ID_DIGITS_MAX}
+        )
 
     def _maybe_add(self, ids: set[int]) -> bool:
         before, self.known = self.known, sorted(ids.union(self.known))[-IDS_MAX:]
