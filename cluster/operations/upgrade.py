@@ -127,8 +127,9 @@ def _ask_again(platform: Platform, admin: Admin, nodes: Sequence[NodeId]) -> dic
         silent = [it for it in nodes if it not in answers]
         answers |= own_statuses(platform.topology, admin.statuses(silent, SUPERVISED_ANSWER_S))
         if len(answers) == len(nodes):
-            break
-    return answers
+            return answers
+    # A node may have come back while the last request waited for another one.
+    return answers | ask(platform.topology, admin, [it for it in nodes if it not in answers])
 
 
 def restart_each(

@@ -57,3 +57,16 @@ def test_supervised_node_that_needs_two_seconds_for_each_answer_is_not_taken_for
 
     platform = SimpleNamespace(topology=topology, clock=clock)
     assert list(_ask_again(platform, SimpleNamespace(statuses=statuses), ["0001-001"])) == ["0001-001"]
+
+
+def test_supervised_node_that_returns_while_another_one_hangs_is_not_taken_for_stopped() -> None:
+    topology, clock = make_topology(shards=1), SleepClock()
+    returns_at = clock.monotonic() + 2.5
+
+    def statuses(nodes, timeout_s=1.0):
+        answering = ["0001-002"] if clock.monotonic() >= returns_at else []
+        clock.sleep(timeout_s)
+        return {it: node_status(node=it, cluster_id=topology.cluster_id) for it in answering}
+
+    platform, admin = SimpleNamespace(topology=topology, clock=clock), SimpleNamespace(statuses=statuses)
+    assert list(_ask_again(platform, admin, ["0001-001", "0001-002"])) == ["0001-002"]
