@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import TypeVar
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
 from azimuth.cluster.engine.info import in_databases, parse_info
@@ -44,7 +45,7 @@ from azimuth.cluster.operations.complete_archive import (
     verify_on_primary,
 )
 from azimuth.cluster.operations.failover import check_shard
-from azimuth.cluster.operations.find_primary import find_primary
+from azimuth.cluster.operations.find_primary import FIND_S, find_primary
 from azimuth.cluster.operations.layout import introduce, nodes_with_shared_address, read_records
 from azimuth.cluster.operations.modules import (
     await_modules,
@@ -86,6 +87,7 @@ CLOSE_S = 15.0
 POLL_S = 0.1
 
 Hosts = Mapping[Az, Sequence[str]]
+Reply = TypeVar("Reply")
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,8 +222,8 @@ def plan_shard(platform: Platform, shard_id: str | None, hosts: Hosts) -> tuple[
         _check_databases(platform, admin)
         records = read_records(admin, topology)
         listed = next((shard for shard in topology.shards if shard.id == wanted), None)
-        reserved = _reserved(platform, admin)
-        shard = listed or _begun(platform, admin, reserved)
+        first = _first_record(platform, admin)
+        reserved, shard = _reserved(first), listed or _begun(platform, admin, first)
         if (record := records.get(wanted or ShardId(""))) is not None and record.version == GONE_VERSION:
             raise ConfigError(
                 f"shard {wanted} was removed, and an id is never used again: choose a higher one"
@@ -256,35 +258,55 @@ def is_half_added(platform: Platform) -> bool:
     """Return whether an attempt to add the cluster's newest shard was interrupted. Calling `add_shard` again
     finishes that attempt."""
     with platform.admin() as admin:
-        return (_reserved(platform, admin) or _begun(platform, admin, None)) is not None
+        first = _first_record(platform, admin)
+        return (_reserved(first) or _begun(platform, admin, first)) is not None
 
 
 def _members(shard: ShardSpec) -> bytes:
     return members_of(node for node in shard.nodes if not node.joining).encode()
 
 
+def _ask_first_primary(
+    platform: Platform, admin: Admin, request: Callable[[Sequence[NodeId]], Mapping[NodeId, Reply]]
+) -> Reply:
+    """Send `request` to the first shard's primary until it replies, and return the reply. Other nodes may
+    lack the latest changes of shards. Raises ConfigError if that shard has no primary."""
+    first = platform.topology.shards[0].id
+    for _ in platform.clock.waiter(FIND_S, poll_s=POLL_S).polls():
+        if (primary := find_primary(admin, platform, first)) is None:
+            break
+        if (reply := request([primary]).get(primary)) is not None:
+            return reply
+    raise ConfigError(
+        f"shard {first} has no primary to say which shards were added or removed: see `azimuth status`"
+    )
+
+
 def _first_record(platform: Platform, admin: Admin) -> SlotRecord:
-    """Return the newest slot record that a node of the first shard has committed."""
-    replies = admin.slots([node.id for node in platform.topology.shards[0].nodes]).values()
-    records = (decode_record(reply.record) for reply in replies if reply.record)
-    return max(records, key=lambda record: record.version, default=SlotRecord())
+    """Return the first shard's current slot record. Raises ConfigError if that shard has no primary."""
+    record = _ask_first_primary(platform, admin, admin.slots).record
+    return decode_record(record) if record else SlotRecord()
 
 
-def _reserved(platform: Platform, admin: Admin) -> ShardSpec | None:
-    """Return the shard that is being added according to the first shard's log, or None."""
-    found = _first_record(platform, admin).reservation
+def _reserved(first: SlotRecord) -> ShardSpec | None:
+    """Return the shard that is being added according to the `first` shard's record, or None."""
+    found = first.reservation
     return None if found is None else ShardSpec(found.shard, (), decode_nodes(found.members).nodes)
 
 
 def _is_known(platform: Platform, admin: Admin, shard: ShardId) -> bool:
     """Return whether the cluster has had `shard` from its start, or its nodes have been notified of it."""
-    is_original = shard in dict(_first_record(platform, admin).first_owners)
-    return is_original or shard in read_records(admin, platform.topology)
+    return (
+        shard in dict(_first_record(platform, admin).first_owners)
+        or shard in read_records(admin, platform.topology)  # all nodes may miss this request
+        or any(it.shard == shard for it in _ask_first_primary(platform, admin, admin.layouts).records)
+    )
 
 
 def _check_not_cancelled(platform: Platform, admin: Admin, shard: ShardId) -> None:
     """Raise ConfigError if the removal of `shard`, which is being added, has begun in any directory."""
-    if shard in _first_record(platform, admin).closed:
+    statuses = admin.statuses([node.id for node in platform.topology.shards[0].nodes]).values()
+    if any(shard in (it.closed_shards or ()) for it in statuses):  # any node will do, because this is final
         raise ConfigError(
             f"`azimuth shard remove {shard}` has cancelled the addition: if cluster.toml still lists the "
             "shard, run that command here too"
@@ -336,34 +358,22 @@ def _check_databases(platform: Platform, admin: Admin) -> None:
             )
 
 
-def _begun(platform: Platform, admin: Admin, reserved: ShardSpec | None) -> ShardSpec | None:
+def _begun(platform: Platform, admin: Admin, first: SlotRecord) -> ShardSpec | None:
     """Return the shard in cluster.toml that an interrupted `azimuth shard add` did not finish, or None.
 
-    That is the `reserved` shard. A command of an earlier release has named it in state.json instead, or it is
-    the newest shard, of which some node has never been notified.
+    The `first` shard's record reserves it. A command of an earlier release has named it in state.json
+    instead, or it is the newest shard, of which some node has never been notified.
     """
     shards, noted = platform.topology.shards, platform.load_notes().get(ADD, {})
-    if reserved is not None:
-        return next((shard for shard in shards if shard.id == reserved.id), None)
+    if first.reservation is not None:
+        return next((shard for shard in shards if shard.id == first.reservation.shard), None)
     if (shard := next((shard for shard in shards if shard.id in noted), None)) is not None:
         return shard
-    last = shards[-1]
+    if (last := shards[-1]).id in first.reserved_ids:  # its addition has ended, even if a node is behind
+        return None
     others = [node for node in platform.node_ids() if node not in [member.id for member in last.nodes]]
     known = [answer.shards_numbers_used for answer in admin.statuses(others).values()]
-    if not known or min(known) >= int(last.id):
-        return None
-    return None if _has_addition_ended(platform, admin, last.id) else last  # the node may only be behind
-
-
-def _has_addition_ended(platform: Platform, admin: Admin, shard: ShardId) -> bool:
-    """Return whether the first shard's log has reserved `shard`, and has ended that reservation. Raises
-    ConfigError unless its primary answers, because another node may lack these entries."""
-    first = platform.topology.shards[0].id
-    primary = find_primary(admin, platform, first)
-    if primary is None or (reply := admin.slots([primary]).get(primary)) is None:
-        raise ConfigError(f"shard {first} has no primary to say whether shard {shard} was added: try again")
-    record = decode_record(reply.record) if reply.record else SlotRecord()
-    return shard in record.reserved_ids and (record.reservation is None or record.reservation.shard != shard)
+    return last if known and min(known) < int(last.id) else None
 
 
 def _check_same_request(shard: ShardSpec, wanted: ShardId | None, hosts: Hosts) -> None:
@@ -581,10 +591,11 @@ def _remove_unlisted(
 ) -> Removed:
     """Remove a shard that this directory does not list, because it was removed earlier or another directory
     has begun to add it. Raises ConfigError if there never was such a shard."""
-    reserved, nodes = _reserved(platform, admin), tuple[NodeSpec, ...]()
+    first = _first_record(platform, admin)
+    reserved, nodes = _reserved(first), tuple[NodeSpec, ...]()
     if reserved is not None and reserved.id == gone.shard:
         admin.learn(nodes := reserved.nodes)
-    elif not is_removed and gone.shard not in _first_record(platform, admin).closed:
+    elif not is_removed and gone.shard not in first.closed:
         check_shard(platform, gone.shard)
     if not is_removed:
         _close(platform, admin, gone.shard, on_progress)
@@ -609,7 +620,8 @@ def _close_and_archive(
 ) -> None:
     """Close `shard` to slots, and archive the end of its log. Without that end, the times just before the
     shard gave its slots away could not be restored. Raises AzimuthError."""
-    statuses = ask(platform.topology, admin, platform.node_ids()).values()
+    first = _ask_first_primary(platform, admin, admin.statuses)  # the next request may get no answer at all
+    statuses = ({first.node: first} | ask(platform.topology, admin, platform.node_ids())).values()
     check_can_commit_steps(statuses)
     serves = any(it.shard == shard.id and it.is_primary and not it.awaits_slots for it in statuses)
     archives = any(it.archive_enabled for it in statuses) and (serves or _is_known(platform, admin, shard.id))

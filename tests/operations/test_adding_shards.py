@@ -37,30 +37,36 @@ def test_addition_fails_with_the_reason_why_the_functions_do_not_arrive(monkeypa
 
 
 def is_half_added_with_a_node_behind(monkeypatch, *records):
-    """Return `is_half_added` if the first shard's nodes answer successive requests with `records`."""
+    """Return `is_half_added` if the first shard's nodes answer successive requests with `records`, and later
+    requests with the last of them."""
     monkeypatch.setattr(shards, "find_primary", lambda *_: "0001-001")
-    admin, platform = admin_with(counters={"shards_numbers_used": 1}), MagicMock(topology=TOPOLOGY)
-    replies = ({node: SlotsReply(record=it.encode()) for node, it in each.items()} for each in records)
-    admin.slots = lambda nodes: next(replies)
+    admin = admin_with(counters={"shards_numbers_used": 1})
+    platform = MagicMock(topology=TOPOLOGY, clock=admin.clock)
+    replies = [{node: SlotsReply(record=it.encode()) for node, it in each.items()} for each in records]
+    admin.slots = lambda nodes: replies.pop(0) if len(replies) > 1 else replies[0]
     platform.admin.return_value, platform.load_notes = nullcontext(admin), dict
     return shards.is_half_added(platform)
 
 
 ENDED = SlotRecord(reserved_ids=frozenset({"0002"}))
 RESERVED = replace(ENDED, reservation=Reservation("0002", members_of(TOPOLOGY.shards[1].nodes).encode()))
+WITHOUT_PRIMARY = [{}, {"0001-002": SlotRecord()}, {"0001-002": RESERVED}]
 
 
+@pytest.mark.parametrize("first_answers", WITHOUT_PRIMARY)
 @pytest.mark.parametrize(
     ("record", "is_half_added"), [(ENDED, False), (RESERVED, True), (SlotRecord(), True)]
 )
-def test_first_primary_decides_whether_a_node_is_only_behind(monkeypatch, record, is_half_added):
-    assert is_half_added_with_a_node_behind(monkeypatch, {}, {"0001-001": record}) is is_half_added
+def test_first_primary_decides_whether_an_addition_is_unfinished(
+    monkeypatch, first_answers, record, is_half_added
+):
+    assert is_half_added_with_a_node_behind(monkeypatch, first_answers, {"0001-001": record}) is is_half_added
 
 
-@pytest.mark.parametrize("answers", [{}, {"0001-002": SlotRecord()}])
+@pytest.mark.parametrize("answers", WITHOUT_PRIMARY)
 def test_addition_is_not_taken_for_unfinished_if_the_first_primary_is_silent(monkeypatch, answers):
-    with pytest.raises(AzimuthError, match="no primary to say whether shard 0002 was added"):
-        is_half_added_with_a_node_behind(monkeypatch, {"0001-001": ENDED}, answers)
+    with pytest.raises(AzimuthError, match="no primary to say which shards were added"):
+        is_half_added_with_a_node_behind(monkeypatch, answers)
 
 
 def test_slots_do_not_move_to_a_shard_whose_addition_is_unfinished():
@@ -79,6 +85,7 @@ def test_addition_is_cancelled_if_another_shard_has_logged_one_of_its_addresses(
     learner = replace(new.nodes[0], id="0001-004", shard="0001")
     admin = admin_with(learners=[learner.id], members=members_of([learner]).encode())
     admin.slots = admin.layouts = admin.learn = lambda nodes: {}
+    monkeypatch.setattr(shards, "_is_known", lambda *_: False)
     with pytest.raises(AzimuthError, match="was cancelled: add a shard again"):
         shards._cancel_if_address_is_taken(SimpleNamespace(topology=TOPOLOGY), admin, new, print)
     assert removed == ["0003"]
@@ -91,7 +98,9 @@ def test_repeated_addition_is_cancelled_if_a_node_has_got_its_address_meanwhile(
     reserved = replace(new, slots=(), nodes=(first, *new.nodes[1:]))
     for name in ("_check_can_change", "ask", "check_can_commit_steps", "check_can_add_shard", "remove_shard"):
         monkeypatch.setattr(shards, name, MagicMock())
-    monkeypatch.setattr(shards, "_reserved", lambda platform, admin: reserved)
+    record = SlotRecord(reservation=Reservation(reserved.id, members_of(reserved.nodes).encode()))
+    monkeypatch.setattr(shards, "_first_record", lambda *_: record)
+    monkeypatch.setattr(shards, "_is_known", lambda *_: False)
     with pytest.raises(AzimuthError, match="was cancelled: add a shard again"):
         shards.add_shard(platform := MagicMock(topology=TOPOLOGY), print, shard_id="0003")
     shards.remove_shard.assert_called_once_with(platform, "0003", print)

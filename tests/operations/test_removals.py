@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from dataclasses import replace
+from itertools import count
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
@@ -11,7 +12,8 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.shard_changes import ShardStep, take_step
 from azimuth.cluster.operations import shards, waiting
-from azimuth.cluster.runtime.pb.admin_pb2 import ArchiveReply
+from azimuth.cluster.runtime.pb.admin_pb2 import ArchiveReply, LayoutReply
+from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
 from azimuth.cluster.shard.slot_moves import source
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, stop, with_shards
 from tests.support.sleep_clock import SleepClock
@@ -54,7 +56,7 @@ class WorldAdmin:
         }
 
     def layouts(self, names):
-        return {}
+        return {name: LayoutReply() for name in names if len(names) == 1}
 
     def change_shards(self, name, request):
         node = self.world.members[name].node
@@ -226,6 +228,30 @@ def test_archive_is_completed_although_the_request_for_the_layout_times_out(monk
     removed = shards.remove_shard(launcher, SECOND_SHARD, print)
     assert ("only its checksums" in removed.warning) == checksums_only
     assert complete.call_count == admin.verify_archive.call_count == 2  # before and after the closing
+
+
+@pytest.mark.parametrize("request_name", ["statuses", "slots", "layouts"])
+@pytest.mark.parametrize("is_original", [True, False])
+def test_dead_shard_with_an_archive_stays_whichever_request_is_lost(monkeypatch, request_name, is_original):
+    world = with_shards()
+    launcher, admin = control(world, monkeypatch)
+    give_all(world, SECOND_SHARD, FIRST)
+    world.run(SECOND)
+    stop(world, SECOND_SHARD)
+    admin.archives = True
+    if is_original:
+        owners = world.primary().node.roster.first_owners
+        monkeypatch.setattr(shards, "decode_record", lambda _: SlotRecord(first_owners=owners))
+    else:
+        reply = LayoutReply(cluster_id=world.topology.cluster_id, records=[{"shard": SECOND_SHARD}])
+        admin.layouts = lambda names: dict.fromkeys(admin.running(names), reply)
+    request = getattr(admin, request_name)
+    for lost in range(8):
+        numbers = count()
+        setattr(admin, request_name, lambda names: {} if next(numbers) == lost else request(names))  # noqa: B023
+        with pytest.raises(ConfigError, match=r"no node of shard 0002 answers|no primary"):
+            shards.remove_shard(launcher, SECOND_SHARD, print)
+    launcher.delete_node.assert_not_called()
 
 
 @pytest.mark.parametrize("completion", [shards.ArchiveIncomplete("full"), [1000]])
