@@ -8,6 +8,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.admin import Admin, ask
 from azimuth.cluster.operations.layout import LayoutReplies, current_topology
 from azimuth.cluster.operations.platform import Platform
+from azimuth.cluster.shard.routing.members import shard_of
 
 _COPY_AGAIN: Final = "copy cluster.toml from a running node's host, and run `azimuth node sync`"
 
@@ -40,6 +41,9 @@ def using_real_topology(
             unfinished |= removed & {node.shard for node in platform.topology.nodes if node.id in with_files}
         else:
             unfinished -= removed
+        if command.startswith("shard "):  # it changes no members, so other members mean an outdated file
+            changed = {*platform.node_ids()} ^ {it.id for it in topology.nodes}
+            unfinished -= {*map(shard_of, changed)} - removed
         if unfinished:
             with suppress(ConfigError):  # newer nodes may have the ports that the file gives to former ones
                 topology = current_topology(admin, platform.topology, unfinished, replies)

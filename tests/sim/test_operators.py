@@ -163,6 +163,23 @@ def test_shard_can_be_added_after_another_directory_has_cancelled_an_addition():
     assert not first_error(sim.operators.run("replica add", lambda it: it.node("0003-001"), other), sim)
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("command", ["shard add", "shard remove"])
+def test_interrupted_change_of_shards_uses_the_members_that_another_directory_has_replaced(command):
+    sim = booted(primaries_return_after_us=0)
+    assert not first_error(sim.operators.run("shard add", lambda it: add_shard(it, ignore)), sim)
+    other = Directory("other", sim.topology, notes={command: {"0002": 0}})
+    assert not first_error(sim.planned.replace([sim.machines["0002-003"]]), sim)
+    if command == "shard add":
+        assert not first_error(sim.operators.run(command, lambda it: add_shard(it, ignore), other), sim)
+        assert sim.shards == ["0001", "0002"]
+    else:
+        job = sim.operators.run(command, lambda it: remove_shard(it, "0002", ignore), other)
+        assert not first_error(job, sim)
+        assert sim.machines["0002-004"].gone
+    assert other.notes == {}
+
+
 @pytest.mark.parametrize("awaited", [Awaited.FIRST_SHARD, Awaited.ALL_SHARDS])
 def test_new_log_reports_no_slots_until_it_has_learned_their_owners(awaited):
     moves = booted().primary_of("0001").node.inner.moves
