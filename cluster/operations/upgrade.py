@@ -111,10 +111,9 @@ def upgrade_nodes(
         platform.note_begun(UPGRADE, dict.fromkeys([*silent, *due], now_ms))
         if save_engine is not None:
             save_engine()
-        # A node that runs may only have answered late, and its shard may need it.
-        running = [node for node in silent if node in platform.running()]
-        if stopped := [node for node in silent if node not in running]:
-            _restart_nodes(platform, admin, stopped, done, on_progress, restart)
+        if started := _start_stopped(platform, admin, silent, on_progress, restart):
+            _check_restarted(platform, admin, started, done, on_progress, restart)
+        running = [node for node in silent if node not in started]
         restart_each(platform, admin, [*running, *due], done, on_progress, restart)
         platform.note_begun(UPGRADE, {})
         await_modules(platform, on_progress)
@@ -127,9 +126,25 @@ def _ask_again(platform: Platform, admin: Admin, nodes: Sequence[NodeId]) -> dic
         silent = [it for it in nodes if it not in answers]
         answers |= own_statuses(platform.topology, admin.statuses(silent, SUPERVISED_ANSWER_S))
         if len(answers) == len(nodes):
-            return answers
-    # A node may have come back while the last request waited for another one.
-    return answers | ask(platform.topology, admin, [it for it in nodes if it not in answers])
+            break
+    return answers
+
+
+def _start_stopped(
+    platform: Platform, admin: Admin, silent: Sequence[NodeId], on_progress: Progress, restart: Restart | None
+) -> list[NodeId]:
+    """Start those of the `silent` nodes that are stopped, and return them. The others have only answered
+    late, and their shards may need them."""
+    stopped = [node for node in silent if node not in platform.running()]
+    if restart:
+        for node in [*stopped]:  # it may have come back during the restarts before its own
+            if own_statuses(platform.topology, admin.statuses([node], SUPERVISED_ANSWER_S)):
+                stopped.remove(node)
+            else:
+                _restart_by(restart, platform, admin, node)
+    elif stopped:
+        _restart_locally(platform, stopped, on_progress)
+    return stopped
 
 
 def restart_each(
@@ -151,7 +166,11 @@ def restart_each(
         step_progress("restarting")
         done.moved += prepare_restart(platform, admin, chosen, away_s, step_progress)
         begin = platform.clock.monotonic()
-        _restart_nodes(platform, admin, [node], done, step_progress, restart)
+        if restart and node not in platform.running():
+            _restart_by(restart, platform, admin, node)
+        else:
+            _restart_locally(platform, [node], step_progress)
+        _check_restarted(platform, admin, [node], done, step_progress, restart)
         away_s[node] = platform.clock.monotonic() - begin
     await_clients(admin, away_s, on_progress)
     if done.restarted and platform.config.primaries_return_after_s:
@@ -169,7 +188,13 @@ def _observe(platform: Platform, admin: Admin, outdated: Sequence[NodeId]) -> li
     ]
 
 
-def _restart_nodes(
+def _restart_locally(platform: Platform, nodes: Sequence[NodeId], on_progress: Progress) -> None:
+    platform.stop(nodes)
+    platform.start(nodes)
+    await_serving(platform, nodes, on_progress)
+
+
+def _check_restarted(
     platform: Platform,
     admin: Admin,
     nodes: Sequence[NodeId],
@@ -177,13 +202,8 @@ def _restart_nodes(
     on_progress: Progress,
     restart: Restart | None,
 ) -> None:
-    if restart and {*nodes}.isdisjoint(platform.running()):
-        for node in nodes:
-            _restart_by(restart, platform, admin, node)
-    else:
-        platform.stop(nodes)
-        platform.start(nodes)
-        await_serving(platform, nodes, on_progress)
+    """Wait until the restarted `nodes` have caught up, and record them in `done`. Raises LaunchError if one
+    lacks a module or has the wrong version."""
     for node, reason in lacking_modules(platform, nodes).items():
         raise LaunchError(f"{node} came back, but {reason}")
     await_caught_up(platform, admin, nodes, on_progress)

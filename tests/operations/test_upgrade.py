@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations import upgrade
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.unfinished import ROTATION, UPGRADE, unfinished_cluster_changes
 from azimuth.cluster.operations.upgrade import Upgraded, _ask_again, check_no_step_back, is_old
@@ -59,14 +60,14 @@ def test_supervised_node_that_needs_two_seconds_for_each_answer_is_not_taken_for
     assert list(_ask_again(platform, SimpleNamespace(statuses=statuses), ["0001-001"])) == ["0001-001"]
 
 
-def test_supervised_node_that_returns_while_another_one_hangs_is_not_taken_for_stopped() -> None:
-    topology, clock = make_topology(shards=1), SleepClock()
-    returns_at = clock.monotonic() + 2.5
+def test_supervised_node_that_returns_during_the_restart_of_another_is_not_taken_for_stopped(monkeypatch):
+    topology, restarted = make_topology(shards=2), []
 
-    def statuses(nodes, timeout_s=1.0):
-        answering = ["0001-002"] if clock.monotonic() >= returns_at else []
-        clock.sleep(timeout_s)
+    def statuses(nodes, timeout_s):
+        answering = {"0002-001"} & {*nodes} if restarted else ()
         return {it: node_status(node=it, cluster_id=topology.cluster_id) for it in answering}
 
-    platform, admin = SimpleNamespace(topology=topology, clock=clock), SimpleNamespace(statuses=statuses)
-    assert list(_ask_again(platform, admin, ["0001-001", "0001-002"])) == ["0001-002"]
+    monkeypatch.setattr(upgrade, "_restart_by", lambda *arguments: restarted.append(arguments[-1]))
+    platform, admin = SimpleNamespace(topology=topology, running=list), SimpleNamespace(statuses=statuses)
+    started = upgrade._start_stopped(platform, admin, ["0001-001", "0002-001", "0002-002"], print, str)
+    assert started == restarted == ["0001-001", "0002-002"]
