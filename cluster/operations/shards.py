@@ -162,6 +162,9 @@ def add_shard(
             platform.add_shard(shard)
         is_planned_here = shard.id in platform.load_notes().get(ADD, {})
         if not supervised:
+            if is_known:  # other directories may have given the shard members, which they run
+                elsewhere = platform.answering_elsewhere(nodes)
+                nodes = [it for it in nodes if platform.saved_topology.find(it) and it not in elsewhere]
             platform.start(nodes)
             await_serving(platform, nodes, on_progress)
         elif is_planned_here:
@@ -544,6 +547,8 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
         warnings = [""]
         if not is_removed:
             _close_and_archive(platform, admin, shard, on_progress, warnings.append)
+        if shard not in platform.saved_topology.shards:  # the nodes forget the members of a removed shard
+            platform.change_shards(platform.topology.shards)
         platform.stop([node.id for node in shard.nodes])
         behind = _announce_removal(admin, others, gone, supervised, on_progress)
         owners = _owners_without(platform, admin, shard.id)
@@ -591,7 +596,7 @@ def _remove_unlisted(
 ) -> Removed:
     """Remove a shard that this directory does not list, because it was removed earlier or another directory
     has begun to add it. Raises ConfigError if there never was such a shard."""
-    first = _first_record(platform, admin)
+    first = SlotRecord() if is_removed else _first_record(platform, admin)
     reserved, nodes = _reserved(first), tuple[NodeSpec, ...]()
     if reserved is not None and reserved.id == gone.shard:
         admin.learn(nodes := reserved.nodes)

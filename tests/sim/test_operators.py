@@ -8,7 +8,7 @@ import pytest
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node.archive.session import Session
-from azimuth.cluster.operations import replace_node
+from azimuth.cluster.operations import replace_node, shards
 from azimuth.cluster.operations.cancel_moves import cancel_moves
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.replicas import change_replicas
@@ -24,7 +24,7 @@ from azimuth.cluster.sim.kernel.network import Network
 from azimuth.cluster.sim.operators.choices import COMMANDS
 from azimuth.cluster.sim.operators.commands import run_move
 from azimuth.cluster.sim.operators.meetings import never_met
-from azimuth.cluster.sim.operators.platform import Directory
+from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
 from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.regressions.stage import SECOND
@@ -163,21 +163,56 @@ def test_shard_can_be_added_after_another_directory_has_cancelled_an_addition():
     assert not first_error(sim.operators.run("replica add", lambda it: it.node("0003-001"), other), sim)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("command", ["shard add", "shard remove"])
-def test_interrupted_change_of_shards_uses_the_members_that_another_directory_has_replaced(command):
+def with_replaced_member():
+    """Return a cluster in which 0002-004 has replaced 0002-003, and a directory from before that."""
     sim = booted(primaries_return_after_us=0)
     assert not first_error(sim.operators.run("shard add", lambda it: add_shard(it, ignore)), sim)
-    other = Directory("other", sim.topology, notes={command: {"0002": 0}})
+    outdated = Directory("other", sim.topology)
     assert not first_error(sim.planned.replace([sim.machines["0002-003"]]), sim)
-    if command == "shard add":
-        assert not first_error(sim.operators.run(command, lambda it: add_shard(it, ignore), other), sim)
-        assert sim.shards == ["0001", "0002"]
-    else:
-        job = sim.operators.run(command, lambda it: remove_shard(it, "0002", ignore), other)
-        assert not first_error(job, sim)
-        assert sim.machines["0002-004"].gone
-    assert other.notes == {}
+    return sim, outdated
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_synced", [False, True])
+def test_resumed_addition_starts_neither_a_removed_member_nor_one_that_runs_elsewhere(monkeypatch, is_synced):
+    (sim, other), started = with_replaced_member(), []
+    other.notes, other.topology = {"shard add": {"0002": 0}}, sim.topology if is_synced else other.topology
+    monkeypatch.setattr(SimPlatform, "running", lambda _: sorted({*sim.machines} - {"0002-003", "0002-004"}))
+    monkeypatch.setattr(SimPlatform, "unrecorded_nodes", lambda _: [])
+    monkeypatch.setattr(SimPlatform, "start", lambda _, nodes: started.extend(nodes))
+    assert not first_error(sim.operators.run("shard add", lambda it: add_shard(it, ignore), other), sim)
+    assert (sim.shards, started, other.notes) == (["0001", "0002"], ["0002-001", "0002-002"], {})
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_resumed_removal_deletes_a_member_that_its_directory_lacked(monkeypatch, is_killed):
+    def announce_and_kill(admin, *arguments, announce=shards._announce_removal):
+        monkeypatch.undo()
+        announce(admin, *arguments)
+        raise AzimuthError("killed")
+
+    sim, other = with_replaced_member()
+    other.notes = {"shard remove": {"0002": 0}}
+    if is_killed:
+        monkeypatch.setattr(shards, "_announce_removal", announce_and_kill)
+    job = sim.operators.run("shard remove", lambda it: remove_shard(it, "0002", ignore), other)
+    assert sim.go(30 * SECOND, lambda: job.is_done)
+    assert sim.machines["0002-004"].gone and other.notes == {}
+
+
+@pytest.mark.ci
+def test_finished_removal_can_be_repeated_without_a_first_primary():
+    sim = booted(primaries_return_after_us=0)
+    assert not first_error(sim.operators.run("shard add", lambda it: add_shard(it, ignore)), sim)
+    assert not first_error(
+        sim.operators.run("shard remove", lambda it: remove_shard(it, "0002", ignore)), sim
+    )
+    sim.faults.kill(sim.members_of("0001")[:2], lose_unsynced=False)
+    sim.go(SECOND)
+    assert not first_error(
+        sim.operators.run("shard remove", lambda it: remove_shard(it, "0002", ignore)), sim
+    )
 
 
 @pytest.mark.parametrize("awaited", [Awaited.FIRST_SHARD, Awaited.ALL_SHARDS])
