@@ -7,8 +7,10 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from azimuth.cluster.sim.faults.swarm import draw_config
 from tests.mutants import Mutant, mutants_by_area
 from tests.mutants import __main__ as runner
+from tests.mutants._sweep import choose_seeds
 
 ROOT = Path(__file__).resolve().parents[1]
 MUTANTS = [
@@ -49,6 +51,11 @@ def test_resumed_run_repeats_only_the_mutants_that_were_not_caught(monkeypatch, 
     monkeypatch.setattr("sys.argv", ["mutants", "wait", "--jobs=1", f"--resume={path}"])
     assert [runner.main(), runner.main()] == [1, 0]
     assert judged == [*mutants, *mutants[:2]] and not path.exists()
+
+
+def test_sweep_counts_only_the_seeds_that_take_the_path_of_the_mutant():
+    assert [*choose_seeds([7, 3], "all")] == [7, 3]
+    assert [bool(draw_config(seed).router) for seed in choose_seeds(range(3), "router")] == [True] * 3
 
 
 def test_labels_of_mutants_are_unique():

@@ -2,8 +2,9 @@
 
 import faulthandler
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from itertools import chain, count, islice
 
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.simulation import Simulation
@@ -13,13 +14,22 @@ from tests.support.cpu_limit import cpu_limit
 SEED_LIMIT_S = 120
 
 
+def takes_path(seed: int, path: str) -> bool:
+    config = swarm.draw_config(seed)
+    has_path = {"native": config.uses_native_path, "router": config.router, "zone": config.reads_at_replicas}
+    return bool(has_path.get(path, True))
+
+
+def choose_seeds(seeds: Sequence[int], path: str) -> Iterator[int]:
+    """Yield as many seeds as `seeds` has. Later seeds replace those whose run does not take `path`."""
+    candidates = chain(seeds, count(max(seeds) + 1))
+    return islice((seed for seed in candidates if takes_path(seed, path)), len(seeds))
+
+
 def failure_of(seed: int, path: str) -> str:
     """Returns the first violation or the exception of a run, or "" if the run passes. `path` is the one that
     the mutant changes, or "all"."""
     config = swarm.draw_config(seed)
-    has_path = {"native": config.uses_native_path, "router": config.router, "zone": config.reads_at_replicas}
-    if not has_path.get(path, True):
-        return ""
     if path == "python":  # more seeds take the Python path than in `azimuth sim sweep`
         config = replace(config, native=seed % 4 == 3)
     try:
@@ -31,7 +41,7 @@ def failure_of(seed: int, path: str) -> str:
 
 
 def main(seeds: Sequence[int], path: str) -> int:
-    for seed in seeds:
+    for seed in choose_seeds(seeds, path):
         faulthandler.dump_traceback_later(2 * SEED_LIMIT_S, exit=True)  # no signal ends a loop in C
         if failure := failure_of(seed, path):
             print(f"seed {seed} fails: {failure}")
