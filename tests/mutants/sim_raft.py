@@ -166,6 +166,7 @@ MUTANTS = (
         old="        if self.transfer is not None and clock.ticked_us >= self.transfer.give_up_ticked_us:",
         new="        if self.transfer is not None and clock.ticked_us < 0:",
         test=regression(26),
+        not_swept="the transfer completes when its target is back, and a run limits no outage during a fault",
     ),
     Mutant(
         why="a membership that was cut off with its entry still holds",
