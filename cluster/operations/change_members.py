@@ -50,7 +50,15 @@ CLIENT_DRAIN_S = 5.0
 
 
 class Refused(ConfigError):
-    """A leader's refusal of a membership change."""
+    """A membership change that a leader has refused, or that other commands have made ineffective."""
+
+
+def outdated_change(members: ShardMembers) -> Refused:
+    """Return the error for a change that has ended with the wrong number of replicas among `members`."""
+    return Refused(
+        f"another command has changed the members of shard {members.leader.shard}, whose number of replicas "
+        f"is now {members.replicas}: look at `azimuth status` before you repeat this command"
+    )
 
 
 def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool = False) -> ShardMembers:
@@ -274,6 +282,9 @@ def finish_change(
     """Wait until `change` has committed, then save and return the shard's members. Raises ConfigError, or
     LaunchError, for example if one of the nodes `started` exits.
 
+    The call also returns if other commands have added and removed the nodes of `change`. They may have put
+    replacements in their place, so a caller that expects a number of replicas must check the result.
+
     The caller should not hold the directory's lock, because the copy may take long, and an operator may have
     to start a node or heal a zone meanwhile.
     """
@@ -305,7 +316,9 @@ def cancel_change(
         # A leader of release 0.6.0 ignores the expected voters, but removes no voter if a voter is to come.
         voters = [node for node in members.logged.nodes if node.id in members.membership.voters]
         change = Change(voters, [node.id for node in joining], members.membership.voters)
-        finish_change(platform, shard.id, change, on_progress)
+        after = finish_change(platform, shard.id, change, on_progress)
+        if after.replicas > members.replicas:
+            raise outdated_change(after)
     return [*joining, *cancelled]
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
-from azimuth.cluster.az.replicas import Place, Plan, check_plan, on_hosts, plan_replicas
+from azimuth.cluster.az.replicas import Goal, Place, Plan, check_plan, on_hosts, plan_replicas
 from azimuth.cluster.az.topology import NodeSpec, is_same_host, voters_needed
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import ConfigError, LaunchError
@@ -21,6 +21,7 @@ from azimuth.cluster.operations.change_members import (
     check_newcomers,
     finish_change,
     newcomer,
+    outdated_change,
     read_members,
     save_members,
 )
@@ -83,7 +84,7 @@ def change_each(
         try:
             yield change_replicas(platform, shard, by, az, step_progress, supervised, begun[shard])
         except Refused:
-            if len(shards) == 1:  # the shard has not changed, so there is no progress to remember
+            if len(shards) == 1:  # this command has changed nothing, so it has no progress to remember
                 platform.note_begun(command, {})
             raise
     platform.note_begun(command, {})
@@ -155,9 +156,12 @@ def change_replicas(
             )
         on_added = None if supervised is None else supervised.on_added
         change, started = begin_change(platform, members, change, on_progress, on_added)
-    replicas = finish_change(platform, shard, change, on_progress, started).replicas
+    after = finish_change(platform, shard, change, on_progress, started)
+    goal = Goal(tuple(change.comes), tuple(node for node in members.voters if node.id in change.goes))
+    if goal.replicas_added and (after.replicas - members.replicas) * by <= 0:
+        raise outdated_change(after)
     gone = tuple(node for node in members.nodes if node.id in change.goes)
-    return Changed(shard, replicas, tuple(change.comes), gone, platform.clock.monotonic() - begin)
+    return Changed(shard, after.replicas, goal.comes, gone, platform.clock.monotonic() - begin)
 
 
 def plan_change(

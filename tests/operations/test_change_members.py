@@ -254,6 +254,33 @@ def test_paused_undo_does_not_remove_nodes_that_have_become_voters(cluster):
     assert len(members(world)) == 5 and not first.deleted
 
 
+def test_paused_removal_fails_if_its_nodes_have_been_replaced(cluster):
+    _, first, second = cluster(replicas=3)
+    plan = plan_change(first, SHARD, -1, None)
+    first.pause_before_next_request(lambda: [second.run(f"node replace {node}") for node in plan.goes])
+    with pytest.raises(ConfigError, match="another command"):
+        first.run("replica remove 0001")
+    assert not first.status()["unfinished"]
+    assert first.run("replica remove 0001")[0].replicas == 2
+
+
+def test_paused_addition_fails_if_its_node_has_become_a_replacement(cluster):
+    _, first, second = cluster(replicas=3)
+    (journal,) = plan_change(first, SHARD, 1, "az-c").goes
+    first.pause_before_next_request(lambda: [second.run(f"node replace {node}") for node in (THREE, journal)])
+    with pytest.raises(ConfigError, match="another command"):
+        first.run("replica add 0001 --az az-c")
+
+
+def test_paused_undo_fails_if_the_new_nodes_have_become_voters_and_have_been_replaced(cluster):
+    _, first, second = cluster()
+    first.run_until_goal_is_logged("replica add 0001")
+    commands = ("replica add 0001", f"node replace {FOUR}", f"node replace {FIVE}")
+    first.pause_before_next_request(lambda: [second.run(command) for command in commands])
+    with pytest.raises(ConfigError, match="another command"):
+        first.run("replica add 0001 --undo")
+
+
 def test_resumed_command_is_refused_if_the_number_of_replicas_has_changed_otherwise(cluster):
     _, first, second = cluster(replicas=3)
     first.pause_before_next_request(interrupt)
