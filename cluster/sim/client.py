@@ -31,7 +31,7 @@ from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults.splitting import split_at_random
 from azimuth.cluster.sim.invariants.cluster_subscribers import check_messages
 from azimuth.cluster.sim.invariants.pipeline_waits import PipelineWait
-from azimuth.cluster.sim.invariants.settlement import SettlementCheck
+from azimuth.cluster.sim.invariants.settlement import IN_TRANSIT_US_MAX, SettlementCheck
 from azimuth.cluster.sim.invariants.subscriber_disconnects import check_disconnect
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.machine.router import ROUTER
@@ -132,6 +132,7 @@ class Connection:
         self._is_login_denied = False  # not only for an outage
         self.dead = False  # data was lost; a TCP stream has no gaps, so nothing more is delivered
         self.expected: deque[Pending | None] = deque()  # None: a reply that is only counted
+        self._popped_us: int | None = None  # when the node last answered a blocking pop
         self._session: ClientSession | None = None
         self._unread: deque[tuple[int, Pending, bytes]] = deque()  # with the time of arrival at the socket
         password = self._sim.logins.begin(lambda: self.open and self._awaits_login)
@@ -254,6 +255,8 @@ class Connection:
             else:
                 self._client.check_outgoing_reply(self.machine, pending, reply)
                 replies.append((pending, reply))
+                if pending.op.command == "TAKE" and not isinstance(reply, hiredis.ReplyError):
+                    self._popped_us = self._sim.world.now
         self.dead = self.dead or self.machine.id in self._sim.client_cut
         if self.dead:
             return
@@ -332,7 +335,10 @@ class Connection:
             self._sim.trace.marks["client_stopped_reading"] += backpressured
 
     def check_timeout(self, op: Op) -> None:
-        """Check that the node may still owe the reply to `op`, unless the connection itself has failed."""
+        """Check that the node may still owe the reply to `op`, unless the connection itself has failed. As in
+        Valkey, a command does not begin until the blocking pops in front of it have ended."""
+        if self._popped_us is not None and self._sim.world.now - self._popped_us < IN_TRANSIT_US_MAX:
+            return
         if self._settlement is not None and self._session is not None and not self.dead:
             self._settlement.on_timeout(self.machine.id, self._address, op)
 

@@ -24,6 +24,7 @@ from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Result
+from azimuth.cluster.sim.workloads.kinds import command
 from tests.sim.forwarding_stage import connect_through_follower, plain_stage
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 
@@ -341,6 +342,30 @@ def test_write_that_is_not_settled_without_a_limit_is_reported(
     monkeypatch.setattr(Resumption, "_must_keep_client", False)  # so that the client is disconnected
     (violation,), _ = lose_a_write()
     assert violation.startswith(UNSETTLED) and symptom in violation
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_command_behind_blocking_pops_is_reported_only_if_they_have_stopped(monkeypatch, is_lost):
+    monkeypatch.setattr(Resumption, "_resend", lambda self: self.cancel())
+    monkeypatch.setattr(Resumption, "_must_keep_client", False)
+    stage = plain_stage("queue")
+
+    def script() -> None:
+        client, follower, primary, _ = connect_through_follower(stage)
+        key, value = stage.key("queue"), stage.sim.unique()
+        pop = command(SHARD, "TAKE", key, None, "BLPOP", key, "0.2")
+        pops = [stage.begin("queue", pop, follower, client) for _ in range(1 if is_lost else 60)]
+        push = stage.begin("queue", command(SHARD, "PUSH", key, value, "RPUSH", key, value), follower, client)
+        if is_lost:
+            stage.go(100 * MS)
+            stage.cut(follower, primary)
+            stage.acked(pops[0])
+            stage.kill(primary)
+            stage.heal()
+        assert stage.done(push).result is Result.DOUBT
+
+    violations = stage.play(script)
+    assert len(violations) == is_lost and all("never answered" in it for it in violations)
 
 
 @pytest.mark.parametrize("has_evidence", [False, True])
