@@ -13,6 +13,9 @@ A membership is an ordinary log entry (`EntryKind.MEMBERSHIP`). Rules:
    10 July 2015).
 4. A new voter must first catch up as a learner (4.2.1). A voter with an empty log could cost the group its
    majority until that log is filled.
+5. A leader can **revert** a joint membership under the conditions of rule 3. It appends one with the old and
+   new voters exchanged, which has the same quorums, and rule 2 then ends with the old voters. An earlier
+   leader may hold the new membership alone, but most of those voters have an entry of a later term.
 
 `details` belongs to the layer above Raft and holds the members' addresses. Raft does not notify a member of
 its removal. Until that member finds out by other means, its campaigns fail, because the others have a leader
@@ -66,6 +69,11 @@ def joint(old: Membership, new: Membership) -> Membership:
     """Return the joint consensus membership for the change from `old` to `new`. A voter that `new` removes or
     demotes to learner still votes in the joint membership."""
     return replace(new, outgoing=old.voters, learners=new.learners - old.voters)
+
+
+def reverted(membership: Membership) -> Membership:
+    """Return the joint membership that leads from the joint `membership` back to its outgoing voters."""
+    return replace(membership, voters=membership.outgoing, outgoing=membership.voters)
 
 
 def left(membership: Membership) -> Membership:

@@ -364,6 +364,13 @@ class RaftNode(RaftState):
             raise NotLeader(f"{self.node_id} cannot change members: it does not lead, or hands over")
         return self._require_leadership().change_membership(wanted)
 
+    def revert_membership(self) -> None:
+        """Give up the change that has reached its joint membership, and return to the previous voters.
+
+        Raises NotLeader, or ValueError unless the joint membership and an entry of this term are committed.
+        """
+        self._require_leadership().revert_membership()
+
     def learn_membership(self, membership: Membership, index: Index) -> None:
         """Give disk loss recovery a newer membership, so that it queries the current voters.
 

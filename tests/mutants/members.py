@@ -105,6 +105,13 @@ MUTANTS = (
         test=COMMANDS + "test_leader_waits_for_a_voter_that_has_reported_a_lost_disk",
     ),
     Mutant(
+        why="a leader that is to leave waits for a successor for ever",
+        file="cluster/node/node.py",
+        old="if now_us >= self._revert_at_us:",
+        new="if False:",
+        test=COMMANDS + "test_change_is_reverted_if_the_only_engine_that_would_stay_is_lost",
+    ),
+    Mutant(
         why="the plan of a removal ignores health",
         file="cluster/az/replicas.py",
         old="replica.id in unhealthy",

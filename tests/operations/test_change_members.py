@@ -24,7 +24,7 @@ from azimuth.cluster.operations.scaling import scale_replicas
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.raft.messages import RecoveryRequest
 from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.shard.routing.member_change import Change, UnhealthyMembers
+from azimuth.cluster.shard.routing.member_change import AGREEMENT, Change, UnhealthyMembers
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.shard.routing.slot_ownership import Reservation, SlotRecord
 from tests.support.node_world import Member, World
@@ -311,6 +311,26 @@ def test_removal_with_two_dead_voters_is_refused_until_they_are_replaced(cluster
     for command in (f"node replace {TWO}", f"node replace {THREE}", "replica remove 0001"):
         first.run(command)
     assert world.client(world.primary()).call("SET", "key", 1) == b"OK"
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_change_is_reverted_if_the_only_engine_that_would_stay_is_lost(cluster, returns):
+    world, first, _ = cluster(replicas=0)
+    first.run_until_goal_is_logged(f"node replace {ONE}")
+    first.start([FOUR])
+    node = world.members[ONE].node
+    change = Change([first.node(FOUR)], [ONE])
+    world.run(500_000)
+    world.run_until(lambda: node.member_changes.advance(change, can_serve=True) == AGREEMENT)
+    world.crash(FOUR)
+    world.run(2_000_000)
+    assert node.raft.must_hand_over
+    if returns:
+        world.start(FOUR)
+    world.run_until(lambda: is_committed(world.primary().node.raft))
+    assert members(world) == ([TWO, THREE, FOUR] if returns else [ONE, TWO, THREE])
+    assert first.run(f"node replace {ONE}").node.id == (FOUR if returns else FIVE)
+    assert first.node_ids() == members(world) and ONE not in members(world)
 
 
 def test_dead_replica_is_removed_first(cluster):

@@ -104,11 +104,15 @@ class Chaos:
 
     def change(self, pick: int) -> None:
         """Start a change to a random set of members. New voters catch up as learners first, and at least
-        three voters remain if disks can be lost."""
+        three voters remain if disks can be lost. A leader with a joint membership reverts it instead."""
         least = min(3 if self.loses_disks else 1, len(self.ids))
         wanted = frozenset(name for place, name in enumerate(self.ids) if pick >> place & 1)
 
         def ask(node: RaftNode) -> None:
+            if node.membership.outgoing:
+                with suppress(ValueError):
+                    node.revert_membership()
+                return
             ready = node.membership.voters | {name for name in wanted if node.has_caught_up(name)}
             voters = wanted & ready if len(wanted & ready) >= least else node.membership.voters
             learners = wanted - voters

@@ -338,6 +338,29 @@ def test_a_joint_membership_needs_both_majorities() -> None:
     assert peer.node.commit_index == 1
 
 
+def test_a_joint_membership_is_reverted_only_after_an_entry_of_the_term_is_committed() -> None:
+    """Until then, an earlier leader that holds the new membership alone could still be elected by it."""
+    d, e, f = NodeId("d"), NodeId("e"), NodeId("f")
+    old, new = frozenset({A, B, C}), frozenset({d, e, f})
+    peer = Peer(membership=Membership(new, outgoing=old))
+    peer.pass_time(150)
+    for is_pre_vote in (True, False):
+        for voter in (B, d, e):
+            sent = peer.get(voter, VoteResponse(Term(1), True, pre_vote=is_pre_vote))
+    peer.answer([(to, message) for to, message in sent if to in old])
+    with pytest.raises(ValueError, match="no committed joint membership"):
+        peer.node.revert_membership()
+    peer.answer([(to, message) for to, message in sent if to in new])
+    peer.node.revert_membership()
+    sent = peer.settle()
+    peer.answer([(to, message) for to, message in sent if to in old])
+    assert peer.node.membership == Membership(old, outgoing=new)
+    peer.answer([(to, message) for to, message in sent if to in new])
+    assert peer.node.membership == Membership(old)
+    with pytest.raises(ValueError, match="no committed joint membership"):
+        peer.node.revert_membership()
+
+
 def test_vote_request_during_leader_stickiness_is_ignored() -> None:
     peer = Peer()
     peer.get(B, AppendEntries(Term(3), Index(0), Term(0), (), Index(0), 1))

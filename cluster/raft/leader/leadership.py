@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from azimuth.cluster.raft.leader.lease import LeaderLease
 from azimuth.cluster.raft.leader.progress import INFLIGHT_BYTES_MAX, Progress, ProgressState
 from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
-from azimuth.cluster.raft.membership import encode_membership, joint, left
+from azimuth.cluster.raft.membership import encode_membership, joint, left, reverted
 from azimuth.cluster.raft.messages import (
     AppendEntries,
     AppendResponse,
@@ -208,15 +208,25 @@ class Leadership:
         Does nothing until the joint membership and an entry of this term are committed. Also does nothing
         during a leadership transfer, or if the change removes this leader.
         """
+        if self._can_end_joint() and not self._node.must_hand_over:
+            self._append_membership(left(self._node.membership))
+
+    def revert_membership(self) -> None:
+        """Start returning from the joint membership to its outgoing voters. Raises ValueError if that is not
+        allowed now."""
+        if not self._can_end_joint():
+            raise ValueError("this leader has no committed joint membership, or hands over")
+        self._append_membership(reverted(self._node.membership))
+        self._events.warning("membership_reverted", voters=sorted(self._node.membership.voters))
+
+    def _can_end_joint(self) -> bool:
         node, commit_index = self._node, self._log.commit_index
-        if (
-            node.membership.outgoing
+        return (
+            bool(node.membership.outgoing)
             and node.membership_index <= commit_index
             and commit_index >= self.noop_index
             and self.transfer is None
-            and not node.must_hand_over
-        ):
-            self._append_membership(left(node.membership))
+        )
 
     # ── responses ───────────────────────────────────────────────────────────────────────────────────────────
 

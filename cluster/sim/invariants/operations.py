@@ -7,7 +7,8 @@
 32. **A command keeps the shard alive**: new voters are an odd number, have an engine, and survive a zone's
     loss. No change and no stop relies on dead members, and healthy voters do not leave while dead ones stay.
 33. **Only the requested change**: voters change only from the state for which a request was planned, and
-    learners become voters only with the goal for which they joined.
+    learners become voters only with the goal for which they joined. Only a leader that a change would remove
+    reverts that change.
 35. **Emptiness never replaces data**: a shard that has lost all its disks forms only once that loss is
     accepted, which needs the other shards.
 
@@ -42,6 +43,7 @@ class OperationCheck:
         self._sim = sim
         self._identities = {node.id: _identity(node) for node in sim.topology.nodes}
         self._records = defaultdict[ShardId, SlotRecord](SlotRecord)
+        self._memberships: dict[ShardId, Membership] = {}  # the last committed ones
         self._closed_at_offer: dict[ShardId, frozenset[ShardId]] = {}  # when its last incoming move began
         if sim.safety is not None:
             sim.safety.on_proposed.add(self._on_proposed)
@@ -128,7 +130,7 @@ class OperationCheck:
             membership = decode_membership(entry.payload)
             if membership.outgoing:
                 self._check_new_voters(shard, membership, entry.term)
-                self._check_was_requested(shard, membership)
+                self._check_was_requested(shard, membership, entry.term)
 
     def _check_new_voters(self, shard: ShardId, joint: Membership, term: int) -> None:
         sim, old, new = self._sim, joint.outgoing, joint.voters
@@ -149,15 +151,20 @@ class OperationCheck:
             loses_healthy = len(kind & healthy - new) > len(kind & new - old)
             assert not (loses_healthy and kind & dead & new), f"{what}, and keeps a dead one (32)"
 
-    def _check_was_requested(self, shard: ShardId, joint: Membership) -> None:
-        old, new = joint.outgoing, joint.voters
-        if (goal := self._sim.goals.get(shard)) is not None:
+    def _check_was_requested(self, shard: ShardId, joint: Membership, term: int) -> None:
+        old, new, last = joint.outgoing, joint.voters, self._memberships.get(shard)
+        if last is not None and (last.voters, last.outgoing) == (old, new):
+            assert self._sim.safety is not None
+            leader = self._sim.safety.shards[shard].leaders[term]
+            assert leader not in old, f"{leader} reverts a change that it could finish (33)"
+        elif (goal := self._sim.goals.get(shard)) is not None:
             wanted = old.union(it.id for it in goal.comes).difference(it.id for it in goal.goes)
             assert new == wanted, f"shard {shard} changes its voters, although {goal.description} (33)"
 
     def _on_committed(self, shard: ShardId, entry: Entry) -> None:
         if entry.kind is EntryKind.MEMBERSHIP:
-            self._record_identities(decode_membership(entry.payload).details)
+            self._memberships[shard] = decode_membership(entry.payload)
+            self._record_identities(self._memberships[shard].details)
         elif entry.kind is EntryKind.SLOTS:
             self._check_slot_record(shard, decode_record(entry.payload))
             for closed in self.record_of(shard).closed & self._sim.removed:
