@@ -153,7 +153,7 @@ class RecoveryResponse:
     """The reply to a RecoveryRequest. It reports the sender's Raft state to a member that lost its disk or is
     bootstrapping.
 
-    * `leads_to`: the sender's last log index if it is the leader, else None.
+    * `leads_to`: the sender's last log index if it is the leader and the requester is a member, else None.
     * `recovering`: the sender has lost its disk too, so its `term` may be too low.
     * `voters`, `outgoing`: the sender's current membership.
     * `since`, `decided`: the log index of that membership, and whether it is committed.

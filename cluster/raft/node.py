@@ -743,7 +743,8 @@ class RaftNode(RaftState):
             self._recovery_requested_us[from_node] = self.clock.now_us
         if self._leadership is not None and not message.has_recovered:
             self._leadership.on_recovery_request(from_node, message.incarnation)
-        leads_to = self.log.last_index if self.role is Role.LEADER else None
+        # A removed voter must not take this response for the proof that it is a new learner.
+        leads_to = self.log.last_index if self.role is Role.LEADER and from_node in self.peers else None
         since = self.memberships.newest_index
         answer = RecoveryResponse(
             self.term,

@@ -32,8 +32,9 @@ be missed: a joint membership needs a majority of the old voters, and enough of 
 them knows it.
 
 **A learner** that starts without a log is usually new, and often replaces a voter that is down. It need not
-wait for every voter. If the leader does not list it as a voter, and a majority confirms that leader's term,
-then no vote or acknowledgement of this member has ever counted, because ids are not reused (`_never_voted`).
+wait for every voter. If the leader lists it as a learner, and a majority confirms that leader's term, then no
+vote or acknowledgement of this member has ever counted, because a shard demotes no voter and reuses no id
+(`_never_voted`). A node that the leader does not list at all may be a removed voter, and keeps recovering.
 
 **In a group of two** every majority includes the other voter, so that voter has every committed entry. It
 gets this member's vote; otherwise there would never be a leader to recover from.
@@ -137,7 +138,7 @@ class DiskLossRecovery:
         """Return whether the recovery response `answer` proves that this member has never been a voter.
 
         The response must come from a leader, and a majority must confirm that leader's term. The leader's
-        committed membership must not list this member as a voter.
+        committed membership must list this member, as `leads_to` shows, but not as a voter.
         """
         if answer.leads_to is None or answer.outgoing or not answer.decided or self._lists_as_voter(answer):
             return False

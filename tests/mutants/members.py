@@ -112,6 +112,13 @@ MUTANTS = (
         test=COMMANDS + "test_change_is_reverted_if_the_only_engine_that_would_stay_is_lost",
     ),
     Mutant(
+        why="a removed voter that has lost its disk concludes that it is a new learner",
+        file="cluster/raft/node.py",
+        old=" and from_node in self.peers else None",
+        new=" else None",
+        test="tests/raft/test_recovery.py::test_wiped_voter_of_a_reverted_change_does_not_elect_an_earlier_leader",
+    ),
+    Mutant(
         why="the plan of a removal ignores health",
         file="cluster/az/replicas.py",
         old="replica.id in unhealthy",

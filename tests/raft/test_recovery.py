@@ -12,6 +12,7 @@ from azimuth.cluster.raft import (
     RaftNode,
     RecoveryRequest,
     RecoveryResponse,
+    TimeoutNow,
     VoteResponse,
 )
 from azimuth.cluster.raft.recovery import DiskLossRecovery
@@ -236,6 +237,42 @@ def test_deposed_leader_gets_no_majority_from_a_wiped_member_with_an_old_members
     cluster.run(2000)
     kept = [cluster.node(name).entries(committed, committed, 1)[0].payload for name in (A, B, D)]
     assert kept == [b"new"] * 3
+
+
+def test_wiped_voter_of_a_reverted_change_does_not_elect_an_earlier_leader() -> None:
+    """Member 4 is to replace 1. Leader 2 appends the new membership alone and is cut off, and 1 reverts the
+    change. Then 4 loses its disk. It must not conclude that it never voted, or 2 and 4 form a majority."""
+    timeouts = {A: 200, B: 150, C: 290, D: 290}
+    members = [Member(n, MemoryStorage(), RaftConfig(), FixedRng(ms)) for n, ms in timeouts.items()]
+    cluster = Cluster(members, learners=[D])
+    cluster.swallowed = TimeoutNow
+    for name in timeouts:
+        cluster.start(name)
+    cluster.run(500)
+    cluster.act(B, lambda node: node.change_membership(Membership(frozenset({B, C, D}))))
+    cluster.deliver_all(lambda _: bool(cluster.node(B).membership.outgoing))
+    cluster.packets.clear()
+    cluster.cut = {pair for other in (A, C, D) for pair in ((B, other), (other, B))}
+    cluster.run(1000)
+    while cluster.node(A).transferring_to:  # the harness's own tick would begin the next transfer
+        cluster.now_us += 10_000
+        cluster.act(A, lambda node: node.tick(cluster.clock(A)))
+        cluster.deliver_all()
+    cluster.members[A].disk.held = True  # the revert commits only after 4 has restarted
+    cluster.act(A, lambda node: node.revert_membership())
+    cluster.deliver_all()
+    cluster.cut -= {(B, D), (D, B)}
+    cluster.cut.add((D, A))
+    cluster.wipe(D)
+    cluster.start(D)
+    cluster.run(70)
+    assert cluster.node(D).leader == A, "test setup failed"
+    cluster.release_disk(A)
+    cluster.deliver_all()
+    cluster.cut.remove((D, A))
+    cluster.run(1500)
+    assert cluster.node(A).membership == Membership(frozenset({A, B, C}))
+    assert cluster.node(D).recovering and cluster.leaders() == [cluster.node(A)]
 
 
 def test_voters_to_ask_follow_the_newest_membership() -> None:
