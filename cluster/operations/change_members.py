@@ -54,7 +54,7 @@ class Refused(ConfigError):
 
 
 def outdated_change(members: ShardMembers) -> Refused:
-    """Return the error for a change that has ended with the wrong number of replicas among `members`."""
+    """Return the error for a change that has ended with the wrong replicas among `members`."""
     return Refused(
         f"another command has changed the members of shard {members.leader.shard}, whose number of replicas "
         f"is now {members.replicas}: look at `azimuth status` before you repeat this command"

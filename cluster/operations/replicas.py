@@ -158,7 +158,7 @@ def change_replicas(
         change, started = begin_change(platform, members, change, on_progress, on_added)
     after = finish_change(platform, shard, change, on_progress, started)
     goal = Goal(tuple(change.comes), tuple(node for node in members.voters if node.id in change.goes))
-    if goal.replicas_added and (after.replicas - members.replicas) * by <= 0:
+    if goal.replicas_added and (after.count_engines(az) - members.count_engines(az)) * by <= 0:
         raise outdated_change(after)
     gone = tuple(node for node in members.nodes if node.id in change.goes)
     return Changed(shard, after.replicas, goal.comes, gone, platform.clock.monotonic() - begin)

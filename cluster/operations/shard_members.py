@@ -37,7 +37,11 @@ class ShardMembers:
 
     @property
     def replicas(self) -> int:
-        return sum(not node.journal_only for node in self.voters) - 1
+        return self.count_engines() - 1
+
+    def count_engines(self, az: str | None = None) -> int:
+        """Return the number of voters with an engine in the zone `az`, or in all zones."""
+        return sum(not node.journal_only and az in (None, node.az) for node in self.voters)
 
     @property
     def numbers_used(self) -> int:

@@ -264,10 +264,14 @@ def test_paused_removal_fails_if_its_nodes_have_been_replaced(cluster):
     assert first.run("replica remove 0001")[0].replicas == 2
 
 
-def test_paused_addition_fails_if_its_node_has_become_a_replacement(cluster):
+@pytest.mark.parametrize(
+    "afterwards", [[], ["replica add 0001 --az az-b"]], ids=["alone", "other zone grows"]
+)
+def test_paused_addition_fails_if_its_node_has_become_a_replacement(cluster, afterwards):
     _, first, second = cluster(replicas=3)
     (journal,) = plan_change(first, SHARD, 1, "az-c").goes
-    first.pause_before_next_request(lambda: [second.run(f"node replace {node}") for node in (THREE, journal)])
+    commands = (f"node replace {THREE}", f"node replace {journal}", *afterwards)
+    first.pause_before_next_request(lambda: [second.run(command) for command in commands])
     with pytest.raises(ConfigError, match="another command"):
         first.run("replica add 0001 --az az-c")
 
