@@ -78,11 +78,13 @@ def change_each(
             members = read_after_failover(platform, shard)
             _plan(platform, members, by, az, hosts)
             begun[shard] = members.replicas
+            begun |= {f"{shard} {zone}": members.count_engines(zone) for zone in platform.topology.azs}
         platform.note_begun(command, begun)
     for number, shard in enumerate(shards):
         step_progress = within(on_progress, f"shard {shard}", number, len(shards))
+        before = begun[shard], begun.get(f"{shard} {az}")  # earlier releases note no zones
         try:
-            yield change_replicas(platform, shard, by, az, step_progress, supervised, begun[shard])
+            yield change_replicas(platform, shard, by, az, step_progress, supervised, *before)
         except Refused:
             if len(shards) == 1:  # this command has changed nothing, so it has no progress to remember
                 platform.note_begun(command, {})
@@ -128,21 +130,24 @@ def change_replicas(
     on_progress: Progress,
     supervised: Supervised | None = None,
     replicas_before: int | None = None,
+    engines_in_az_before: int | None = None,
 ) -> Changed:
     """Add (`by` = 1) or remove (-1) one replica and wait until the change has committed. Raises ConfigError
     or LaunchError.
 
-    `replicas_before` is the number of replicas when the command first ran. If the shard has the intended
-    number by now, only the directory is updated.
+    `replicas_before` and `engines_in_az_before` are the numbers when the command first ran. If the shard has
+    the intended numbers by now, only the directory is updated.
     """
     begin, shard = platform.clock.monotonic(), ShardId(shard_id)
     with platform.locked(on_progress):
         members = read_after_failover(platform, shard)
         is_settled = len(members.voters) == voters_needed(members.replicas + 1)
-        if is_settled and members.replicas - by == replicas_before:
+        has_changed = members.replicas - by == replicas_before
+        has_changed &= engines_in_az_before in (None, members.count_engines(az) - by)
+        if is_settled and has_changed:
             save_members(platform, members)
             return Changed(shard, members.replicas, (), (), 0.0)
-        if replicas_before is not None and members.replicas not in (replicas_before, replicas_before + by):
+        if replicas_before not in (None, members.replicas) and not has_changed:
             save_members(platform, members)
             platform.note_begun(_command(by, [shard]), {})
             raise ConfigError(

@@ -132,13 +132,13 @@ def unfinished_member_changes(
     """Return the unfinished changes of the members of `shards`. `saved` is from cluster.toml. `begun` is
     from state.json, which alone knows the shards that a `replica` command has not reached yet."""
     words = next((words for words in begun if words.startswith("replica ")), "")
-    counts, found = begun.get(words, {}), []
+    counts, is_for_all, found = begun.get(words, {}), len(words.split()) > 3, []
     for members in shards:
         shard, running = members.leader.shard, next(iter(members.goals()), None)
-        command = " ".join(["azimuth", *words.split()[:2], "--all" if len(counts) > 1 else shard])
+        command = " ".join(["azimuth", *words.split()[:2], "--all" if is_for_all else shard])
         unsaved = members.unsaved_goal(saved) if shard in begun.get("node replace", ()) else None
         if running is not None:
-            is_one_of_all = len(counts) > 1 and running.command.split()[:3] == command.split()[:3]
+            is_one_of_all = is_for_all and running.command.split()[:3] == command.split()[:3]
             finish = command if is_one_of_all else running.command
             found.append(Unfinished(shard, running.description, finish, f"{running.command} --undo"))
         elif unsaved is not None and unsaved.replaced is not None:

@@ -149,7 +149,7 @@ MUTANTS = (
     Mutant(
         why="a resumed command ignores a changed number of replicas",
         file="cluster/operations/replicas.py",
-        old="if replicas_before is not None and",
+        old="if replicas_before not in (None, members.replicas) and",
         new="if False and",
         test=COMMANDS + "test_resumed_command_is_refused_if_the_number_of_replicas_has_changed_otherwise",
     ),

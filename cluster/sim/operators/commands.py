@@ -204,7 +204,7 @@ class Commands:
             return Command(lambda it: replicas.undo_each(it, [shard], by, ignore), is_cancelled, False)
         # A repeated command counts from the number that its first attempt has seen.
         noted = self._directory.notes.get(f"replica {'add' if by > 0 else 'remove'} {shard}", {})
-        counts = {*noted.values()}
+        counts = {noted[shard]} if noted else set()
         az = options[1] if options else None
 
         def has_changed() -> bool:
