@@ -68,6 +68,7 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
     nodes = {node.id: node for node in topology.shard(shard).nodes}
     timeout_s = FIND_S if wait_for_majority else LEADER_S
     waiter = platform.clock.waiter(timeout_s, error=ConfigError, advice="restore the links between its nodes")
+    change_waiter = platform.clock.waiter(FIND_S, error=ConfigError, advice="see `azimuth status`")
     with platform.admin() as admin:
         while True:
             answers = ask(topology, admin, list(nodes))
@@ -89,7 +90,11 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
                 if members.leader.members:
                     return members
                 return reported_members(_with_stored_newcomers(admin, members), shard, answers) or members
-            waiter.sleep_or_raise(f"a leader of shard {shard}", "it has no majority that is connected")
+            if members is not None and members.leader.confirmed:  # a revert takes longer than an election
+                waiter.deadline.extend()
+                change_waiter.sleep_or_raise(f"the change of the members of shard {shard} to end")
+            else:
+                waiter.sleep_or_raise(f"a leader of shard {shard}", "it has no majority that is connected")
 
 
 def _find_members(

@@ -11,11 +11,12 @@ from types import SimpleNamespace
 import pytest
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.local import host_probe
+from azimuth.cluster.control.local import host_probe, rejoin
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import PolledStatus, describe
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.admin import NodeAdmin
+from azimuth.cluster.operations import change_members
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.change_members import read_members
 from azimuth.cluster.operations.replace_node import replace_node, undo_replacement
@@ -295,6 +296,19 @@ def test_resumed_command_is_refused_if_the_number_of_replicas_has_changed_otherw
     assert first.run("replica remove 0001")[0].replicas == 3
 
 
+@pytest.mark.parametrize("zone", ["az-b", "az-c"])
+def test_interrupted_addition_counts_only_for_its_zone(cluster, zone):
+    _, first, second = cluster(replicas=0)
+    first.run_until_goal_is_logged("replica add 0001 --az az-b")
+    second.run("replica add 0001 --az az-b")
+    assert [it["finish"] for it in first.status()["unfinished"]] == ["azimuth replica add 0001"]
+    if zone != "az-b":
+        with pytest.raises(ConfigError, match="another command has changed the number of replicas"):
+            first.run(f"replica add 0001 --az {zone}")
+    first.run(f"replica add 0001 --az {zone}")
+    assert read_members(first, SHARD).count_engines(zone) == 1
+
+
 @pytest.mark.parametrize("is_old", [False, True])
 def test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit(cluster, is_old):
     world, first, _ = cluster(replicas=3, is_old=is_old)
@@ -317,9 +331,8 @@ def test_removal_with_two_dead_voters_is_refused_until_they_are_replaced(cluster
     assert world.client(world.primary()).call("SET", "key", 1) == b"OK"
 
 
-@pytest.mark.parametrize("returns", [False, True])
-def test_change_is_reverted_if_the_only_engine_that_would_stay_is_lost(cluster, returns):
-    world, first, _ = cluster(replicas=0)
+def lose_successor(world, first):
+    """Begin to replace the only engine, and kill the new node during the joint membership."""
     first.run_until_goal_is_logged(f"node replace {ONE}")
     first.start([FOUR])
     node = world.members[ONE].node
@@ -329,12 +342,36 @@ def test_change_is_reverted_if_the_only_engine_that_would_stay_is_lost(cluster, 
     world.crash(FOUR)
     world.run(2_000_000)
     assert node.raft.must_hand_over
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_change_is_reverted_if_the_only_engine_that_would_stay_is_lost(cluster, returns):
+    world, first, _ = cluster(replicas=0)
+    lose_successor(world, first)
     if returns:
         world.start(FOUR)
     world.run_until(lambda: is_committed(world.primary().node.raft))
     assert members(world) == ([TWO, THREE, FOUR] if returns else [ONE, TWO, THREE])
     assert first.run(f"node replace {ONE}").node.id == (FOUR if returns else FIVE)
     assert first.node_ids() == members(world) and ONE not in members(world)
+
+
+def test_command_waits_longer_for_a_revert_than_for_an_election(cluster, monkeypatch):
+    world, first, _ = cluster(replicas=0)
+    lose_successor(world, first)
+    monkeypatch.setattr(first.clock, "monotonic", lambda: world.now / 1e6)
+    monkeypatch.setattr(change_members, "LEADER_S", 1.0)
+    assert first.run(f"node replace {ONE} --undo").id == FOUR
+    assert first.node_ids() == [ONE, TWO, THREE]
+
+
+def test_node_of_a_reverted_change_is_not_started(cluster):
+    world, first, _ = cluster(replicas=0)
+    lose_successor(world, first)
+    world.run_until(lambda: is_committed(world.primary().node.raft))
+    with pytest.raises(ConfigError, match=f"the addition of {FOUR} was cancelled"):
+        rejoin.start(first, [FOUR])
+    assert FOUR not in first.running()
 
 
 def test_dead_replica_is_removed_first(cluster):

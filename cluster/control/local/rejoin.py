@@ -5,18 +5,38 @@ A new process does not know which links are cut, and a paused one has missed cha
 
 from collections.abc import Sequence
 
+from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.platform import await_serving
 from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.operations.shard_members import reported_members
 from azimuth.cluster.types import NodeId
 
 
 def start(launcher: Launcher, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
-    """Start those of `nodes` that are not running, wait until they serve, and return them."""
-    started = launcher.start(nodes, on_progress)
+    """Start those of `nodes` that are not running, wait until they serve, and return them. Leaves out the
+    nodes whose addition was cancelled, and raises ConfigError if there are no others."""
+    members = [node for node in nodes if not _is_cancelled(launcher, launcher.node(node))]
+    if nodes and not members:
+        raise ConfigError(
+            f"the addition of {', '.join(nodes)} was cancelled, and ids are not used again: repeat the "
+            "command that added it, or run that command with --undo"
+        )
+    started = launcher.start(members, on_progress)
     if started:
         await_serving(launcher, started, on_progress)
     return started
+
+
+def _is_cancelled(launcher: Launcher, node: NodeSpec) -> bool:
+    """Return whether cluster.toml lists `node` as joining, although its shard has removed it."""
+    if not node.joining:
+        return False
+    with launcher.admin() as admin:
+        answers = admin.statuses([it.id for it in launcher.topology.shard(node.shard).nodes])
+    members = reported_members(launcher.topology, node.shard, answers)
+    return members is not None and members.leader.members_committed and members.was_removed(node.id)
 
 
 def resume(launcher: Launcher, nodes: Sequence[NodeId]) -> list[NodeId]:

@@ -197,6 +197,10 @@ class _History:
             case "members_changed" if line["members"] != self._members.get(shard):
                 self._members[shard] = line["members"]
                 add_event("members_changed", f"Shard {shard} consists of {', '.join(line['members'])}", "")
+            case "membership_reverted":
+                add_event(
+                    kind, f"Node {node} found no successor, and cancelled the change that would remove it"
+                )
             case "move_over" if line["trouble"]:
                 move = f"from shard {shard} to shard {line['to']}"
                 add_event("slots_not_moved", f"The move of slots {move} ended early: {line['trouble']}", "")

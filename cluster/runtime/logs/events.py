@@ -57,6 +57,7 @@ NOTABLE: Final = frozenset(
         "member_slow",
         "member_slow_ended",
         "members_changed",
+        "membership_reverted",
         "mismatch_found",
         "mismatch_repaired",
         "move_over",

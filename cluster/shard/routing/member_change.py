@@ -117,7 +117,8 @@ def _check_id(node: NodeSpec, member: NodeSpec | None, members: Members) -> None
     if member is None and number_of(node.id) <= members.numbers_used:
         raise ConfigError(
             f"{node.id} was a member before, and ids are not used again: another command has removed it or "
-            "cancelled this change, or the leaving primary found no successor. Look at `azimuth status`"
+            "cancelled this change, or the leaving primary found no successor. Look at `azimuth events`, and "
+            "repeat this command if it is still needed"
         )
     if member is not None and not is_same_node(node, member):
         if members.goal is not None:

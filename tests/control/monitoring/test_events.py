@@ -60,6 +60,13 @@ def messages(*lines: dict[str, object]) -> list[str]:
     return [event.message for event in merge_events(lines, TOPOLOGY)]
 
 
+def test_reverted_change_of_members_is_an_event() -> None:
+    assert "membership_reverted" in events.NOTABLE
+    assert messages(line(1, A, "membership_reverted", voters=[A, B, C])) == [
+        f"Node {A} found no successor, and cancelled the change that would remove it"
+    ]
+
+
 @pytest.mark.parametrize(
     ("logged", "reason"),
     [
