@@ -70,6 +70,8 @@ def change_each(
     again.
     """
     shards = [check_shard(platform, shard) for shard in shard_ids]
+    if az is not None:
+        platform.nodes_of_az(az)  # a shard that is already changed needs no plan, which would check this
     command, hosts = _command(by, shards), {} if supervised is None else supervised.hosts
     begun = platform.load_notes().get(command)
     if begun is None:
@@ -143,7 +145,12 @@ def change_replicas(
         members = read_after_failover(platform, shard)
         is_settled = len(members.voters) == voters_needed(members.replicas + 1)
         has_changed = members.replicas - by == replicas_before
-        has_changed &= engines_in_az_before in (None, members.count_engines(az) - by)
+        if has_changed and engines_in_az_before not in (None, members.count_engines(az) - by):
+            save_members(platform, members)
+            raise Refused(
+                f"another command has changed the replicas of shard {shard} in another zone than {az}: "
+                "finish any change that `azimuth status` lists, and repeat this command if it is still needed"
+            )
         if is_settled and has_changed:
             save_members(platform, members)
             return Changed(shard, members.replicas, (), (), 0.0)

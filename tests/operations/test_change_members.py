@@ -303,10 +303,22 @@ def test_interrupted_addition_counts_only_for_its_zone(cluster, zone):
     second.run("replica add 0001 --az az-b")
     assert [it["finish"] for it in first.status()["unfinished"]] == ["azimuth replica add 0001"]
     if zone != "az-b":
-        with pytest.raises(ConfigError, match="another command has changed the number of replicas"):
+        with pytest.raises(ConfigError, match=f"in another zone than {zone}"):
             first.run(f"replica add 0001 --az {zone}")
     first.run(f"replica add 0001 --az {zone}")
     assert read_members(first, SHARD).count_engines(zone) == 1
+
+
+@pytest.mark.parametrize(("zone", "error"), [("az-c", "in another zone"), ("az-x", "no availability zone")])
+def test_command_for_another_zone_keeps_the_progress_in_all_shards(cluster, monkeypatch, zone, error):
+    _, first, second = cluster(replicas=0)
+    second.run("replica add 0001 --az az-b")
+    first.note_begun("replica add 0001 0002", {SHARD: 0, "0001 az-b": 0, "0001 az-c": 0, "0002": 0})
+    notes = first.load_notes()
+    monkeypatch.setattr("azimuth.cluster.operations.replicas.check_shard", lambda _, shard: shard)
+    with pytest.raises(ConfigError, match=error):
+        list(change_each(first, [SHARD, "0002"], 1, zone, print, None))
+    assert first.load_notes() == notes
 
 
 @pytest.mark.parametrize("is_old", [False, True])
