@@ -150,9 +150,8 @@ def endpoints_text(topology: Topology, certificates: Path | None = None, *, plai
     """Return the cluster's endpoints and a `redis-cli` command to try. `certificates` is the certificate
     directory of a cluster with TLS."""
     encrypted = "" if certificates is None else f" --tls --cacert {quote(str(certificates / 'ca.crt'))}"
-    clients = [node for node in topology.nodes if not node.journal_only]
-    ports = ", ".join(str(node.client_address[1]) for node in clients)
-    host, port = clients[0].client_address
+    ports = ", ".join(str(port) for _, port in topology.client_addresses)
+    host, port = topology.client_addresses[0]
     client = "redis-cli" if plain else "redis-cli -c"
     places = [f"{region.name} ({', '.join(region.azs)})" for region in topology.regions.each] or topology.azs
     return (

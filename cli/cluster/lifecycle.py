@@ -125,9 +125,7 @@ def up(directory: Path, as_json: bool, **options: Any) -> None:
                 "created": result.created,
                 "started": result.started,
                 "seconds": round(result.seconds, 3),
-                "endpoints": [
-                    "{}:{}".format(*node.client_address) for node in topology.nodes if not node.journal_only
-                ],
+                "endpoints": [f"{host}:{port}" for host, port in topology.client_addresses],
                 "warnings": result.warnings,
                 "failed": result.failed,
             }

@@ -128,6 +128,11 @@ class Topology:
         """All nodes, in the order of their ids."""
         return tuple(self._nodes.values())
 
+    @property
+    def client_addresses(self) -> list[tuple[str, int]]:
+        """The addresses of the nodes that serve clients. A joining node may never do so."""
+        return [node.client_address for node in self.nodes if not (node.journal_only or node.joining)]
+
     def node(self, node_id: NodeId) -> NodeSpec:
         """Return the node with this id. Raises KeyError if there is none."""
         return self._nodes[node_id]

@@ -34,6 +34,13 @@ def test_default_layout() -> None:
     assert check_placement(topology) == []
 
 
+def test_clients_get_no_address_of_a_joining_or_journal_only_node() -> None:
+    topology = plan(1, 1)
+    joining = replace(topology.nodes[0], id="0001-004", port=7004, peer_port=17004, joining=True)
+    addresses = topology.with_nodes(joining.shard, [*topology.nodes, joining]).client_addresses
+    assert [port for _, port in addresses] == [7001, 7002]
+
+
 @pytest.mark.parametrize(
     ("replicas", "journal_only"),
     [
