@@ -2,7 +2,7 @@
 
 * A cleanup scans and deletes only while the log lists its slots as leftovers. None begins after the
   primary has proposed a record that no longer lists them.
-* A key is restored only into a slot that is arriving.
+* A key is restored only into a slot that is arriving, and a repeated piece does not restore it again.
 * The end of a move is reported only when no decision of that move can commit any more.
 * A node reports, as in a manifest, exactly the slots that its log owns.
 
@@ -73,7 +73,10 @@ class _NodeJobs:
         self._sent = Counter[MoveId]()  # the number of each move's last request
         self._checked_inputs = 0, 0
         self._proposed = 0, b""  # the term and the encoding of the last proposed record
+        self._received: set[tuple[object, MoveId, int]] = set()  # each piece's executor, move and number
+        self._due_restores = Counter[bytes]()  # by key: received, and not yet sent to the engine
         moves = node.inner.moves
+        intercept(moves.incoming, "_on_piece", self._on_piece)
         intercept(moves.host, "propose_slots", self._on_proposal)
         intercept(moves.host, "execute", self._on_execute)
         intercept(moves.host, "send_slots", self._on_send)
@@ -125,10 +128,23 @@ class _NodeJobs:
         self._sim.phases.reach("cleanup", self._shard, self._id)
         begin(slots)
 
+    def _on_piece(
+        self, receive: Callable[..., None], sender: NodeId, request: MoveRequest, piece: MovePiece
+    ) -> None:
+        """Allow each RESTORE of `piece` once, unless this piece has been received before."""
+        identity = self._node.moves.incoming.pieces, request.move, request.number
+        if identity not in self._received:
+            self._received.add(identity)
+            self._due_restores.update(words[1] for words in piece.writes if words[0] == b"RESTORE")
+        receive(sender, request, piece)
+
     def _on_copy(self, send: Callable[..., EngineCall], commands: Sequence[Command]) -> EngineCall:
         for words in commands:
             if words[0] == b"SCAN":
                 self._count_batch("find")
+            elif words[0] == b"RESTORE":
+                assert self._due_restores[words[1]], f"{self._id} executes a repeated piece again (29)"
+                self._due_restores[words[1]] -= 1
         if slots := {key_slot(words[1]) for words in commands if words[0] in (b"RESTORE", b"UNLINK")}:
             self._require(
                 lambda it: all(map(it.is_arriving, slots)), "restores into a slot that is not arriving"

@@ -86,6 +86,22 @@ def test_late_piece_is_refused_after_its_slot_was_passed_on():
     assert stage.play(script) == []
 
 
+def test_second_execution_of_a_piece_is_reported_although_it_changes_nothing():
+    stage = MoveStage()
+
+    def script():
+        stage.move()
+        target = stage.sim.primary_of(SECOND_SHARD)
+        moves = target.node.inner.moves
+        stage.until(lambda: stage.marks["reached:verify"], "the keys are copied")
+        sender, piece = stage.sim.safety.slot_jobs.recent_messages[SECOND_SHARD][1]
+        target.process.guarded(lambda: moves.on_message(sender, piece))
+        target.process.guarded(lambda: moves.engine.send(piece.body.writes))
+        stage.settle()
+
+    assert "executes a repeated piece again (29)" in stage.play(script)[0]
+
+
 def test_first_shard_does_not_report_the_slots_of_a_removed_shard():
     stage = MoveStage()
     stage.sim._boot()
