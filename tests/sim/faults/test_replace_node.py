@@ -176,7 +176,7 @@ def test_nothing_is_lost_in_maintenance_under_all_faults(monkeypatch, seed: int)
 
     def check_unless_stopping(checker, node, *client):
         """Check a disconnect, unless the node has received SIGTERM and so must close its connections."""
-        if sim.machines[node].process not in stopping:
+        if node not in sim.machines or sim.machines[node].process not in stopping:  # a router is no machine
             check_disconnect(checker, node, *client)
 
     monkeypatch.setattr(sim_platform, "_shut_down", lambda it: (stopping.append(it), shut_down(it)))
