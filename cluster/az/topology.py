@@ -56,7 +56,7 @@ class SlotRange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeSpec:
-    """One node: a member of one shard in one AZ.
+    """The configuration of a node: its shard, its availability zone and its addresses.
 
     Other nodes and `azimuth` commands connect to `host`. The `announce_` and `bind_` fields are for NAT, port
     mapping and tunnels. They are not stored in the Raft log, and each is unset if it is "" or 0.
