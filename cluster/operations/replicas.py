@@ -82,9 +82,11 @@ def change_each(
             begun[shard] = members.replicas
             begun |= {f"{shard} {zone}": members.count_engines(zone) for zone in platform.topology.azs}
         platform.note_begun(command, begun)
+    elif (with_zones := _former_zone_counts(platform, begun) | begun) != begun:
+        platform.note_begun(command, begun := with_zones)
     for number, shard in enumerate(shards):
         step_progress = within(on_progress, f"shard {shard}", number, len(shards))
-        before = begun[shard], begun.get(f"{shard} {az}")  # earlier releases note no zones
+        before = begun[shard], begun.get(f"{shard} {az}")
         try:
             yield change_replicas(platform, shard, by, az, step_progress, supervised, *before)
         except Refused:
@@ -92,6 +94,17 @@ def change_each(
                 platform.note_begun(command, {})
             raise
     platform.note_begun(command, {})
+
+
+def _former_zone_counts(platform: Platform, begun: Mapping[str, int]) -> dict[str, int]:
+    """Return the number of engines per zone for each shard that cluster.toml still lists with the replica
+    count in `begun`. Releases before 0.7.0 do not save these numbers."""
+    counts = {}
+    for shard in platform.saved_topology.shards:
+        zones = [node.az for node in shard.nodes if not (node.journal_only or node.joining)]
+        if len(zones) - 1 == begun.get(shard.id):
+            counts |= {f"{shard.id} {zone}": zones.count(zone) for zone in platform.topology.azs}
+    return counts
 
 
 def undo_each(

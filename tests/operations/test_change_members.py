@@ -296,10 +296,13 @@ def test_resumed_command_is_refused_if_the_number_of_replicas_has_changed_otherw
     assert first.run("replica remove 0001")[0].replicas == 3
 
 
+@pytest.mark.parametrize("is_old_note", [False, True])
 @pytest.mark.parametrize("zone", ["az-b", "az-c"])
-def test_interrupted_addition_counts_only_for_its_zone(cluster, zone):
+def test_interrupted_addition_counts_only_for_its_zone(cluster, zone, is_old_note):
     _, first, second = cluster(replicas=0)
     first.run_until_goal_is_logged("replica add 0001 --az az-b")
+    if is_old_note:
+        first.note_begun("replica add 0001", {SHARD: 0})
     second.run("replica add 0001 --az az-b")
     assert [it["finish"] for it in first.status()["unfinished"]] == ["azimuth replica add 0001"]
     if zone != "az-b":
@@ -309,11 +312,20 @@ def test_interrupted_addition_counts_only_for_its_zone(cluster, zone):
     assert read_members(first, SHARD).count_engines(zone) == 1
 
 
+def test_removal_that_an_earlier_release_began_counts_only_for_its_zone(cluster):
+    _, first, second = cluster(replicas=2)
+    first.note_begun("replica remove 0001", {SHARD: 2})
+    second.run("replica remove 0001 --az az-b")
+    with pytest.raises(ConfigError, match="in another zone than az-c"):
+        first.run("replica remove 0001 --az az-c")
+
+
 @pytest.mark.parametrize(("zone", "error"), [("az-c", "in another zone"), ("az-x", "no availability zone")])
 def test_command_for_another_zone_keeps_the_progress_in_all_shards(cluster, monkeypatch, zone, error):
     _, first, second = cluster(replicas=0)
     second.run("replica add 0001 --az az-b")
-    first.note_begun("replica add 0001 0002", {SHARD: 0, "0001 az-b": 0, "0001 az-c": 0, "0002": 0})
+    zones = {"0001 az-a": 1, "0001 az-b": 0, "0001 az-c": 0}
+    first.note_begun("replica add 0001 0002", {SHARD: 0, "0002": 0, **zones})
     notes = first.load_notes()
     monkeypatch.setattr("azimuth.cluster.operations.replicas.check_shard", lambda _, shard: shard)
     with pytest.raises(ConfigError, match=error):
