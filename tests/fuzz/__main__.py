@@ -65,7 +65,8 @@ def write_corpus(name: str, directory: Path) -> None:
         if name in ("front", "login", "multiplex", "peer"):
             (directory / str(number)).write_bytes(rng.randbytes(20 * number))
             continue
-        stream = encode_command([rng.choice((b"SET", b"DEL")), b"k", *random_values(rng)])
+        stream = encode_command([b"GET", b"k"]) * (number // 2)
+        stream += encode_command([rng.choice((b"SET", b"DEL")), b"k", *random_values(rng)])
         stream += rng.choice((encode_command([b"GET", b"k"]), b'ECHO "a\\x41"\r\n', b"*0\r\n"))
         (directory / str(number)).write_bytes(rng.randbytes(SPLIT_BYTES) + stream)
 

@@ -18,6 +18,8 @@ static size_t read_size(const uint8_t *sizes, size_t number, size_t left) {
 /* Feeds the stream to a new client. `sizes` is NULL for a single read. */
 static Outcome run_client(Slice stream, const uint8_t *sizes) {
     start_front(COMMAND_BYTES_MAX, false);
+    /* Reads beyond this limit wait for replies if they arrive in pieces, and no engine answers here. */
+    buffer_limits.ordinary_reads_max = STREAM_BYTES_MAX;
     Client client = {.id = 1, .holder = HERE};
     for (size_t at = 0, number = 0, size; at < stream.size; at += size) {
         size = read_size(sizes, number++, stream.size - at);
