@@ -208,6 +208,12 @@ DIRECTED_RUNS = {
     Excuse.LIMIT_BROKEN_LINK: directed(
         *at("reset_links", 200, 400, 600), workloads=work("queue", 6, 100.0), **FOLLOWERS
     ),
+    Excuse.LIMIT_OVERTAKEN: directed(  # a slot leaves and returns before the router gets the first refusal
+        *moves(),
+        *(fault for zone in (0.0, 0.2, 0.4) for fault in at("late_replies", 280, pick=zone, lasts_ms=600)),
+        workloads=work("counter", 3, 50.0, depth=64),
+        **SHARDED_ROUTER,
+    ),
     Excuse.ENGINE_BACKOFF: directed(
         *at("crash_engines", 470), duration_us=500 * MS, raft=scaled_timing(60), engine_boot_us=200 * MS
     ),
