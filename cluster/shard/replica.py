@@ -388,6 +388,9 @@ class ShardReplica:
             self.poll_offset()
         elif self._cleanup is not None:
             self._cleanup.start_step()
+        elif raft.transferring_to is not None:
+            # No write could commit during the transfer, so each would end in doubt. The engine is not stuck.
+            self._moved_us = self._clock.now_us()
         else:
             self._promote_sent = True
             self.engine.promote()

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from azimuth.cluster.node import Node
+from azimuth.cluster.raft.messages import TimeoutNow
 from azimuth.cluster.raft.roles import RoleEvent
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica import ShardReplica
@@ -234,6 +235,34 @@ def test_loading_leader_hands_over_although_it_missed_that_a_member_became_ready
     loading_us = {"0001-001": 20_000_000, "0001-003": 20_000_000, "0001-002": 3_000_000}
     moves_of_leadership(world, loading_us, 300_000, wait_us=1_500_000)  # one more gossip interval
     assert dropped_until_us
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["late", "lost"])
+def test_leader_that_becomes_ready_during_its_transfer_leaves_no_write_in_doubt(is_lost: bool) -> None:
+    world = World(seed=1)
+    world.client(world.primary()).call("SET", "k", "v")
+    world.converge()
+    deliver, held, old = world.deliver, [], world.primary()
+    others = [member for member in world.members.values() if member is not old]
+
+    def hold_timeout_now(sender: Member, to: NodeId, message: PeerMessage) -> None:
+        if isinstance(message, TimeoutNow):
+            held.append((sender, to, message))
+        else:
+            deliver(sender, to, message)
+
+    world.deliver = hold_timeout_now  # type: ignore[method-assign]
+    for member in others:
+        member.node.replica.may_promote = lambda: bool(held)
+    world.crash(old.id)
+    world.run_until(lambda: bool(held))
+    client = world.client(held[0][0])
+    client.send("SET", "k", "new")
+    world.run(50_000)
+    if not is_lost:
+        deliver(*held[0])
+    world.run_until(lambda: bool(client.replies))
+    assert text_code(client.replies[0]) == ("" if is_lost else "MOVED")
 
 
 def test_feed_that_breaks_inside_an_entry_resumes_at_the_same_offset() -> None:
