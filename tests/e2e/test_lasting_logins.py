@@ -116,9 +116,7 @@ def test_router_refuses_an_old_password_as_soon_as_its_change_is_acknowledged(ma
             with connect(cluster, router.address, old) as client:
                 for _ in range(5):  # until the router repeats the login
                     assert not is_refused(cluster, router.address, old)
-                # Unlike `change_access`, this request does not wait for the other shards.
-                fields = {"name": "app", "passwords": [hashlib.sha256(new.encode()).hexdigest()]}
-                assert cluster.admin.access(cluster.primary(), "user update", fields).accepted
+                set_password(cluster, "update", new)
                 assert is_refused(cluster, router.address, old)
                 assert [client.incr(key) for key in keys] == [count] * 3
         assert router.bugs() == []
