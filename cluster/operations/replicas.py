@@ -99,7 +99,7 @@ def change_each(
 def _former_zone_counts(platform: Platform, begun: Mapping[str, int]) -> dict[str, int]:
     """Return the number of engines per zone for each shard that cluster.toml still lists with the replica
     count in `begun`. Releases before 0.7.0 do not save these numbers."""
-    counts = {}
+    counts: dict[str, int] = {}
     for shard in platform.saved_topology.shards:
         zones = [node.az for node in shard.nodes if not (node.journal_only or node.joining)]
         if len(zones) - 1 == begun.get(shard.id):
