@@ -108,7 +108,9 @@ class DialogueRunner:
         """Return the node for a new connection in a run without a router: a follower of a plain cluster."""
         (shard,) = self.sim.shards
         machines = [self.sim.machines[node] for node in self.sim.serving_nodes[shard]]
-        return self.rng.choice([one for one in machines if one is not self.sim.leader_of(shard)] or machines)
+        followers = [one for one in machines if one is not self.sim.leader_of(shard)]
+        # A node with a corrupt log never starts again, so a client that only tried it would never finish.
+        return self.rng.choice(machines if all(one.corrupt for one in followers) else followers)
 
     def _resume(self, dialogue: Dialogue, replies: Any) -> None:
         if dialogue is not self._dialogue:

@@ -138,6 +138,7 @@ def test_rare_run_has_no_violations(seed: int) -> None:
         pytest.param(2081872156755, id="running nodes answer a resumed upgrade late"),
         pytest.param(2081872157331, id="a leader loses its engine while a member joins"),
         pytest.param(7741210150376, id="a node that is behind answers shard add"),
+        pytest.param(3276794948327, id="the only follower has a corrupt log"),
     ],
 )
 def test_rare_run_of_a_sweep_has_no_violations(seed: int) -> None:
