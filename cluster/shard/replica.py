@@ -364,7 +364,8 @@ class ShardReplica:
 
         The engine has caught up when all writes of earlier primaries are committed and applied. If this node
         was primary before its engine restarted, its own earlier writes count too. The promoted node sends no
-        client replies until the no-op entry of its term commits.
+        client replies until the no-op entry of its term commits. No promotion begins while this node is
+        transferring its leadership.
         """
         if self._leader_term is None or self.engine is None:
             return

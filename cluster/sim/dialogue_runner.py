@@ -105,7 +105,8 @@ class DialogueRunner:
         return Connection(self, machine, self.sim.settlement)
 
     def choose_node(self) -> Machine:
-        """Return the node for a new connection in a run without a router: a follower of a plain cluster."""
+        """Return the node for a new connection in a run without a router: a follower of a plain cluster, or
+        any node with an engine if no follower can start."""
         (shard,) = self.sim.shards
         machines = [self.sim.machines[node] for node in self.sim.serving_nodes[shard]]
         followers = [one for one in machines if one is not self.sim.leader_of(shard)]
