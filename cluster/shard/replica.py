@@ -427,6 +427,9 @@ class ShardReplica:
         self.gate.reset(offset)
         self.ledger.reset(offset)
         self._wanted_end = None
+        if self.raft.transferring_to is not None:
+            # The transfer began while the engine was being promoted. Commands wait, as in a planned failover.
+            self.draining_to, self._transferring = self.raft.transferring_to, True
         self._enter(Serving.PRIMARY)
 
     def _maybe_hand_over(self) -> None:

@@ -238,7 +238,10 @@ def test_loading_leader_hands_over_although_it_missed_that_a_member_became_ready
 
 
 @pytest.mark.parametrize("is_lost", [False, True], ids=["late", "lost"])
-def test_leader_that_becomes_ready_during_its_transfer_leaves_no_write_in_doubt(is_lost: bool) -> None:
+@pytest.mark.parametrize("is_promotion_slow", [False, True], ids=["loading", "slow promotion"])
+def test_leader_that_becomes_ready_during_its_transfer_leaves_no_write_in_doubt(
+    is_lost: bool, is_promotion_slow: bool
+) -> None:
     world = World(seed=1)
     world.client(world.primary()).call("SET", "k", "v")
     world.converge()
@@ -252,10 +255,17 @@ def test_leader_that_becomes_ready_during_its_transfer_leaves_no_write_in_doubt(
             deliver(sender, to, message)
 
     world.deliver = hold_timeout_now  # type: ignore[method-assign]
+    promotions = []
     for member in others:
-        member.node.replica.may_promote = lambda: bool(held)
+        if is_promotion_slow:
+            promote = member.engine.promote
+            member.engine.promote = lambda promote=promote: promote() if held else promotions.append(promote)
+        else:
+            member.node.replica.may_promote = lambda: bool(held)
     world.crash(old.id)
     world.run_until(lambda: bool(held))
+    if is_promotion_slow:
+        promotions.pop()()
     client = world.client(held[0][0])
     client.send("SET", "k", "new")
     world.run(50_000)
