@@ -247,12 +247,12 @@ class Recorder:
         for changes in self._state.changes.values():
             for change in changes:
                 change.old = b""
+        self._announced: set[int] = set(self._state.inodes)
         wanted = {change.kept for changes in self._state.names.values() for change in changes}
         for path in self._kept.iterdir():
             if path.name not in wanted:
-                path.unlink()
+                self._discard(path)
         self._kept_number = max((int(path.name) for path in self._kept.iterdir()), default=0)
-        self._announced: set[int] = set(self._state.inodes)
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -322,8 +322,17 @@ class Recorder:
             if directory in self._state.names:
                 for change in self._put(Kind.SYNC_NAMES, upto, directory):
                     if change.kept:
-                        (self._kept / change.kept).unlink(missing_ok=True)
+                        self._discard(self._kept / change.kept)
                 self._maybe_truncate_log()
+
+    def _discard(self, kept: Path) -> None:
+        """Delete the hard link `kept` to a removed file. If that frees the inode, give the inode a new id, so
+        that a power cut does not revert this file's changes in a file or socket that reuses the inode."""
+        with suppress(FileNotFoundError):
+            status = kept.lstat()
+            if status.st_nlink == 1:
+                self._announce(self._state.file_number + 1, status.st_ino)
+            kept.unlink()
 
     def _put(self, *record: object) -> list[NameChange]:
         data = msgpack.packb(record)

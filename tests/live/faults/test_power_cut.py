@@ -8,6 +8,7 @@ import os
 import random
 import shutil
 import signal
+import stat
 import subprocess
 import sys
 import threading
@@ -337,6 +338,20 @@ def test_changes_to_a_removed_file_do_not_affect_a_file_that_reuses_its_inode() 
 
     found = power_cuts(work, listing, on_disk=True)
     assert found == {tuple((name, bytes(1000) + b"fresh") for name in "bcd")}
+
+
+@pytest.mark.parametrize("kind", [stat.S_IFREG, stat.S_IFSOCK], ids=["file", "socket"])
+def test_changes_to_a_removed_file_do_not_affect_what_is_created_without_the_shim(kind: int) -> None:
+    for _ in SEEDS:  # another process may take the inode
+        with data_directory(on_disk=True) as data:
+            with Shim(data):
+                made(data / "a", b"synced")
+                write(data / "a", 0, b"newer!")
+                os.unlink(data / "a")
+                sync(data)
+            os.mknod(data / "b", kind | 0o600)  # on ext4, this reuses the inode
+            assert not lose_unsynced(data, NothingSurvives())
+            assert (data / "b").stat().st_size == 0
 
 
 # -- restarts ----------------------------------------------------------------------------------------------
