@@ -100,7 +100,7 @@ class ClusterView(Protocol):
 
     def may_have_restarted(self, node: NodeId, since_us: int) -> bool:
         """Return whether a new process may have replaced that of `node` after `since_us`, although the node
-        has not counted as failed."""
+        does not count as failed now."""
         ...
 
     def connect(self, node: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:

@@ -56,7 +56,7 @@ class RouterView:
         return any(report.node == node and not report.is_primary for report in self._routes.reports.values())
 
     def may_have_restarted(self, node: NodeId, since_us: int) -> bool:
-        return False  # a restart ends the polls' connection, so the node counts as failed
+        return self._routes.lost_us.get(node, 0) > since_us  # a restart ends the polls' connection
 
     def connect(self, node: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
         def on_node_data(data: bytes) -> None:

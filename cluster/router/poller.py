@@ -453,7 +453,7 @@ class Poller:
     def _remove_report(self, poll: _Poll) -> None:
         if self._is_reporting(poll):
             del self._reporting[poll.target.node]
-            self._routes.remove_report(poll.target.node)
+            self._routes.remove_report(poll.target.node, self._host.now_us())
 
 
 def _close_probe(poll: _Poll) -> None:

@@ -32,6 +32,7 @@ class RoutingTable:
         self.shards_seen = 0  # the sum of the numbers of shards of all earlier layouts
         self.announced: dict[NodeId, list[Address]] = {}  # the last known members
         self.identities: dict[NodeId, NodeIdentity] = {}  # of all nodes that have ever reported
+        self.lost_us: dict[NodeId, int] = {}  # when each node last stopped answering
         self._reached_at: dict[NodeId, Address] = {}
         self._asked_us: dict[NodeId, int] = {}  # when the request for each report was sent
         self._commit_indexes: dict[ShardId, int] = {}
@@ -101,8 +102,9 @@ class RoutingTable:
         self.identities[report.node] = NodeIdentity.of(report)
         self._update_primary(report.shard, report.node)
 
-    def remove_report(self, node: NodeId) -> None:
+    def remove_report(self, node: NodeId, now_us: int) -> None:
         """Forget the report of a node that no longer answers."""
+        self.lost_us[node] = now_us
         self._update_primary(self.reports.pop(node).shard)
 
     def _update_primary(self, shard: ShardId, reporter: NodeId | None = None) -> None:

@@ -36,6 +36,27 @@ def test_blocked_client_of_an_unbound_connection_is_disconnected(is_elected_agai
     assert stage.until(lambda: bool(closed), "the client is disconnected", LIVE_PRIMARY_US + SECOND)
 
 
+def test_router_notices_a_restart_that_precedes_the_next_election():
+    stage = plain_stage(router=True, old_release_percent=100.0, primaries_return_after_us=60 * SECOND)
+    stage.sim._boot()
+    stage.go(SECOND)
+    primary = stage.primary()
+    follower, other = stage.others(primary)
+    wire, closed = stage.wire(stage.sim.router), []
+    wire.close = lambda: closed.append(True)
+    wire.send("BLPOP", "empty", "0")
+    stage.go(100 * MS)
+    for pair in ((primary, follower), (primary, other), (follower, other)):
+        stage.cut(*pair)
+    stage.kill(primary, power=True)
+    stage.start(primary)
+    stage.go(2 * SECOND)
+    assert primary.id in stage.sim.router.process.router.routes.reports and not closed
+    stage.sim.network.repair(follower.id, other.id)
+    assert stage.primary() is not primary
+    assert stage.until(lambda: bool(closed), "the client is disconnected", SECOND)
+
+
 def test_router_uses_its_primary_again_beside_an_isolated_member_with_a_newer_term():
     stage = plain_stage(router=True)
 
