@@ -26,6 +26,7 @@ from azimuth.cluster.operations.node_status import NodeStatus, ServingState
 from azimuth.cluster.operations.platform import Platform, await_serving
 from azimuth.cluster.operations.progress import Part, Progress, within
 from azimuth.cluster.operations.settings import effective_topology, record_unfinished
+from azimuth.cluster.operations.shard_members import has_left
 from azimuth.cluster.operations.unfinished import DRAIN
 from azimuth.cluster.operations.waiting import Deadline, Waiter
 from azimuth.cluster.types import NodeId, ShardId
@@ -183,7 +184,8 @@ def await_caught_up(
 ) -> None:
     """Wait until `nodes` have applied everything that was committed at the time of the call.
 
-    Other nodes may be down. Raises LaunchError if one of `nodes` exits or progress stops.
+    Other nodes may be down. A node that another command has removed from its shard is not awaited. Raises
+    LaunchError if one of `nodes` exits or progress stops.
     """
     topology, targets = platform.topology, dict[ShardId, int]()
     awaited = [node for node in topology.nodes if node.id in nodes]
@@ -201,6 +203,7 @@ def await_caught_up(
         answers = ask(topology, admin, [node for node in members if node not in paused])
         committed = commit_offsets(answers.values())
         targets = committed | targets
+        awaited = [node for node in awaited if not has_left(topology, node, answers)]
         late = [
             node.id
             for node in awaited
@@ -217,9 +220,10 @@ def await_caught_up(
             raise LaunchError(
                 f"no answer from {', '.join(dead)}: see the log on its host, start it, and repeat the command"
             )
-        # The primary's offsets do not count, because they advance whenever clients write.
-        own = [answer for node, answer in answers.items() if node in nodes]
-        now = sum(it.applied_offset + it.commit_offset + (it.engine_loaded_bytes or 0) for it in own)
+        # Other nodes, and entries beyond the target, do not count: they advance whenever clients write.
+        own = [answer for node, answer in answers.items() if node in late]
+        now = sum(min(it.commit_offset, targets.get(it.shard, 0)) + it.installing_bytes for it in own)
+        now += sum(it.applied_offset + (it.engine_loaded_bytes or 0) for it in own)
         if now != applied:
             applied = now
             waiter.deadline.extend()

@@ -126,6 +126,12 @@ def reported_members(
     return ShardMembers(topology, leader, membership, logged, tuple(nodes), healthy)
 
 
+def has_left(topology: Topology, node: NodeSpec, answers: Mapping[NodeId, NodeStatus]) -> bool:
+    """Return whether a leader in `answers` reports a committed change that has removed `node`."""
+    members = reported_members(topology, node.shard, answers)
+    return members is not None and members.leader.members_committed and members.was_removed(node.id)
+
+
 def unfinished_member_changes(
     shards: Sequence[ShardMembers], saved: Topology, begun: Mapping[str, Mapping[str, int]]
 ) -> list[Unfinished]:

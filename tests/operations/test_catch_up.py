@@ -14,16 +14,16 @@ from tests.support.topologies import make_topology
 TOPOLOGY = make_topology(shards=1)
 
 
-def await_second_node(fields_at, running=list):
-    """Wait for node 0001-002 while the primary's offset grows. `fields_at(offset)` returns that node's
-    status fields, or None if it does not answer. Returns the primary's last offset."""
+def await_second_node(fields_at, running=list, also=(), **primary_fields):
+    """Wait for node 0001-002, and those in `also`, while the primary's offset grows. `fields_at(offset)`
+    returns that node's status fields, or None if it does not answer. Returns the primary's last offset."""
     offsets, clock = count(100), SleepClock()
 
     def statuses(nodes):
         offset = next(offsets)
         assert offset < 200, "it keeps waiting"
         clock.sleep(10)
-        primary = {"serving": "primary", "commit_offset": offset, "applied_offset": offset}
+        primary = {"serving": "primary", "commit_offset": offset, "applied_offset": offset} | primary_fields
         fields = {"0001-001": primary, "0001-002": fields_at(offset)}
         return {
             node: node_status(cluster_id=TOPOLOGY.cluster_id, node=node, shard="0001", **it)
@@ -32,7 +32,7 @@ def await_second_node(fields_at, running=list):
         }
 
     platform = Mock(topology=TOPOLOGY, clock=clock, running=running, paused=set)
-    drain.await_caught_up(platform, Mock(statuses=statuses), ["0001-002"], lambda text: None)
+    drain.await_caught_up(platform, Mock(statuses=statuses), ["0001-002", *also], lambda text: None)
     return next(offsets) - 1
 
 
@@ -43,6 +43,38 @@ def await_second_node(fields_at, running=list):
 def test_writes_on_the_primary_are_not_progress_of_the_awaited_node(fields, message):
     with pytest.raises(LaunchError, match=message):
         await_second_node(lambda offset: fields)
+
+
+def test_writes_on_a_node_that_has_caught_up_are_not_progress_of_another():
+    with pytest.raises(LaunchError, match="0001-002 to catch up"):
+        await_second_node(lambda offset: {"serving": "rebuilding"}, also=["0001-001"])
+
+
+def test_growing_log_is_not_progress_of_a_stuck_engine():
+    with pytest.raises(LaunchError, match="0001-002 to catch up"):
+        await_second_node(lambda offset: {"serving": "rebuilding", "commit_offset": offset})
+
+
+def test_download_of_a_snapshot_is_progress():
+    def fields_at(offset):
+        applied = offset if offset == 190 else 0
+        return {"serving": "replica", "counters": {"installing_bytes": offset}, "applied_offset": applied}
+
+    assert await_second_node(fields_at) == 190
+
+
+def test_node_that_another_command_has_removed_is_not_awaited():
+    def await_without_second_voter(*, is_committed):
+        return await_second_node(
+            lambda offset: {"serving": "rebuilding"},
+            raft_role="leader",
+            voters=["0001-001", "0001-003"],
+            members_committed=is_committed,
+        )
+
+    assert await_without_second_voter(is_committed=True) == 100
+    with pytest.raises(LaunchError, match="0001-002 to catch up"):
+        await_without_second_voter(is_committed=False)
 
 
 def test_wait_ends_at_the_offset_that_was_committed_when_it_began():

@@ -10,7 +10,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.platform import await_serving
 from azimuth.cluster.operations.progress import Progress
-from azimuth.cluster.operations.shard_members import reported_members
+from azimuth.cluster.operations.shard_members import has_left
 from azimuth.cluster.types import NodeId
 
 
@@ -35,8 +35,7 @@ def _is_cancelled(launcher: Launcher, node: NodeSpec) -> bool:
         return False
     with launcher.admin() as admin:
         answers = admin.statuses([it.id for it in launcher.topology.shard(node.shard).nodes])
-    members = reported_members(launcher.topology, node.shard, answers)
-    return members is not None and members.leader.members_committed and members.was_removed(node.id)
+    return has_left(launcher.topology, node, answers)
 
 
 def resume(launcher: Launcher, nodes: Sequence[NodeId]) -> list[NodeId]:
