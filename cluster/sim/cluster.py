@@ -55,6 +55,7 @@ class SimCluster(Environment):
         self.router: Machine | None = None  # not among `machines`
         self.faults = Faults(self, self.machines_in_order)
         self.goals: dict[ShardId, Goal] = {}  # the unfinished changes of members that the logs have committed
+        self._learners: dict[ShardId, frozenset[NodeId]] = {}  # committed, with or without a goal
         self.removed: set[NodeId | ShardId] = set()
         if self.safety is not None:
             self.safety.on_committed.add(self._follow_members)
@@ -165,12 +166,14 @@ class SimCluster(Environment):
         membership = decode_membership(entry.payload)
         if membership.outgoing or not membership.details:
             return
-        members, ended = decode_nodes(membership.details), self.goals.pop(shard, Goal((), ()))
+        members = decode_nodes(membership.details)
+        self.goals.pop(shard, None)
         if members.goal is not None and membership.learners:
             self.goals[shard] = members.goal
-        for node in (*self.topology.shard(shard).nodes, *ended.comes):
-            if node.id not in membership.members:
-                self._remove_member(node.id)
+        before = {node.id for node in self.topology.shard(shard).nodes}.union(self._learners.get(shard, ()))
+        for node in sorted(before - membership.members):
+            self._remove_member(node)
+        self._learners[shard] = membership.learners
         voters = [replace(node, joining=False) for node in members.nodes if node.id in membership.voters]
         self.topology = self.topology.with_nodes(shard, voters)
         self.on_topology_changed.notify()

@@ -13,8 +13,11 @@ from azimuth.cluster.operations.cancel_moves import cancel_moves
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.replicas import change_replicas
 from azimuth.cluster.operations.shards import add_shard, remove_shard
+from azimuth.cluster.raft.membership import encode_membership
+from azimuth.cluster.raft.messages import Entry, EntryKind, Membership
 from azimuth.cluster.runtime.net.codec import decode_message, encode_message
 from azimuth.cluster.shard.archive.writer import ShardWriter
+from azimuth.cluster.shard.routing.members import Members
 from azimuth.cluster.shard.routing.slot_ownership import Awaited
 from azimuth.cluster.shard.slot_moves.context import SlotLedger
 from azimuth.cluster.sim import replay
@@ -46,6 +49,25 @@ def test_shard_is_added_gets_slots_returns_them_and_is_removed_deterministically
     assert (first.marks["succeeded:slots move"], first.marks["succeeded:shard remove"]) == (4, 1)
     missing = never_met(first.marks)["operations"]
     assert ("shard add", "slots move") not in missing and ("failover", "slots move") in missing
+
+
+def test_cancelled_learner_without_a_goal_is_no_member():
+    sim = Simulation(SMALL)
+    (shard,) = sim.topology.shards
+    voters = frozenset(node.id for node in shard.nodes)
+    learner = replace(shard.nodes[0], id="0001-004", port=7100)
+
+    def commit(*learners):
+        details = Members((*shard.nodes, *learners), 4).encode()
+        members = Membership(voters, learners=frozenset(it.id for it in learners), details=details)
+        sim.safety.on_committed.notify(
+            shard.id, Entry(1, 1, EntryKind.MEMBERSHIP, encode_membership(members))
+        )
+
+    commit(learner)
+    machine = sim.add_member(learner)
+    commit()
+    assert machine not in sim.machines_in_order and sim.removed == {learner.id}
 
 
 def refuse(*arguments):
