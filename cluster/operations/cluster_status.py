@@ -73,7 +73,8 @@ def extend_while_loading(deadline: Deadline, statuses: Iterable[NodeStatus]) -> 
     a small snapshot can load for hours."""
     for status in statuses:
         if status.serving is ServingState.REBUILDING:
-            position = status.applied_offset + (status.engine_loaded_bytes or 0)
+            # The offset is compared first, so the load of a newer snapshot counts from its first byte.
+            position = (status.applied_offset << 64) + (status.engine_loaded_bytes or 0)
             deadline.extend_if_advanced(position, status.node)
 
 

@@ -18,6 +18,7 @@ from azimuth.cluster.operations.admin import Admin, ask
 from azimuth.cluster.operations.cluster_status import (
     commit_offsets,
     describe_states,
+    extend_while_loading,
     has_reached_offset,
     primaries_by_shard,
 )
@@ -192,7 +193,7 @@ def await_caught_up(
     shards = {node.shard for node in awaited}
     members = [node.id for node in topology.nodes if node.shard in shards]
     started_here = {*platform.running()}.intersection(nodes)
-    applied, lag_most = -1, 0
+    lag_most = 0
     silence = Deadline(SILENT_S * platform.clock.slowness(), clock=platform.clock)
     advice = "`azimuth status` says what is wrong"
     waiter = Waiter(
@@ -222,11 +223,12 @@ def await_caught_up(
             )
         # Other nodes, and entries beyond the target, do not count: they advance whenever clients write.
         own = [answer for node, answer in answers.items() if node in late]
-        now = sum(min(it.commit_offset, targets.get(it.shard, 0)) + it.installing_bytes for it in own)
-        now += sum(it.applied_offset + (it.engine_loaded_bytes or 0) for it in own)
-        if now != applied:
-            applied = now
-            waiter.deadline.extend()
+        for it in own:
+            stored = min(it.commit_offset, targets.get(it.shard, 0))
+            waiter.deadline.extend_if_advanced(it.installing_bytes, f"{it.node} downloaded")
+            waiter.deadline.extend_if_advanced(stored, f"{it.node} stored")
+            waiter.deadline.extend_if_advanced(it.applied_offset, f"{it.node} applied")
+        extend_while_loading(waiter.deadline, own)
         engines = [it for it in own if it.serving is not ServingState.JOURNAL]
         lag = sum(max(0, committed.get(it.shard, 0) - it.applied_offset) for it in engines)
         lag_most = max(lag_most, lag)
@@ -248,7 +250,8 @@ def spread_primaries(platform: Platform, admin: Admin, on_progress: Progress) ->
     for shard in topology.shards:
         answers = ask(topology, admin, platform.node_ids())
         primaries = {shard: it.node for shard, it in primaries_by_shard(answers.values()).items()}
-        able = [node for node, answer in answers.items() if answer.is_replica]
+        replicas = [node for node in shard.nodes if node.id in answers and answers[node.id].is_replica]
+        able = [node.id for node in replicas if not has_left(topology, node, answers)]
         if (to := better_place(topology, shard.id, primaries, able)) is not None:
             moved.append(fail_over(platform, admin, shard.id, on_progress, to))
     return moved

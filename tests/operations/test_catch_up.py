@@ -63,6 +63,53 @@ def test_download_of_a_snapshot_is_progress():
     assert await_second_node(fields_at) == 190
 
 
+@pytest.mark.parametrize("counter", ["installing_bytes", "engine_loaded_bytes"])
+def test_download_or_load_that_keeps_starting_over_is_not_progress(counter):
+    with pytest.raises(LaunchError, match="0001-002 to catch up"):
+        await_second_node(lambda offset: {"serving": "rebuilding", "counters": {counter: offset % 5}})
+
+
+def test_load_of_a_newer_snapshot_is_progress_from_its_first_byte():
+    def fields_at(offset):
+        if offset == 190:
+            return {"serving": "replica", "applied_offset": offset}
+        applied, loaded = (10, 1_000_000) if offset < 105 else (20, offset)
+        counters = {"engine_loaded_bytes": loaded}
+        return {"serving": "rebuilding", "applied_offset": applied, "counters": counters}
+
+    assert await_second_node(fields_at) == 190
+
+
+@pytest.mark.parametrize(("is_removed", "shard"), [(False, "0001"), (True, "0002")])
+def test_node_that_another_command_has_removed_is_not_made_primary(monkeypatch, is_removed, shard):
+    topology = make_topology(shards=3)
+    zones = sorted({node.az for node in topology.nodes})
+    first, second = ({node.shard: node.id for node in topology.nodes if node.az == az} for az in zones[:2])
+    empty_zone = {node.shard: node.id for node in topology.nodes if node.az == zones[2]}
+    primaries = first | {"0003": second["0003"]}
+    gone = empty_zone["0001"] if is_removed else None
+
+    def status_of(node):
+        fields = {"serving": "replica"}
+        if primaries[node.shard] == node.id:
+            voters = [it.id for it in topology.shard(node.shard).nodes if it.id != gone]
+            fields = {
+                "serving": "primary",
+                "raft_role": "leader",
+                "voters": voters,
+                "members_committed": True,
+            }
+            fields["counters"] = {"members_numbers_used": 3}
+        return node_status(cluster_id=topology.cluster_id, node=node.id, shard=node.shard, **fields)
+
+    monkeypatch.setattr(drain, "effective_topology", lambda platform: topology)
+    monkeypatch.setattr(
+        drain, "fail_over", lambda platform, admin, it, _, to: primaries.update({it: to}) or to
+    )
+    admin = Mock(statuses=lambda nodes: {node.id: status_of(node) for node in topology.nodes})
+    assert drain.spread_primaries(Mock(), admin, lambda text: None) == [empty_zone[shard]]
+
+
 def test_node_that_another_command_has_removed_is_not_awaited():
     def await_without_second_voter(*, is_committed):
         return await_second_node(
