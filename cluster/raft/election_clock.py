@@ -19,6 +19,7 @@ GRACE_US_MAX = 4_000_000
 _MISSED_HEARTBEATS_MAX = (
     3  # missed heartbeats after which the native path returns the log (native_handoff.py)
 )
+_TIMEOUT_EXTENSIONS_MAX = 3  # the most that a slow election adds to the timeout, in maximum election timeouts
 
 
 class ElectionClock:
@@ -89,7 +90,14 @@ class ElectionClock:
         drawn = self._rng.randint(low * 1000, high * 1000)
         if is_new and not self.has_known_leader:
             drawn += config.yield_ms * 1000
-        self.timeout_us = drawn + self.timeout_max_us if config.reluctant else drawn
+        self.timeout_us = self._drawn_us = drawn + self.timeout_max_us if config.reluctant else drawn
+
+    def extend_timeout(self, extra_us: int) -> None:
+        """Restart the election timer, and add `extra_us` to its timeout. The extensions have a limit, and end
+        when the timer expires or a leader is heard."""
+        self.elapsed_us = 0
+        most_us = self._drawn_us + _TIMEOUT_EXTENSIONS_MAX * self.timeout_max_us
+        self.timeout_us = min(self.timeout_us + extra_us, most_us)
 
     def shorten_timeout(self) -> None:
         """Shorten the election timeout after a rejected pre-vote. An early retry is harmless, because
@@ -116,6 +124,7 @@ class ElectionClock:
         * The tick-based timer for refusing votes counts at most `min_elapsed_us`, the time that has certainly
           passed since the message.
         """
+        self.timeout_us = min(self.timeout_us, self._drawn_us)
         ago_us = self.now_us - leader_contact_us
         self.elapsed_us = min(ago_us, _MISSED_HEARTBEATS_MAX * self._config.heartbeat_ms * 1000)
         self.sticky_until_us = max(self.sticky_until_us, leader_contact_us + self.stickiness_us)

@@ -11,10 +11,6 @@ from azimuth.cluster.raft.roles import Role, RoleEvent
 from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.types import NodeId, Term
 
-_TIMEOUT_EXTENSIONS_MAX = (
-    3  # most election timeouts that a candidate adds to its timer, one per undecided term
-)
-
 
 class Elections:
     def __init__(
@@ -39,6 +35,14 @@ class Elections:
     def on_leader_heard(self) -> None:
         self._failed_campaigns = self._unanswered_terms = 0
         self._yielded_to.clear()
+
+    def on_term_durable(self) -> None:
+        """Give the current election more time if this member's disk needed an election timeout to store the
+        term. The other votes may be as slow, and a new campaign would depose the winner."""
+        node, clock = self._node, self._node.clock
+        took_us = clock.ticked_us - node.unsynced_term_ticked_us
+        if node.leader is None and took_us >= clock.stickiness_us:
+            clock.extend_timeout(min(took_us, clock.timeout_max_us))
 
     def end(self) -> None:
         """Discard the state of the current campaign."""
@@ -69,12 +73,9 @@ class Elections:
         node = self._node
         node.move(event)
         node.set_term(Term(node.term + 1), node.node_id)
-        node.clock.elapsed_us = 0
         # Extend the timeout after undecided terms. Otherwise votes that take longer than the timeout would
         # always arrive too late, while each of them resets its voter's election timer.
-        node.clock.timeout_us += (
-            min(self._unanswered_terms, _TIMEOUT_EXTENSIONS_MAX) * node.clock.timeout_max_us
-        )
+        node.clock.extend_timeout(self._unanswered_terms * node.clock.timeout_max_us)
         self._votes = {}  # the candidate's own vote counts once it is durable; see `RaftNode.persisted`
         self._failed_campaigns = 0
         transfer = node.campaigned_by_transfer = event is RoleEvent.TIMEOUT_NOW

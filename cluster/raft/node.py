@@ -467,6 +467,8 @@ class RaftNode(RaftState):
         self.clock.advance_to(now_us)
         hard_state, stable_index = self._persists.pop(token)
         if hard_state is not None:
+            if self.durable_term < hard_state.term == self.term:
+                self._elections.on_term_durable()
             self.durable_term = hard_state.term
             expected = self._recovery_hard_state
             if expected is not None and (hard_state.term > expected.term or hard_state == expected):

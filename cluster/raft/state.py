@@ -57,6 +57,7 @@ class RaftState:
         self.campaigned_by_transfer = False  # the last campaign was started by TimeoutNow
 
         self.durable_term = storage.hard_state.term
+        self.unsynced_term_ticked_us = 0  # when `term` last began to differ from `durable_term`
         self.handed_hard_state = storage.hard_state
         self.messages: list[tuple[NodeId, Message]] = []
         self.after_persist: list[tuple[NodeId, Message]] = []
@@ -106,6 +107,8 @@ class RaftState:
 
     def set_term(self, term: Term, vote: NodeId | None) -> None:
         assert term > self.term, "terms only rise"
+        if self.term == self.durable_term:
+            self.unsynced_term_ticked_us = self.clock.ticked_us
         self.term = term
         self.vote = vote
         self.leader = None

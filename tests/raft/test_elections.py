@@ -127,6 +127,32 @@ def test_a_candidate_that_got_no_answer_waits_longer_the_next_time() -> None:
     assert peer.role() == "leader"
 
 
+def test_longer_wait_of_a_candidate_ends_when_it_follows_a_leader() -> None:
+    peer = Peer(rng=FixedRng(150))
+    peer.node.clock.has_known_leader = True
+    for term in (1, 2):
+        peer.pass_time(150)
+        peer.get(B, VoteResponse(Term(term), True, pre_vote=True))
+    peer.get(C, AppendEntries(Term(2), Index(0), Term(0), (), Index(0), 0))
+    assert peer.role() == "follower"
+    peer.pass_time(160)
+    assert peer.role() == "pre_candidate"
+
+
+@pytest.mark.parametrize(("sync_ms", "wait_ms"), [(100, 50), (200, 350), (2000, 450)])
+def test_voter_with_a_slow_disk_gives_the_candidate_more_time(sync_ms, wait_ms) -> None:
+    """The candidate may still need another slow vote, and a new campaign would depose it."""
+    peer = Peer(rng=FixedRng(150))
+    peer.node.step(B, RequestVote(Term(1), Index(0), Term(0), pre_vote=False), peer.now_us)
+    vote = peer.ready()
+    peer.pass_time(sync_ms)
+    peer.write(vote)
+    peer.pass_time(wait_ms - 10)
+    assert peer.role() == "follower"
+    peer.pass_time(10)
+    assert peer.role() == "pre_candidate"
+
+
 def test_a_member_that_has_not_voted_is_asked_again() -> None:
     """A request or response may be lost, and the next campaign is an election timeout away."""
     peer = Peer(rng=FixedRng(150))
