@@ -207,7 +207,8 @@ class Engine(OpensLanes, Protocol):
         ...
 
     def ping(self, on_answer: Callable[[], None]) -> None:
-        """Send PING, and call `on_answer` on any reply. It is never called if the engine dies first."""
+        """Send PING, and call `on_answer` on any reply. It is never called if the engine dies first. A reply
+        other than BUSY clears `busy_reply` before the call."""
         ...
 
     def cpu_us(self) -> int:

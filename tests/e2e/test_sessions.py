@@ -115,6 +115,26 @@ def test_a_parameter_that_a_client_sets_holds_on_all_nodes(
     assert running.call("CONFIG", "SET", "hash-max-ziplist-entries", 512, "lua-time-limit", 5000) == b"OK"
 
 
+def test_pipeline_right_after_a_killed_script_does_not_get_busy(
+    cluster: RunningCluster, connect: list[Connection]
+) -> None:
+    running, other, _ = connect
+    primary = cluster.primary("0002")
+    assert running.call("CONFIG", "SET", "lua-time-limit", 50) == b"OK"
+    running.send("EVAL", "while true do end", 0)
+    wait_until(lambda: cluster.admin.statuses([primary])[primary].blocked, "the node has noticed the script")
+    assert other.call("SCRIPT", "KILL") == b"OK"
+    assert "killed" in str(running.read())
+    replies = set()
+    for _ in range(20):
+        for number in range(500):
+            for connection in connect:
+                connection.send("SET", "{here}after", number)
+        replies |= {code(connection.read()) for _ in range(500) for connection in connect}
+    assert running.call("CONFIG", "SET", "lua-time-limit", 5000) == b"OK"
+    assert replies == {""}
+
+
 def test_writes_are_held_back_during_a_pause(connect: list[Connection]) -> None:
     writer, reader, admin = connect
     assert admin.call("SET", "{here}paused", "before") == b"OK"

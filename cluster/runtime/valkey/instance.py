@@ -397,7 +397,12 @@ class EngineInstance:
             self._memory.check_full()
 
     def ping(self, on_answer: Callable[[], None]) -> None:
-        self._call_unchecked(lambda reply: on_answer(), "PING")
+        def on_reply(reply: object) -> None:
+            if not is_busy_error(reply):
+                self.engine.busy_reply = b""
+            on_answer()
+
+        self._call_unchecked(on_reply, "PING")
 
     def _on_pong(self, reply: object) -> None:
         """Handle the engine's reply to PING, and record whether a script is blocking the engine (BUSY).
