@@ -1,7 +1,9 @@
 """Tests of connection and server commands (WAIT, CLIENT, CONFIG, INFO and others) on real nodes and
 engines."""
 
+import os
 import re
+import signal
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -115,7 +117,7 @@ def test_a_parameter_that_a_client_sets_holds_on_all_nodes(
     assert running.call("CONFIG", "SET", "hash-max-ziplist-entries", 512, "lua-time-limit", 5000) == b"OK"
 
 
-def test_pipeline_right_after_a_killed_script_does_not_get_busy(
+def test_clients_get_busy_while_a_script_runs_and_not_after_it(
     cluster: RunningCluster, connect: list[Connection]
 ) -> None:
     running, other, _ = connect
@@ -123,6 +125,12 @@ def test_pipeline_right_after_a_killed_script_does_not_get_busy(
     assert running.call("CONFIG", "SET", "lua-time-limit", 50) == b"OK"
     running.send("EVAL", "while true do end", 0)
     wait_until(lambda: cluster.admin.statuses([primary])[primary].blocked, "the node has noticed the script")
+    engine_pid = cluster.engine_pid(primary)
+    os.kill(engine_pid, signal.SIGSTOP)  # the engine is as silent as during a script's slow command
+    try:
+        assert code(other.call("GET", "{here}after")) == "BUSY"
+    finally:
+        os.kill(engine_pid, signal.SIGCONT)
     assert other.call("SCRIPT", "KILL") == b"OK"
     assert "killed" in str(running.read())
     replies = set()
