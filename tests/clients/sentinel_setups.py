@@ -88,8 +88,9 @@ def stock_setup() -> Iterator[StockSetup]:
         for sentinel in sentinels:
             for setting, value in settings.items():
                 sentinel.call("SENTINEL", "SET", NAME, setting, value)
-        wait_until(
-            lambda: all(len(one.client.sentinel_sentinels(NAME)) == 2 for one in sentinels),
-            "the Sentinels know each other",
-        )
+
+        def flags_of_peers() -> list[str]:
+            return [peer["flags"] for one in sentinels for peer in one.client.sentinel_sentinels(NAME)]
+
+        wait_until(lambda: flags_of_peers() == ["sentinel"] * 6, "the Sentinels are connected to each other")
         yield StockSetup([primary, *replicas], sentinels)
