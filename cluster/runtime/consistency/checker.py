@@ -110,7 +110,7 @@ class ConsistencyChecker:
         node is the primary."""
         checked_offset, idle_until = None, 0.0
         while True:
-            await asyncio.sleep(PASS_INTERVAL_S)
+            await self._sleep_past_client_pause(PASS_INTERVAL_S)
             replica = self._node.replica
             is_idle = replica.commit_offset == checked_offset and time.monotonic() < idle_until
             if not self.enabled or replica.serving is not Serving.PRIMARY or is_idle:
@@ -125,8 +125,14 @@ class ConsistencyChecker:
                 now = time.monotonic()
                 checked_offset, idle_until = offset, now + IDLE_FACTOR * (now - started)
 
+    async def _sleep_past_client_pause(self, seconds: float) -> None:
+        """Sleep for `seconds`, and then while CLIENT PAUSE is active: a read would delete expired keys."""
+        await asyncio.sleep(seconds)
+        while self._node.clients.is_paused:  # noqa: ASYNC110 (a pause that expires sets no event)
+            await asyncio.sleep(THROTTLE_S_MAX)
+
     async def _throttle(self, read_s: float) -> None:
-        await asyncio.sleep(min(THROTTLE_S_MAX, THROTTLE_FACTOR * read_s))
+        await self._sleep_past_client_pause(min(THROTTLE_S_MAX, THROTTLE_FACTOR * read_s))
         if not self.enabled:
             raise CheckInterrupted("the background check has been switched off")
         if self._is_background_pass_outdated:

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from azimuth.cluster.runtime.consistency import checker as checker_module
 from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker, PassResult, to_messages
 from azimuth.cluster.runtime.consistency.compare import Mismatch
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NullLog
 from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -48,7 +50,7 @@ def members(monkeypatch):
 def node():
     return SimpleNamespace(
         shard=SimpleNamespace(nodes=()),
-        clients=SimpleNamespace(table=None, cluster_enabled=True),
+        clients=SimpleNamespace(table=None, cluster_enabled=True, is_paused=False),
         snapshot_copies=SimpleNamespace(diverged=frozenset()),
     )
 
@@ -81,6 +83,32 @@ def test_background_pass_ends_when_another_pass_finds_a_mismatch_repaired(member
     asyncio.run(checker.run_now(PassResult()))
     with pytest.raises(CheckInterrupted, match="repaired"):
         asyncio.run(checker._throttle(0))
+
+
+@pytest.mark.parametrize("pause_begins_after", [0, 2])
+def test_background_check_reads_nothing_while_clients_are_paused(
+    monkeypatch, node, checker, pause_begins_after
+):
+    """A read deletes expired keys, which CLIENT PAUSE must keep."""
+    reads, sleeps = [], count(1)
+
+    async def sleep(seconds):
+        number = next(sleeps)
+        node.clients.is_paused = pause_begins_after < number < 10
+        if number == 15:
+            raise TimeoutError
+
+    async def run_pass(result, throttle, retry_for_s, on_demand):
+        while True:
+            reads.append(node.clients.is_paused)
+            await throttle(0)
+
+    node.replica = SimpleNamespace(serving=Serving.PRIMARY, commit_offset=0)
+    monkeypatch.setattr(checker_module, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(checker, "_run_pass", run_pass)
+    with pytest.raises(TimeoutError):
+        asyncio.run(checker.run_in_background())
+    assert reads == [False] * (5 + pause_begins_after)
 
 
 def test_next_leader_learns_the_diverged_replicas_from_the_primary(node, checker):
