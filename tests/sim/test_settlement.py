@@ -2,6 +2,7 @@
 
 from collections import Counter
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,7 +19,7 @@ from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.timeouts import scaled_timing
-from azimuth.cluster.sim.invariants.settlement import UNSETTLED
+from azimuth.cluster.sim.invariants.settlement import UNSETTLED, SettlementCheck
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
@@ -455,3 +456,10 @@ def test_command_is_retried_when_its_handshake_with_a_hung_leader_is_given_up(ha
     stage.sim.faults.pause([primary])
     stage.acked(stage.incr(follower, client), within_us=SECOND)
     assert stage.lines == []
+
+
+@pytest.mark.parametrize(("keys", "is_large"), [("a", False), ("aa", False), ("aaa", True), ("aab", True)])
+def test_size_of_a_transactions_reply_counts_each_read(keys, is_large):
+    pushes = [("RPUSH", key, "v1:[200000]") for key in "abc"]
+    check = SimpleNamespace(sim=SimpleNamespace(history=[SimpleNamespace(command="TXN", argument=pushes)]))
+    assert SettlementCheck.may_be_large(check, tuple(keys)) == is_large

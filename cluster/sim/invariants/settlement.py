@@ -13,7 +13,6 @@ A sweep reports `forwarder_failure_excused` beside `command_forwarded`.
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import dropwhile
-from string import digits
 from typing import Any, Final, Literal
 
 import hiredis
@@ -168,15 +167,17 @@ class SettlementCheck:
             self._stated.setdefault((node, address), []).append((self.sim.world.now, reason))
             self._sample_own_state(node, address)
 
-    def may_be_large(self, key: str) -> bool:
-        """Return whether the values that clients have sent for `key` exceed the size of a recorded reply."""
+    def may_be_large(self, keys: Sequence[str]) -> bool:
+        """Return whether a reply with all values that clients have sent for `keys` is too large to record.
+        A transaction can read a key several times, and `keys` then lists it as often."""
         values: list[object] = []
         for op in self.sim.history:
             argument: Any = op.argument
-            if op.command == "TXN":  # it is read together with the other keys of its transaction
-                values += [value for _, _, value in argument if key.startswith(op.key.rstrip(digits))]
-            elif op.key == key:
-                values += [value for _, value in argument] if op.command == PIPELINE else [argument]
+            if op.command == "TXN":
+                values += [value for _, key, value in argument for _ in range(keys.count(key))]
+            elif op.key in keys:
+                sent = [value for _, value in argument] if op.command == PIPELINE else [argument]
+                values += sent * keys.count(op.key)
         return sum(size_of(value) + _ENCODING_BYTES for value in values) > RECORDED_REPLY_BYTES_MAX
 
     def _sample(self) -> None:
@@ -487,6 +488,11 @@ class SettlementCheck:
         self.sim.violate(Violation(UNSETTLED, node, text, numbers))
 
 
+def _reads_values(args: Sequence[bytes]) -> bool:
+    name = args[0].upper()
+    return name in _READS_OF_VALUES or (name, args[-1]) == (b"SET", b"GET")
+
+
 class _ObservedLink(LinkObserver):
     """One connection from a forwarder to a leader: a client's own, or the temporary one of a settlement."""
 
@@ -510,7 +516,7 @@ class _ObservedLink(LinkObserver):
         self._term = 0  # to which the connection is bound
         self._number = 0  # for the next command
         self._on_own_lane: set[int] = set()  # the commands on a lane that is closed with this connection
-        self._keys_read: set[bytes] = set()
+        self._keys_read: set[tuple[str, ...]] = set()  # by each command or transaction
         self._ended_in_term = self._may_be_unbound = False
         self._had_old_member = False  # at the request to bind; a handshake may arrive before the reply
         self._subscription: SubscriptionRequest | None = None
@@ -549,10 +555,10 @@ class _ObservedLink(LinkObserver):
         self._has_commands = True
         self._marks["command_forwarded"] += 1
         self._check.on_forwarded.notify(self._forwarder, self._leader.id, args)
-        if name in _READS_OF_VALUES or (name, args[-1]) == (b"SET", b"GET"):
-            self._keys_read.add(args[1])
         block = [*self._transaction, args]
         self._transaction = block if block[0][0].upper() == b"MULTI" and name != b"EXEC" else []
+        if not self._transaction:
+            self._keys_read.add(tuple(it[1].decode(errors="replace") for it in block if _reads_values(it)))
         if self._number:
             self._marks["settlement_resent"] += self._is_temporary
             self._check.records.on_sent(CommandId(self._key, self._number), block)
@@ -669,7 +675,7 @@ class _ObservedLink(LinkObserver):
         lost = self._check.links.get(query.key)
         if REPLY_LOST in reply:
             self._marks["settlement_large_reply"] += 1
-            is_large = lost and any(self._check.may_be_large(key.decode()) for key in lost._keys_read)
+            is_large = lost and any(map(self._check.may_be_large, lost._keys_read))
             assert is_large, "a small reply is not recorded (20)"
         from_absent = dropwhile(lambda outcome: outcome != NoReply.ABSENT, reply)
         if lost and lost._has_refused_command and any(isinstance(later, bytes) for later in from_absent):
