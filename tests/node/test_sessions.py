@@ -766,6 +766,18 @@ def test_ping_returns_busy_while_a_script_runs(primary: Member, client: Client) 
     assert client.call("PING", "x") == b"x"
 
 
+def test_end_of_a_script_is_noticed_while_a_batch_is_still_unanswered(
+    world: World, primary: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A batch stays unanswered after its script has ended if the node reads a large reply in steps."""
+    engine = primary.engine
+    monkeypatch.setattr(primary.node.clients.lanes, "waits_since", lambda then_us: True)
+    monkeypatch.setattr(engine, "ping", lambda on_answer: setattr(engine, "busy_reply", b""))
+    engine.busy_reply = b"-BUSY a script runs\r\n"
+    world.run(200_000)
+    assert engine.busy_reply == b""
+
+
 def test_monitor_shows_a_transaction_when_it_is_executed(world: World, primary: Member) -> None:
     client, listener = world.client(primary), world.client(primary)
     listener.call("MONITOR")
