@@ -74,6 +74,7 @@ class ConsistencyChecker:
         self._known: dict[Place, Mismatch] = {}
         self._lock = asyncio.Lock()
         self._is_background_pass_outdated = False  # it may have read a key before that was repaired
+        self._paused_s = 0.0  # how long the background pass has waited for the end of CLIENT PAUSE
 
     def _reported(self) -> list[Mismatch]:
         """Return the keys that are known to differ between primary and replicas. Returns [] unless this node
@@ -116,20 +117,21 @@ class ConsistencyChecker:
             if not self.enabled or replica.serving is not Serving.PRIMARY or is_idle:
                 continue
             result, offset, started = PassResult(), replica.commit_offset, time.monotonic()
-            self._is_background_pass_outdated = False
+            self._is_background_pass_outdated, self._paused_s = False, 0.0
             try:
                 await self._run_pass(result, self._throttle, BACKGROUND_RETRY_S, on_demand=False)
             except CheckInterrupted:
                 continue
             if not result.skipped and not self._known:
                 now = time.monotonic()
-                checked_offset, idle_until = offset, now + IDLE_FACTOR * (now - started)
+                checked_offset, idle_until = offset, now + IDLE_FACTOR * (now - started - self._paused_s)
 
     async def _sleep_past_client_pause(self, seconds: float) -> None:
         """Sleep for `seconds`, and then while CLIENT PAUSE is active: a read would delete expired keys."""
         await asyncio.sleep(seconds)
-        while self._node.clients.is_paused:  # noqa: ASYNC110 (a pause that expires sets no event)
+        while self._node.clients.is_paused:  # a pause that expires sets no event
             await asyncio.sleep(THROTTLE_S_MAX)
+            self._paused_s += THROTTLE_S_MAX
 
     async def _throttle(self, read_s: float) -> None:
         await self._sleep_past_client_pause(min(THROTTLE_S_MAX, THROTTLE_FACTOR * read_s))
@@ -157,7 +159,7 @@ class ConsistencyChecker:
             async with connect(self._engine) as reader:
                 members = ShardMembers(
                     node, reader, replicas, self._identity, lock=self._lock, mismatches=self._shared,
-                    throttle=throttle, retry_for_s=retry_for_s,
+                    throttle=throttle, retry_for_s=retry_for_s, reads_during_client_pause=on_demand,
                 )  # fmt: skip
                 try:
                     await self._compare(members, result, on_demand)

@@ -140,6 +140,7 @@ class ShardMembers:
         mismatches: Callable[[], list[admin_pb2.Mismatch]],
         throttle: Callable[[float], Awaitable[None]],
         retry_for_s: float,
+        reads_during_client_pause: bool,
     ) -> None:
         """Open gRPC channels to `replicas` for one pass of the consistency check.
 
@@ -148,6 +149,7 @@ class ShardMembers:
           that a new primary still has it after a failover.
         * `throttle(seconds)` is awaited after each read to slow the check down. `seconds` is the duration of
           that read.
+        * Unless `reads_during_client_pause`, a read fails during CLIENT PAUSE, and is retried.
         """
         self.primary = node.node_id
         self.has_field_expiry = node.clients.table is not None and any(
@@ -163,6 +165,7 @@ class ShardMembers:
         self._mismatches = mismatches
         self._throttle = throttle
         self._retry_for_s = retry_for_s
+        self._reads_during_client_pause = reads_during_client_pause
         self._service = self._term_of_service()
         self._channels = {spec.id: _open_channel(spec, identity) for spec in replicas}
         self._stubs = {replica: _make_stub(channel) for replica, channel in self._channels.items()}
@@ -282,6 +285,8 @@ class ShardMembers:
                 term=self._service[2], mismatches=self._mismatches(), added_ms=round(1000 * added_s)
             )
             await exchange(pause, pause_timeout_s(self._node) / 2)
+            if self._node.clients.is_paused and not self._reads_during_client_pause:
+                raise ReadFailed("its clients are paused, and a read would delete expired keys")
             unpaused, started = len(failures), time.monotonic()
             offset, ours = await self._reader.read_as_primary(database, commands)
             own_s = time.monotonic() - started

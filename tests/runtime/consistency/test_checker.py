@@ -111,6 +111,29 @@ def test_background_check_reads_nothing_while_clients_are_paused(
     assert reads == [False] * (5 + pause_begins_after)
 
 
+def test_client_pause_during_a_pass_does_not_delay_the_next_pass(monkeypatch, node, checker):
+    clock, starts = SimpleNamespace(now=0.0), []
+
+    async def sleep(seconds):
+        clock.now += seconds
+        node.clients.is_paused &= clock.now < 3600
+
+    async def run_pass(result, throttle, retry_for_s, on_demand):
+        starts.append(clock.now)
+        if len(starts) == 2:
+            raise TimeoutError
+        node.clients.is_paused = True
+        await throttle(0)
+
+    node.replica = SimpleNamespace(serving=Serving.PRIMARY, commit_offset=0)
+    monkeypatch.setattr(checker_module, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(checker_module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(checker, "_run_pass", run_pass)
+    with pytest.raises(TimeoutError):
+        asyncio.run(checker.run_in_background())
+    assert starts == [checker_module.PASS_INTERVAL_S, 3600 + checker_module.PASS_INTERVAL_S]
+
+
 def test_next_leader_learns_the_diverged_replicas_from_the_primary(node, checker):
     checker.adopt(to_messages([Mismatch(0, b"a", "primary", ("replica",), "value")]))
     assert node.snapshot_copies.diverged == {"replica"}

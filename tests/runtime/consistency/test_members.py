@@ -4,6 +4,9 @@ import asyncio
 from contextlib import nullcontext
 from unittest.mock import AsyncMock, MagicMock
 
+import msgpack
+import pytest
+
 from azimuth.cluster.runtime.consistency import members
 from azimuth.cluster.shard.replica_host import Serving
 
@@ -51,6 +54,36 @@ def test_replica_is_compared_although_the_read_of_the_primary_exceeds_its_usual_
     shard = members.ShardMembers(
         primary, MagicMock(read_as_primary=read_slowly), [MagicMock(id="replica")], None,
         lock=asyncio.Lock(), mismatches=list, throttle=AsyncMock(), retry_for_s=0,
+        reads_during_client_pause=True,
     )  # fmt: skip
     readings = asyncio.run(shard.read_all(0, [(b"GETRANGE", b"key", b"0", b"-1")]))
     assert readings.replicas == {"replica": [b"value"]} and not shard.skipped
+
+
+@pytest.mark.parametrize("reads_during_client_pause", [False, True])
+def test_client_pause_that_begins_just_before_a_read_delays_only_the_background_check(
+    monkeypatch, reads_during_client_pause
+):
+    primary, reads = node_that_is(Serving.PRIMARY), []
+
+    async def pause_clients_once(call, request):
+        primary.clients.is_paused = not throttle.await_count
+        return msgpack.packb([b"value"])
+
+    async def read(database, commands):
+        reads.append(primary.clients.is_paused)
+        return 0, [b"value"]
+
+    throttle = AsyncMock()
+    monkeypatch.setattr(members, "RETRY_S", 0)
+    monkeypatch.setattr(members, "_open_channel", lambda spec, identity: None)
+    monkeypatch.setattr(members, "_make_stub", lambda channel: MagicMock())
+    monkeypatch.setattr(members, "_exchange", pause_clients_once)
+    shard = members.ShardMembers(
+        primary, MagicMock(read_as_primary=read), [MagicMock(id="replica")], None, lock=asyncio.Lock(),
+        mismatches=list, throttle=throttle, retry_for_s=600,
+        reads_during_client_pause=reads_during_client_pause,
+    )  # fmt: skip
+    readings = asyncio.run(shard.read_all(0, [(b"GETRANGE", b"key", b"0", b"-1")]))
+    assert reads == [reads_during_client_pause]
+    assert readings.replicas == {"replica": [b"value"]}
