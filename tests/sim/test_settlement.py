@@ -3,6 +3,7 @@
 from collections import Counter
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -10,16 +11,17 @@ from azimuth.cluster import native
 from azimuth.cluster.forwarder import forwarder, handshake
 from azimuth.cluster.forwarder.resumption import Resumption
 from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.settlement.protocol import NoReply
+from azimuth.cluster.front.settlement.protocol import NoReply, Query
 from azimuth.cluster.node.member_features import MemberFeatures
 from azimuth.cluster.node.settlement import recorder, retention
 from azimuth.cluster.node.settlement.record_search import RecordSearch
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.shard.ledger import REPLY_LOST
 from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.timeouts import scaled_timing
-from azimuth.cluster.sim.invariants.settlement import UNSETTLED, SettlementCheck
+from azimuth.cluster.sim.invariants.settlement import UNSETTLED, SettlementCheck, _ObservedLink
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
@@ -463,3 +465,14 @@ def test_size_of_a_transactions_reply_counts_each_read(keys, is_large):
     pushes = [("RPUSH", key, "v1:[200000]") for key in "abc"]
     check = SimpleNamespace(sim=SimpleNamespace(history=[SimpleNamespace(command="TXN", argument=pushes)]))
     assert SettlementCheck.may_be_large(check, tuple(keys)) == is_large
+
+
+def test_large_read_does_not_explain_the_lost_reply_of_another_command():
+    link = MagicMock(_transaction=[], _keys_read={}, _has_refused_command=False)
+    link._check.links, link._check.may_be_large = {b"session": link}, lambda keys: "large" in keys
+    for number, words in enumerate(([b"GET", b"large"], [b"INCR", b"counter"]), 1):
+        link._number = number
+        _ObservedLink._on_command(link, words[0], words)
+    _ObservedLink._on_outcomes(link, Query(b"session", 1, 0, [1, 2]), [REPLY_LOST, b":1\r\n"])
+    with pytest.raises(AssertionError, match="a small reply is not recorded"):
+        _ObservedLink._on_outcomes(link, Query(b"session", 1, 0, [1, 2]), [REPLY_LOST, REPLY_LOST])

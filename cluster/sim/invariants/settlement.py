@@ -516,7 +516,7 @@ class _ObservedLink(LinkObserver):
         self._term = 0  # to which the connection is bound
         self._number = 0  # for the next command
         self._on_own_lane: set[int] = set()  # the commands on a lane that is closed with this connection
-        self._keys_read: set[tuple[str, ...]] = set()  # by each command or transaction
+        self._keys_read: dict[int, list[str]] = {}  # by the command or transaction with each number
         self._ended_in_term = self._may_be_unbound = False
         self._had_old_member = False  # at the request to bind; a handshake may arrive before the reply
         self._subscription: SubscriptionRequest | None = None
@@ -557,9 +557,10 @@ class _ObservedLink(LinkObserver):
         self._check.on_forwarded.notify(self._forwarder, self._leader.id, args)
         block = [*self._transaction, args]
         self._transaction = block if block[0][0].upper() == b"MULTI" and name != b"EXEC" else []
-        if not self._transaction:
-            self._keys_read.add(tuple(it[1].decode(errors="replace") for it in block if _reads_values(it)))
         if self._number:
+            self._keys_read[self._number] = [
+                words[1].decode(errors="replace") for words in block if _reads_values(words)
+            ]
             self._marks["settlement_resent"] += self._is_temporary
             self._check.records.on_sent(CommandId(self._key, self._number), block)
             if self._is_watching or name == b"BLPOP":
@@ -667,16 +668,16 @@ class _ObservedLink(LinkObserver):
     def _on_outcomes(self, query: Query, reply: object) -> None:
         if not isinstance(reply, list):
             return
+        lost = self._check.links.get(query.key)
         for number, outcome in zip(query.numbers, reply, strict=True):
             name = "recorded" if isinstance(outcome, bytes) else NoReply(outcome).name.lower()
             self._marks[f"settlement_{name}"] += 1
             if outcome == NoReply.IN_DOUBT and (limit := self._cause_of_doubt(query, number)) is not None:
                 self._apply(limit)
-        lost = self._check.links.get(query.key)
-        if REPLY_LOST in reply:
-            self._marks["settlement_large_reply"] += 1
-            is_large = lost and any(map(self._check.may_be_large, lost._keys_read))
-            assert is_large, "a small reply is not recorded (20)"
+            if outcome == REPLY_LOST:
+                self._marks["settlement_large_reply"] += 1
+                is_large = lost and self._check.may_be_large(lost._keys_read.get(number, ()))
+                assert is_large, "a small reply is not recorded (20)"
         from_absent = dropwhile(lambda outcome: outcome != NoReply.ABSENT, reply)
         if lost and lost._has_refused_command and any(isinstance(later, bytes) for later in from_absent):
             self._apply(Excuse.LIMIT_OVERTAKEN)
