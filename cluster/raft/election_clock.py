@@ -115,7 +115,7 @@ class ElectionClock:
 
     def on_leader_contact(self, leader_contact_us: int, min_elapsed_us: int) -> None:
         """Restart the election timer, and extend the period in which votes are refused, after a message from
-        the leader.
+        the leader. A timeout that was extended returns to its drawn length.
 
         Both count from `leader_contact_us`, the message's arrival time. A process pause or a clock jump can
         put that time far in the past, so the elapsed time is capped:
