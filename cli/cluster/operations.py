@@ -121,8 +121,8 @@ def drain(zone: str, directory: Path, as_json: bool) -> None:
 def undrain(zone: str, directory: Path, as_json: bool) -> None:
     """Start a drained zone again, and give it its share of the primaries.
 
-    It returns when the zone's nodes have caught up, and all zones have equally many primaries. Start
-    supervised nodes on their hosts first.
+    It returns when the zone's nodes have caught up, and the zones that serve have equally many primaries.
+    Start supervised nodes on their hosts first.
 
     \b
     Example:

@@ -33,7 +33,7 @@ from azimuth.cluster.operations.waiting import Deadline, Waiter
 from azimuth.cluster.types import NodeId, ShardId
 
 STAND_S = 60.0  # timeout for the other nodes to apply what was committed
-SILENT_S = 60.0  # timeout for a supervised node that does not answer; its exit cannot be seen from here
+SILENT_S = 60.0  # timeout for a node that does not answer, and is paused or does not run from this directory
 CATCH_UP_S = 600.0  # timeout without any progress
 # Clients reconnect to a lost node with growing backoff, up to 3.8 s in valkey-glide. Commands that are
 # redirected to the node during the backoff fail, so a restarted node does not become primary at once.
@@ -149,20 +149,22 @@ def _only_stores(answer: NodeStatus, committed: int) -> bool:
 
 
 def undrain(platform: Platform, az: str, on_progress: Progress, reconnect_s: float = RECONNECT_S) -> Change:
-    """Start the nodes of `az`, wait until they have caught up, and rebalance the primaries. Raises
-    ConfigError or LaunchError."""
+    """Start the nodes of `az`, wait until they have caught up, and rebalance the primaries. Nodes in other
+    zones may be down. Raises ConfigError, or LaunchError if a node of `az` does not serve at the end."""
     zone, change = platform.nodes_of_az(az), Change()
     _check_has_log(platform)
     with platform.locked(on_progress):
         away = set(platform.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
         change.nodes = platform.start([node for node in zone if node not in away])
-        await_serving(platform, on_progress=within(on_progress, "starting", 0, 3))
+        await_serving(platform, change.nodes, within(on_progress, "starting", 0, 3))
         record_unfinished(platform, DRAIN + az, None)
         with platform.admin() as admin:
             await_caught_up(platform, admin, zone, within(on_progress, "catching up", 1, 3))
             await_clients(admin, dict.fromkeys(zone, reconnect_s), on_progress)
             if platform.config.primaries_return_after_s:  # otherwise rebalancing is disabled
                 change.moved = spread_primaries(platform, admin, within(on_progress, "balancing", 2, 3))
+            # The last two steps ignore a node that has failed since it caught up.
+            await_caught_up(platform, admin, zone, on_progress)
     return change
 
 
@@ -212,14 +214,15 @@ def await_caught_up(
         ]
         if not late:
             return
-        for node in sorted(started_here.difference(running)):
+        for node in sorted(started_here.intersection(late).difference(running)):
             raise LaunchError(f"node {node} ended: {platform.last_words(node)}")
-        dead = [node for node in late if node not in answers and node not in running]
-        if not dead:
+        silent = [node for node in late if node not in answers and (node in paused or node not in running)]
+        if not silent:
             silence.extend()
         elif silence.has_passed:
             raise LaunchError(
-                f"no answer from {', '.join(dead)}: see the log on its host, start it, and repeat the command"
+                f"no answer from {', '.join(silent)}: see the log on its host, start or resume it, "
+                "and repeat the command"
             )
         # Other nodes, and entries beyond the target, do not count: they advance whenever clients write.
         own = [answer for node, answer in answers.items() if node in late]

@@ -1,6 +1,6 @@
 """`upgrade` and `az undrain` do not wait for ever for a supervised node, even while clients write."""
 
-from itertools import count
+from itertools import chain, count, repeat
 from unittest.mock import Mock
 
 import pytest
@@ -14,7 +14,7 @@ from tests.support.topologies import make_topology
 TOPOLOGY = make_topology(shards=1)
 
 
-def await_second_node(fields_at, running=list, also=(), **primary_fields):
+def await_second_node(fields_at, running=list, also=(), paused=set, **primary_fields):
     """Wait for node 0001-002, and those in `also`, while the primary's offset grows. `fields_at(offset)`
     returns that node's status fields, or None if it does not answer. Returns the primary's last offset."""
     offsets, clock = count(100), SleepClock()
@@ -31,7 +31,7 @@ def await_second_node(fields_at, running=list, also=(), **primary_fields):
             if it
         }
 
-    platform = Mock(topology=TOPOLOGY, clock=clock, running=running, paused=set)
+    platform = Mock(topology=TOPOLOGY, clock=clock, running=running, paused=paused)
     drain.await_caught_up(platform, Mock(statuses=statuses), ["0001-002", *also], lambda text: None)
     return next(offsets) - 1
 
@@ -131,3 +131,22 @@ def test_wait_ends_at_the_offset_that_was_committed_when_it_began():
 def test_exit_of_the_awaited_node_ends_the_wait():
     with pytest.raises(LaunchError, match="node 0001-002 ended"):
         await_second_node(lambda offset: None, running=Mock(side_effect=[["0001-002"], []]))
+
+
+def test_paused_node_counts_as_silent():
+    with pytest.raises(LaunchError, match="no answer from 0001-002"):
+        await_second_node(lambda offset: None, running=lambda: ["0001-002"], paused=lambda: {"0001-002"})
+
+
+def test_exit_of_a_removed_node_does_not_end_the_wait_for_another():
+    running = Mock(side_effect=chain([["0001-002", "0001-003"]], repeat(["0001-002"])))
+    last_offset = await_second_node(
+        lambda offset: {"serving": "replica", "applied_offset": offset - 5},
+        running=running,
+        also=["0001-003"],
+        raft_role="leader",
+        voters=["0001-001", "0001-002"],
+        members_committed=True,
+        counters={"members_numbers_used": 3},
+    )
+    assert last_offset == 105
