@@ -155,16 +155,17 @@ def undrain(platform: Platform, az: str, on_progress: Progress, reconnect_s: flo
     _check_has_log(platform)
     with platform.locked(on_progress):
         away = set(platform.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
-        change.nodes = platform.start([node for node in zone if node not in away])
-        await_serving(platform, change.nodes, within(on_progress, "starting", 0, 3))
+        local = [node for node in platform.node_ids() if node in zone and node not in away]
+        change.nodes = platform.start(local)
+        await_serving(platform, local, within(on_progress, "starting", 0, 4))
         record_unfinished(platform, DRAIN + az, None)
         with platform.admin() as admin:
-            await_caught_up(platform, admin, zone, within(on_progress, "catching up", 1, 3))
+            await_caught_up(platform, admin, zone, within(on_progress, "catching up", 1, 4), local)
             await_clients(admin, dict.fromkeys(zone, reconnect_s), on_progress)
             if platform.config.primaries_return_after_s:  # otherwise rebalancing is disabled
-                change.moved = spread_primaries(platform, admin, within(on_progress, "balancing", 2, 3))
+                change.moved = spread_primaries(platform, admin, within(on_progress, "balancing", 2, 4))
             # The last two steps ignore a node that has failed since it caught up.
-            await_caught_up(platform, admin, zone, on_progress)
+            await_caught_up(platform, admin, zone, within(on_progress, "verifying", 3, 4), local)
     return change
 
 
@@ -183,18 +184,23 @@ def await_clients(admin: Admin, away_s: Mapping[NodeId, float], on_progress: Pro
 
 
 def await_caught_up(
-    platform: Platform, admin: Admin, nodes: Collection[NodeId], on_progress: Progress
+    platform: Platform,
+    admin: Admin,
+    nodes: Collection[NodeId],
+    on_progress: Progress,
+    started: Collection[NodeId] = (),
 ) -> None:
     """Wait until `nodes` have applied everything that was committed at the time of the call.
 
     Other nodes may be down. A node that another command has removed from its shard is not awaited. Raises
-    LaunchError if one of `nodes` exits or progress stops.
+    LaunchError if one of `nodes` exits, its shard has no majority, or progress stops. `started` has nodes
+    that ran from this directory earlier, so that an exit before the call is noticed too.
     """
     topology, targets = platform.topology, dict[ShardId, int]()
     awaited = [node for node in topology.nodes if node.id in nodes]
     shards = {node.shard for node in awaited}
     members = [node.id for node in topology.nodes if node.shard in shards]
-    started_here = {*platform.running()}.intersection(nodes)
+    started_here = {*platform.running(), *started}.intersection(nodes)
     lag_most = 0
     silence = Deadline(SILENT_S * platform.clock.slowness(), clock=platform.clock)
     advice = "`azimuth status` says what is wrong"
@@ -216,7 +222,9 @@ def await_caught_up(
             return
         for node in sorted(started_here.intersection(late).difference(running)):
             raise LaunchError(f"node {node} ended: {platform.last_words(node)}")
-        silent = [node for node in late if node not in answers and (node in paused or node not in running)]
+        stopped = {node.shard for node in awaited}.difference(committed, platform.electable_shards(answers))
+        needed = [node.id for node in topology.nodes if node.id in late or node.shard in stopped]
+        silent = [node for node in needed if node not in answers and (node in paused or node not in running)]
         if not silent:
             silence.extend()
         elif silence.has_passed:

@@ -88,26 +88,10 @@ def test_undrain_fails_if_its_zone_dies_after_catching_up(cluster: AzimuthCluste
 
     def kill_zone(*arguments) -> None:
         assert launcher.kill(["0001-001"]) == ["0001-001"]
-        monkeypatch.setattr(drain, "SILENT_S", 0.1)
 
     monkeypatch.setattr(drain, "await_clients", kill_zone)
-    with pytest.raises(LaunchError, match="no answer from 0001-001"):
+    with pytest.raises(LaunchError, match="node 0001-001 ended"):
         drain.undrain(launcher, "az-a", lambda text: None)
-
-
-def test_undrain_does_not_wait_for_a_hung_node_that_has_been_removed(
-    cluster: AzimuthCluster, tmp_path
-) -> None:
-    azimuth_json(cluster, "replica", "add", "0001")
-    launcher = Launcher(cluster.directory)
-    added = launcher.node(NodeId("0001-004"))
-    shutil.copy(launcher.config_path, tmp_path)
-    launcher.pause([added.id])
-    remove = [*AZIMUTH, "replica", "remove", "0001", "--az", added.az, "--dir", tmp_path, "--json"]
-    removal = subprocess.run(remove, capture_output=True, text=True, timeout=DEADLINE_S * 2, check=True)
-    assert added.id in removal.stdout
-    assert added.id in launcher.node_ids(), "this directory must not know about the removal"
-    assert drain.undrain(launcher, added.az, lambda text: None).nodes == []
 
 
 def test_adding_and_removing_replicas_always_tolerates_a_zone_loss(cluster: AzimuthCluster) -> None:

@@ -14,7 +14,7 @@ from tests.support.topologies import make_topology
 TOPOLOGY = make_topology(shards=1)
 
 
-def await_second_node(fields_at, running=list, also=(), paused=set, **primary_fields):
+def await_second_node(fields_at, running=list, also=(), paused=set, electable=("0001",), **primary_fields):
     """Wait for node 0001-002, and those in `also`, while the primary's offset grows. `fields_at(offset)`
     returns that node's status fields, or None if it does not answer. Returns the primary's last offset."""
     offsets, clock = count(100), SleepClock()
@@ -32,6 +32,7 @@ def await_second_node(fields_at, running=list, also=(), paused=set, **primary_fi
         }
 
     platform = Mock(topology=TOPOLOGY, clock=clock, running=running, paused=paused)
+    platform.electable_shards.return_value = electable
     drain.await_caught_up(platform, Mock(statuses=statuses), ["0001-002", *also], lambda text: None)
     return next(offsets) - 1
 
@@ -150,3 +151,11 @@ def test_exit_of_a_removed_node_does_not_end_the_wait_for_another():
         counters={"members_numbers_used": 3},
     )
     assert last_offset == 105
+
+
+@pytest.mark.parametrize(
+    ("electable", "message"), [([], "no answer from 0001-003:"), (["0001"], "0001-002 to catch up")]
+)
+def test_missing_member_is_named_only_if_the_shard_cannot_elect_a_primary(electable, message):
+    with pytest.raises(LaunchError, match=message):
+        await_second_node(lambda offset: {"serving": "replica"}, electable=electable, serving="replica")
