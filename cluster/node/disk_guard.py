@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Final
 
+from azimuth.cluster.engine.info import dataset_bytes
 from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
@@ -121,7 +122,7 @@ class DiskGuard(Part):
     def _on_info(self, info: bytes) -> None:
         if (snapshots := self._context.snapshots) is not None:
             found = _DATA_BYTES.search(info)
-            snapshots.data_bytes = None if found is None else int(found[1])
+            snapshots.data_bytes = None if found is None else dataset_bytes(found[1].decode())
 
     def _report(self) -> None:
         for peer in self._context.raft.peers:

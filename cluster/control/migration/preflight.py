@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from azimuth.cluster.control.migration.target import Target
+from azimuth.cluster.engine.info import dataset_bytes
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.rule_table import replicates_expiring_fields_wrongly
 from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES
@@ -150,7 +151,7 @@ def source_warnings(inspection: Inspection, engines: Sequence[ServerInfo]) -> li
 
 
 def _data_bytes(server: ServerInfo) -> int:
-    return server.number("used_memory_dataset") or server.number("used_memory")
+    return dataset_bytes(server.field("used_memory_dataset")) or server.number("used_memory")
 
 
 def _write_rate(server: ServerInfo) -> int:

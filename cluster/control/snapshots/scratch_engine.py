@@ -26,6 +26,7 @@ from azimuth.cluster.control.snapshots.catalog import Report, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.restore.shard_link import ask_raw, for_each, has_errors
 from azimuth.cluster.control.snapshots.store import write_all
+from azimuth.cluster.engine.info import dataset_bytes
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.protocol.lua import as_written
@@ -189,7 +190,8 @@ class Scratch:
                 for slot, size in zip(key_slots(keys), sizes, strict=True):
                     usage[slot] += size
         # The sizes of single keys are estimates, so they only divide the measured total.
-        total, estimated = int(self.client.info("memory")["used_memory_dataset"]), max(usage.total(), 1)
+        total = dataset_bytes(str(self.client.info("memory")["used_memory_dataset"]))
+        estimated = max(usage.total(), 1)
         return Counter({slot: size * total // estimated for slot, size in usage.items()})
 
     def has_expiring_fields(self) -> bool:

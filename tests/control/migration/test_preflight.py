@@ -24,3 +24,11 @@ def test_source_that_replicates_expiring_fields_wrongly_gets_a_warning(info, is_
     inspection = Inspection(admin_pb2.SourceReply(servers=[{"address": "127.0.0.1:1", "info": info}]), [])
     warnings = source_warnings(inspection, inspection.servers)
     assert any("HINCRBYFLOAT" in warning for warning in warnings) == is_faulty
+
+
+@pytest.mark.parametrize(("dataset", "is_too_large"), [(20_000_000, True), (2**64 - 14_472, False)])
+def test_source_whose_measurement_underflows_is_not_too_large(dataset, is_too_large):
+    info = f"used_memory:1000000\nused_memory_dataset:{dataset}\nmaxmemory:10000000"
+    inspection = Inspection(admin_pb2.SourceReply(servers=[{"address": "127.0.0.1:1", "info": info}]), [])
+    warnings = source_warnings(inspection, inspection.servers)
+    assert any("add shards or memory" in warning for warning in warnings) == is_too_large

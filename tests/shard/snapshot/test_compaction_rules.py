@@ -251,6 +251,14 @@ def test_size_of_the_next_snapshot_follows_the_present_data():
     assert snapshots._may_begin(follower.now_us())
 
 
+@pytest.mark.parametrize("measured", [1, 2**64 - 14_472])
+def test_emptied_engine_may_begin_a_snapshot_even_if_its_measurement_underflows(measured):
+    follower = without_room(lambda size: size // 2)
+    wait(follower, 3_000_000)
+    follower.node.disk_guard._on_info(b"used_memory_dataset:%d\r\n" % measured)
+    assert follower.snapshots._may_begin(follower.now_us())
+
+
 def test_keys_that_were_deleted_during_the_last_snapshot_lower_the_estimate_too():
     follower = without_room(lambda size: size // 2)
     wait(follower, 3_000_000)

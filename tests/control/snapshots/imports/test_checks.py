@@ -286,6 +286,16 @@ def test_expired_keys_need_no_memory(valkey):
     assert memory.keys() == {key_slot(b"kept")} and 5 << 20 < memory.total() < 8 << 20
 
 
+def test_few_data_need_no_memory_if_the_engines_measurement_underflows(valkey, monkeypatch):
+    server, info = valkey(), redis.Redis.info
+    server.client.set("key", "value")
+    server.client.save()
+    wrong = {"memory": {"used_memory_dataset": 2**64 - 14_472}}
+    monkeypatch.setattr(redis.Redis, "info", lambda it, section: info(it, section) | wrong.get(section, {}))
+    sources = [file_source(server.directory / "dump.rdb")]
+    assert _load_each(sources, TargetEngine(find_engine(None), ()), None, no_report).total() == 0
+
+
 def test_data_must_fit_into_each_shard_and_not_only_into_all_together(monkeypatch):
     limits, target = (
         {"0001": 10_000_000, "0002": 10_000_000},
