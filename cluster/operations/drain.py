@@ -53,9 +53,9 @@ class Change:
 def drain(platform: Platform, az: str, on_progress: Progress) -> Change:
     """Move all primaries out of the zone `az` and stop its nodes, except those that a supervisor runs. Raises
     ConfigError or LaunchError."""
-    zone, change = platform.nodes_of_az(az), Change()
     _check_has_log(platform)
     with platform.locked(on_progress), platform.admin() as admin:
+        zone, change = platform.nodes_of_az(az), Change()  # the previous holder may have changed the zone
         change.left = platform.supervised(zone)
         for shard in platform.topology.shards:
             stands_without(platform, admin, shard.id, zone, on_progress)
@@ -151,9 +151,9 @@ def _only_stores(answer: NodeStatus, committed: int) -> bool:
 def undrain(platform: Platform, az: str, on_progress: Progress, reconnect_s: float = RECONNECT_S) -> Change:
     """Start the nodes of `az`, wait until they have caught up, and rebalance the primaries. Nodes in other
     zones may be down. Raises ConfigError, or LaunchError if a node of `az` does not serve at the end."""
-    zone, change = platform.nodes_of_az(az), Change()
     _check_has_log(platform)
     with platform.locked(on_progress):
+        zone, change = platform.nodes_of_az(az), Change()  # the previous holder may have changed the zone
         away = set(platform.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
         local = [node for node in platform.node_ids() if node in zone and node not in away]
         change.nodes = platform.start(local)

@@ -94,6 +94,14 @@ def test_undrain_fails_if_its_zone_dies_after_catching_up(cluster: AzimuthCluste
         drain.undrain(launcher, "az-a", lambda text: None)
 
 
+def test_drain_and_undrain_include_a_node_added_before_they_got_the_lock(cluster: AzimuthCluster) -> None:
+    draining, undraining = Launcher(cluster.directory), Launcher(cluster.directory)
+    assert draining.nodes_of_az("az-a") == undraining.nodes_of_az("az-a") == ["0001-001"]
+    azimuth_json(cluster, "node", "replace", "0001-001")
+    assert drain.drain(draining, "az-a", lambda text: None).nodes == ["0001-004"]
+    assert drain.undrain(undraining, "az-a", lambda text: None).nodes == ["0001-004"]
+
+
 def test_adding_and_removing_replicas_always_tolerates_a_zone_loss(cluster: AzimuthCluster) -> None:
     def change(what: str) -> tuple[int, int]:
         """Add or remove a replica, and return the number of replicas and the total number of members."""
