@@ -2,7 +2,8 @@
 
 docs/reference/messages.md has two causes, and each occurrence justifies one report by the same process:
 
-1. The process has relayed a message, and has received no confirmation within two seconds.
+1. The process has relayed a message, and has received no confirmation within two seconds. A replica of the
+   first shard relays a message only to a primary of an older release, which never confirms it.
 2. It has become the primary of another shard than the first, which already had data.
 
 The check reads the committed entries and the messages between the nodes.
@@ -59,8 +60,9 @@ class LossReports:
         """Record that `process` has become the primary of a shard that has committed effects."""
         self._senders[process].promotions += _relays(process)
 
-    def on_sent(self, process: SimProcess | None, message: Gossip | Publication) -> None:
-        """Record the relayed message or the report that `process` sends, unless that process has ended."""
+    def on_sent(self, process: SimProcess | None, to: NodeId, message: Gossip | Publication) -> None:
+        """Record the relayed message or the report that `process` sends to the node `to`, unless that process
+        has ended."""
         if process is None:
             return
         sender = self._senders[process]
@@ -69,7 +71,9 @@ class LossReports:
                 if (process.id, number) not in self._justified and self._has_unreported_cause(process):
                     self._justified.add((process.id, number))
                     sender.reports += 1
-        elif not message.is_from_replica and message.number not in sender.messages and _relays(process):
+        elif message.is_from_replica or message.number in sender.messages:
+            return
+        elif _relays(process) or _is_old_member(process, to):
             sender.messages[message.number] = message.channel, message.message
             sender.unconfirmed.setdefault(sender.messages[message.number], process.now_us())
 
@@ -105,6 +109,12 @@ def _relays(process: SimProcess) -> bool:
     node = process.node.inner
     owners = (shard.id for shard in node.topology.shards if node.shard_map.slots_of(shard.id))
     return min(owners, default=process.spec.shard) != process.spec.shard
+
+
+def _is_old_member(process: SimProcess, peer: NodeId) -> bool:
+    """Return whether `process` knows `peer` as a member of its own shard that runs an older release."""
+    assert isinstance(process.node, AzimuthNode)
+    return peer in process.node.old_peers and peer in process.node.raft.membership.members
 
 
 def _numbers(gossip: Gossip, *words: bytes) -> Iterator[int]:
