@@ -15,7 +15,7 @@ def standing_sharded():
     with TemporaryClusters() as temporary:
         cluster = RunningCluster(temporary.launcher())
         try:
-            cluster.up(shards=2)
+            cluster.up(shards=2, is_shared=True)
             yield cluster
         finally:
             cluster.close()

@@ -142,7 +142,9 @@ def wait_until_equal(cluster, call_source):
 def shared():
     with TemporaryClusters() as temporary, closing(RunningCluster(temporary.launcher())) as cluster:
         cluster.store = temporary.directory / "store"
-        cluster.up(shards=2, replicas=1, modules=MODULES, archive_days=1, store=str(cluster.store))
+        cluster.up(
+            shards=2, is_shared=True, replicas=1, modules=MODULES, archive_days=1, store=str(cluster.store)
+        )
         yield cluster
 
 

@@ -1,5 +1,6 @@
 """A cluster of real nodes, with the clients, faults and checks that tests need."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -36,9 +37,15 @@ class RunningCluster:
             self._admin = self.launcher.admin()
         return self._admin
 
-    def up(self, shards: int = 1, **options: Any) -> None:
-        """Create and start a new cluster over three AZs, on free ports."""
-        make_anywhere(self.launcher, UpOptions.from_arguments(shards=shards, **options))
+    def up(self, shards: int = 1, *, is_shared: bool = False, **options: Any) -> None:
+        """Create and start a new cluster over three AZs, on free ports.
+
+        A cluster that several tests share does not balance its primaries. A failover in one test would
+        otherwise move a primary half a minute later, during another test.
+        """
+        changes = {"primaries_return_after_s": 0} if is_shared else {}
+        arguments = UpOptions.from_arguments(shards=shards, **options)
+        make_anywhere(self.launcher, arguments, adjust=lambda config: replace(config, **changes))
 
     def again(self) -> None:
         """Start the existing cluster's stopped nodes, as `azimuth up` does."""
