@@ -51,6 +51,14 @@ def test_shard_is_added_gets_slots_returns_them_and_is_removed_deterministically
     assert ("shard add", "slots move") not in missing and ("failover", "slots move") in missing
 
 
+@pytest.mark.ci
+def test_one_of_two_voters_that_have_lost_their_disks_together_is_replaced():
+    faults = tuple(PlannedFault(0, "wipe", pick, SECOND // 10) for pick in (0.0, 0.9))
+    outcome = run("failover", replicas=4, faults=faults)
+    assert outcome.violations == []
+    assert (outcome.marks["disk_lost"], outcome.marks["succeeded:node replace"]) == (2, 1)
+
+
 def test_cancelled_learner_without_a_goal_is_no_member():
     sim = Simulation(SMALL)
     (shard,) = sim.topology.shards
