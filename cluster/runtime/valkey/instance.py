@@ -714,7 +714,7 @@ class EngineInstance:
         if self._tap is not tap or self.state is State.OVER:
             return
         if not tap.open or self._own_id is None:
-            self._give_up_tap(tap, "broke while opening")
+            self._fail_later("tap broke while opening")  # a dying engine can still accept a connection
             return
         self.log.warning("tap_broken", offset=tap.offset)
         self._tap_resuming = True

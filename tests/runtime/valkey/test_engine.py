@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.valkey.connections import Tap
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
 from azimuth.cluster.types import NullLog, Offset
@@ -383,6 +384,20 @@ async def test_a_broken_tap_resumes_without_a_gap(make_valkey: Maker) -> None:
     expected = pack("SELECT", 0) + pack("SET", "k", 0) + pack("INCR", "k") * 200
     assert bytes(recorder.effects) == expected
     assert recorder.log == []
+
+
+async def test_a_death_is_reported_although_the_dying_engine_accepted_the_tap_again(
+    make_valkey: Maker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def break_before_the_exit(tap, transport):
+        transport.abort()
+        asyncio.get_running_loop().call_later(0.01, os.kill, engine.pid, signal.SIGKILL)
+
+    engine, recorder, client = await new_primary(make_valkey)
+    monkeypatch.setattr(Tap, "connection_made", break_before_the_exit)
+    client.lane.write(pack("CLIENT", "KILL", "TYPE", "replica"))
+    await recorder.until(lambda: bool(recorder.log))
+    assert recorder.log[0][0] == "died"
 
 
 async def test_a_tap_that_cannot_resume_is_lost(make_valkey: Maker) -> None:
