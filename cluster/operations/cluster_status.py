@@ -80,7 +80,10 @@ def extend_while_loading(deadline: Deadline, statuses: Iterable[NodeStatus]) -> 
 
 def describe_states(nodes: Iterable[NodeId], statuses: Mapping[NodeId, NodeStatus]) -> str:
     """Describe the state of each of `nodes`, for the message of a timeout."""
-    return ", ".join(
-        f"{node} is {statuses[node].serving}" if node in statuses else f"{node} does not answer"
-        for node in nodes
-    )
+    return ", ".join(f"{node} {_describe_state(statuses.get(node))}" for node in nodes)
+
+
+def _describe_state(status: NodeStatus | None) -> str:
+    if status is None:
+        return "does not answer"
+    return f"is {status.serving}" + (" and may not vote yet" if status.recovering else "")

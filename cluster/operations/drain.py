@@ -9,7 +9,8 @@ An undrain starts the nodes, waits for them to catch up, and moves primaries one
 balanced.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from azimuth.cluster.az.balance import better_place
@@ -28,6 +29,7 @@ from azimuth.cluster.operations.platform import Platform, await_serving
 from azimuth.cluster.operations.progress import Part, Progress, within
 from azimuth.cluster.operations.settings import effective_topology, record_unfinished
 from azimuth.cluster.operations.shard_members import has_left
+from azimuth.cluster.operations.topology_refresh import refresh_topology
 from azimuth.cluster.operations.unfinished import DRAIN
 from azimuth.cluster.operations.waiting import Deadline, Waiter
 from azimuth.cluster.types import NodeId, ShardId
@@ -54,9 +56,8 @@ def drain(platform: Platform, az: str, on_progress: Progress) -> Change:
     """Move all primaries out of the zone `az` and stop its nodes, except those that a supervisor runs. Raises
     ConfigError or LaunchError."""
     _check_has_log(platform)
-    with platform.locked(on_progress), platform.admin() as admin:
-        zone, change = platform.nodes_of_az(az), Change()  # the previous holder may have changed the zone
-        change.left = platform.supervised(zone)
+    with _locked_zone(platform, az, on_progress) as zone, platform.admin() as admin:
+        change = Change(left=platform.supervised(zone))
         for shard in platform.topology.shards:
             stands_without(platform, admin, shard.id, zone, on_progress)
         record_unfinished(platform, DRAIN + az, "")
@@ -72,8 +73,19 @@ def drain(platform: Platform, az: str, on_progress: Progress) -> Change:
             change.nodes += platform.stop(here)
             # A command in another directory may have stopped a second zone meanwhile.
             stands_without(platform, admin, shard.id, here, step_progress)
+        refresh_topology(platform)
+        if added := [node for node in platform.nodes_of_az(az) if node not in zone]:
+            raise LaunchError(f"another command has added {', '.join(added)} to {az}: repeat the drain")
         record_unfinished(platform, DRAIN + az, None)
     return change
+
+
+@contextmanager
+def _locked_zone(platform: Platform, az: str, on_progress: Progress) -> Iterator[list[NodeId]]:
+    """Hold the directory's lock, and yield the nodes that `az` has after the wait for that lock."""
+    with platform.locked(on_progress):
+        refresh_topology(platform)
+        yield platform.nodes_of_az(az)
 
 
 def leave(
@@ -152,8 +164,8 @@ def undrain(platform: Platform, az: str, on_progress: Progress, reconnect_s: flo
     """Start the nodes of `az`, wait until they have caught up, and rebalance the primaries. Nodes in other
     zones may be down. Raises ConfigError, or LaunchError if a node of `az` does not serve at the end."""
     _check_has_log(platform)
-    with platform.locked(on_progress):
-        zone, change = platform.nodes_of_az(az), Change()  # the previous holder may have changed the zone
+    with _locked_zone(platform, az, on_progress) as zone:
+        change = Change()
         away = set(platform.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
         local = [node for node in platform.node_ids() if node in zone and node not in away]
         change.nodes = platform.start(local)

@@ -114,8 +114,8 @@ def _wait_ready(
 
     Only the replica `to` is considered if it is given, otherwise any replica that is not in `avoid`. Caught
     up means that the replica has applied everything that was committed when the wait began. A failover to a
-    lagging replica would stall writes. A replica that is slow or has a skewed clock is chosen only if there
-    is no other. Replicas in the preferred region come first.
+    lagging replica would stall writes, and a recovering one may not campaign. A replica that is slow or has a
+    skewed clock is chosen only if there is no other. Replicas in the preferred region come first.
     """
     shard = platform.topology.shard(platform.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
@@ -129,7 +129,7 @@ def _wait_ready(
         answers = admin.statuses([old, *able])
         if committed is None and old in answers:
             committed = answers[old].commit_offset
-        replicas = [answer for node, answer in answers.items() if node != old and answer.is_replica]
+        replicas = [it for node, it in answers.items() if node != old and it.is_replica and not it.recovering]
         healthy = [answer for answer in replicas if not answer.has_gray_failure]
         ready = [answer for answer in healthy or replicas if answer.applied_offset >= (committed or 0)]
         if ready:

@@ -8,7 +8,7 @@ import pytest
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node.archive.session import Session
-from azimuth.cluster.operations import replace_node, shards
+from azimuth.cluster.operations import drain, failover, replace_node, shards
 from azimuth.cluster.operations.cancel_moves import cancel_moves
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.replicas import change_replicas
@@ -24,6 +24,7 @@ from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.kernel.config import PlannedCommand, PlannedFault, SimConfig
 from azimuth.cluster.sim.kernel.network import Network
+from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.operators.choices import COMMANDS
 from azimuth.cluster.sim.operators.commands import run_move
 from azimuth.cluster.sim.operators.meetings import never_met
@@ -54,9 +55,11 @@ def test_shard_is_added_gets_slots_returns_them_and_is_removed_deterministically
 @pytest.mark.ci
 def test_one_of_two_voters_that_have_lost_their_disks_together_is_replaced():
     faults = tuple(PlannedFault(0, "wipe", pick, SECOND // 10) for pick in (0.0, 0.9))
-    outcome = run("failover", replicas=4, faults=faults)
+    sim = Simulation(replace(SMALL, commands=(PlannedCommand(0, "failover", 1),), replicas=4, faults=faults))
+    outcome = sim.run()
     assert outcome.violations == []
     assert (outcome.marks["disk_lost"], outcome.marks["succeeded:node replace"]) == (2, 1)
+    assert sim.go(5 * SECOND, lambda: not any(it.node.raft.recovering for it in sim.members_of("0001")))
 
 
 def test_cancelled_learner_without_a_goal_is_no_member():
@@ -191,6 +194,77 @@ def test_shard_can_be_added_after_another_directory_has_cancelled_an_addition():
     assert sim.shards == ["0001", "0003"]
     other.notes = {"replica add 0003": {"0003": 1}}  # from a command that was killed before it saved the file
     assert not first_error(sim.operators.run("replica add", lambda it: it.node("0003-001"), other), sim)
+
+
+def with_recovering_replicas():
+    """Return a cluster of five members, and the two that have lost their disks and wait for each other."""
+    sim = booted(replicas=4, primaries_return_after_us=0)
+    lost = [it for it in sim.machines_in_order if not it.node.leads][:2]
+    for machine in lost:
+        machine.is_stopped = True
+        machine.end(Ending.POWER)
+        machine.wipe()
+    sim.start_stopped_members()
+    sim.go(3 * SECOND)
+    assert all(it.node.raft.recovering for it in lost)
+    return sim, lost
+
+
+@pytest.mark.ci
+def test_failover_does_not_choose_a_replica_that_may_not_campaign():
+    sim, lost = with_recovering_replicas()
+    old = sim.primary_of("0001")
+    job = sim.operators.run("failover", lambda it: failover.fail_over(it, it.admin(), "0001", ignore))
+    assert not first_error(job, sim) and sim.primary_of("0001") not in (old, *lost)
+
+
+@pytest.mark.ci
+def test_failover_to_a_replica_that_may_not_campaign_names_the_cause(monkeypatch):
+    monkeypatch.setattr(failover, "READY_S", 1.0)
+    sim, (to, _) = with_recovering_replicas()
+    job = sim.operators.run("failover", lambda it: failover.fail_over(it, it.admin(), "0001", ignore, to.id))
+    assert f"{to.id} is replica and may not vote yet" in first_error(job, sim)
+
+
+@pytest.mark.ci
+def test_automatic_handover_does_not_choose_a_replica_that_may_not_campaign():
+    sim, lost = with_recovering_replicas()
+    primary = sim.primary_of("0001")
+    replicas = [it for it in sim.machines_in_order if it is not primary]
+    assert [it for it in replicas if not primary.node.inner.health.is_fit_to_lead(it.id)] == lost
+
+
+def replace_from_another_directory(sim, node):
+    other = Directory("other", sim.topology)
+    job = sim.operators.run("node replace", lambda it: replace_node.replace_node(it, node, ignore), other)
+    assert not first_error(job, sim)
+
+
+@pytest.mark.ci
+def test_drain_stops_a_node_that_another_directory_added_while_it_waited_for_the_lock():
+    sim = booted(replicas=2, primaries_return_after_us=0)
+    sim.operators.directory.is_locked = True
+    job = sim.operators.run("az drain", lambda it: drain.drain(it, "az-a", ignore))
+    replace_from_another_directory(sim, "0001-001")
+    sim.operators.directory.is_locked = False
+    assert not first_error(job, sim) and not sim.machines["0001-004"].alive
+
+
+@pytest.mark.ci
+def test_drain_fails_if_another_directory_adds_a_node_to_its_zone_meanwhile():
+    def drain_slowly(platform):
+        def wait_for_the_addition(text):
+            while "stopping" in text and not replaced:
+                platform.clock.sleep(0.1)
+
+        drain.drain(platform, "az-a", wait_for_the_addition)
+
+    sim, replaced = booted(replicas=2, primaries_return_after_us=0), False
+    job = sim.operators.run("az drain", drain_slowly)
+    sim.go(2 * SECOND)
+    replace_from_another_directory(sim, "0001-001")
+    replaced = True
+    assert "has added 0001-004 to az-a" in first_error(job, sim)
 
 
 def with_replaced_member():

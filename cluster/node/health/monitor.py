@@ -126,7 +126,9 @@ class HealthMonitor(Part):
 
     def is_fit_to_lead(self, peer: NodeId) -> bool:
         """Return whether `peer` has recently reported that none of its components is suspect, and its clock
-        is not ahead. Returns True for a peer that cannot report."""
+        is not ahead. Returns True for a peer that cannot report, and False for one that may not campaign."""
+        if peer in self._context.raft.recovering_peers():
+            return False
         if not self._context.features.has(peer, Feature.HEALTH):
             return True
         report = self.report_of(peer)
