@@ -84,6 +84,7 @@ def describe_states(nodes: Iterable[NodeId], statuses: Mapping[NodeId, NodeStatu
 
 
 def _describe_state(status: NodeStatus | None) -> str:
+    """Describe a node's state in the words that follow its id. None means that it has not answered."""
     if status is None:
         return "does not answer"
     return f"is {status.serving}" + (" and may not vote yet" if status.recovering else "")

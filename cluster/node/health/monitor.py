@@ -46,7 +46,7 @@ class ClockAhead(ValueError):
 
 @dataclass(slots=True)
 class _Peer:
-    """What this node has received from another member."""
+    """The health data that this node has received from another member."""
 
     report: Report
     received_us: int
@@ -126,7 +126,8 @@ class HealthMonitor(Part):
 
     def is_fit_to_lead(self, peer: NodeId) -> bool:
         """Return whether `peer` has recently reported that none of its components is suspect, and its clock
-        is not ahead. Returns True for a peer that cannot report, and False for one that may not campaign."""
+        is not ahead. A peer that cannot report counts as fit. A peer that has lost its disk and may not
+        campaign yet never does."""
         if peer in self._context.raft.recovering_peers():
             return False
         if not self._context.features.has(peer, Feature.HEALTH):

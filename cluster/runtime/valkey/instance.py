@@ -71,7 +71,7 @@ class State(Enum):
 
 
 class EngineInstance:
-    """One incarnation of the engine, from the start of its process to its exit."""
+    """One engine process and its connections, from its start to its exit."""
 
     def __init__(self, engine: EngineState, on_over: Callable[["EngineInstance", str], None]) -> None:
         self._on_over = on_over
