@@ -29,7 +29,7 @@ from azimuth.cluster.operations.platform import Platform, await_serving
 from azimuth.cluster.operations.progress import Part, Progress, within
 from azimuth.cluster.operations.settings import effective_topology, record_unfinished
 from azimuth.cluster.operations.shard_members import has_left
-from azimuth.cluster.operations.topology_refresh import refresh_topology
+from azimuth.cluster.operations.topology_refresh import check_no_node_was_added, refresh_topology
 from azimuth.cluster.operations.unfinished import DRAIN
 from azimuth.cluster.operations.waiting import Deadline, Waiter
 from azimuth.cluster.types import NodeId, ShardId
@@ -73,9 +73,7 @@ def drain(platform: Platform, az: str, on_progress: Progress) -> Change:
             change.nodes += platform.stop(here)
             # A command in another directory may have stopped a second zone meanwhile.
             stands_without(platform, admin, shard.id, here, step_progress)
-        refresh_topology(platform)
-        if added := [node for node in platform.nodes_of_az(az) if node not in zone]:
-            raise LaunchError(f"another command has added {', '.join(added)} to {az}: repeat the drain")
+        check_no_node_was_added(platform, zone, az)
         record_unfinished(platform, DRAIN + az, None)
     return change
 

@@ -1,14 +1,15 @@
 """Makes a command act on the topology that the nodes report, although cluster.toml may be outdated."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
 from azimuth.cluster.operations.admin import Admin, ask
 from azimuth.cluster.operations.layout import LayoutReplies, current_topology
 from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.shard.routing.members import shard_of
+from azimuth.cluster.types import NodeId
 
 _COPY_AGAIN: Final = "copy cluster.toml from a running node's host, and run `azimuth node sync`"
 
@@ -81,6 +82,18 @@ def refresh_topology(platform: Platform) -> None:
         with suppress(ConfigError), platform.admin(allow_expired_certificate=True) as admin:
             replies = _request_layouts(platform, admin)
             platform.update_topology(current_topology(admin, platform.topology, replies=replies))
+
+
+def check_no_node_was_added(platform: Platform, handled: Collection[NodeId], az: str | None = None) -> None:
+    """Raise LaunchError if the cluster, or its zone `az`, now has a node that is not in `handled`.
+
+    A command that acts on all those nodes calls this before it reports success, because the directory's lock
+    does not exclude the commands of other directories.
+    """
+    refresh_topology(platform)
+    nodes = platform.node_ids() if az is None else platform.nodes_of_az(az)
+    if added := ", ".join(node for node in nodes if node not in handled):
+        raise LaunchError(f"another command has added {added} to {az or 'the cluster'}: repeat this command")
 
 
 def sync_topology(platform: Platform, sync_options: Callable[[], bool] = lambda: False) -> bool:

@@ -36,6 +36,7 @@ from azimuth.cluster.operations.node_status import NodeStatus, parse_release
 from azimuth.cluster.operations.platform import Platform, await_serving
 from azimuth.cluster.operations.progress import Progress, within
 from azimuth.cluster.operations.rolling_restart import RestartState, choose_next, prepare_restart
+from azimuth.cluster.operations.topology_refresh import check_no_node_was_added
 from azimuth.cluster.operations.unfinished import UPGRADE
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
 from azimuth.cluster.shard.modules import Versions, describe
@@ -117,6 +118,7 @@ def upgrade_nodes(
         restart_each(platform, admin, [*running, *due], done, on_progress, restart)
         platform.note_begun(UPGRADE, {})
         await_modules(platform, on_progress)
+        check_no_node_was_added(platform, [*answers, *silent])
 
 
 def _ask_again(platform: Platform, admin: Admin, nodes: Sequence[NodeId]) -> dict[NodeId, NodeStatus]:

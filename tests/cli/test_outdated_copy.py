@@ -10,9 +10,11 @@ from azimuth.cli.commands import cli
 from azimuth.cli.supervised import current_layout
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.operations import keys
 from azimuth.cluster.control.snapshots import daily
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.layout import _updated_shard
+from azimuth.cluster.operations.unfinished import ROTATION
 from azimuth.cluster.runtime.admin import AdminService
 from azimuth.cluster.runtime.config import ClusterConfig, save
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -33,6 +35,7 @@ class FakeNodes:
     def __init__(self, directory) -> None:
         self.directory = directory
         self.running = list(REAL.nodes)
+        self.shards = REAL.shards
         self.providers = {}
         self.master_key = ""
         self.is_old_release = False
@@ -55,8 +58,9 @@ class FakeNodes:
             return admin_pb2.StatusReply(cluster_id=REAL.cluster_id, node=node, serving="replica")
         members = [members_of(shard.nodes).encode() for shard in REAL.shards]
         record = admin_pb2.IntroduceRequest(shard=ADDED.id, version=FIRST_VERSION, members=members[1])
-        newer = {} if self.is_old_release else {"node": node, "members": members}
-        return admin_pb2.LayoutReply(cluster_id=REAL.cluster_id, records=[record], **newer)
+        newer = {} if self.is_old_release else {"node": node, "members": members[: len(self.shards)]}
+        records = [record] if ADDED in self.shards else []
+        return admin_pb2.LayoutReply(cluster_id=REAL.cluster_id, records=records, **newer)
 
     def run(self, *words: str) -> ClusterConfig:
         done = CliRunner().invoke(cli, [*words, "--dir", str(self.directory)], catch_exceptions=False)
@@ -185,6 +189,42 @@ def test_sync_does_not_revert_an_interrupted_rotation(nodes, tmp_path, monkeypat
     with pytest.raises(AzimuthError, match="interrupted"):
         nodes.run("keys", "rotate", "--to", new)
     assert nodes.run("node", "sync").encryption == new
+
+
+def add_shard_during(step: str, nodes, monkeypatch) -> None:
+    """Hide the second shard until a `keys` command calls its function `step`, which then does nothing."""
+
+    def add_shard(*_):
+        nodes.shards = REAL.shards
+        return []
+
+    nodes.shards = ONE_SHARD.shards
+    monkeypatch.setattr(keys, step, add_shard)
+
+
+def test_rotation_stays_unfinished_if_a_shard_is_added_meanwhile(nodes, tmp_path, monkeypatch) -> None:
+    def ask_keys(launcher, provider):
+        nodes.providers |= dict.fromkeys(launcher.node_ids(), provider)
+        return real_ask_keys(launcher, provider)
+
+    old, new, real_ask_keys = f"file:{tmp_path}/old", f"file:{tmp_path}/new", keys.ask_keys
+    nodes.write_copy(ONE_SHARD, encryption=old)
+    nodes.encrypt(old)
+    monkeypatch.setattr(keys, "ask_keys", ask_keys)
+    add_shard_during("_check_snapshots", nodes, monkeypatch)
+    with pytest.raises(AzimuthError, match="has added 0002-001, 0002-002, 0002-003 to the cluster"):
+        nodes.run("keys", "rotate", "--to", new)
+    assert ROTATION in Launcher(tmp_path).state().begun
+    nodes.run("keys", "rotate", "--to", new)
+    assert set(nodes.providers.values()) == {new} and ROTATION not in Launcher(tmp_path).state().begun
+
+
+def test_encryption_fails_if_a_shard_is_added_meanwhile(nodes, tmp_path, monkeypatch) -> None:
+    nodes.write_copy(ONE_SHARD)
+    monkeypatch.setattr(Launcher, "supervised", lambda *_: [])
+    add_shard_during("restart_each", nodes, monkeypatch)
+    with pytest.raises(AzimuthError, match="has added 0002-001, 0002-002, 0002-003 to the cluster"):
+        nodes.run("keys", "enable", "--key", f"file:{tmp_path}/new")
 
 
 def test_sync_does_not_take_a_key_command_from_the_nodes(nodes, tmp_path) -> None:

@@ -26,7 +26,7 @@ from azimuth.cluster.sim.kernel.config import PlannedCommand, PlannedFault, SimC
 from azimuth.cluster.sim.kernel.network import Network
 from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.operators.choices import COMMANDS
-from azimuth.cluster.sim.operators.commands import run_move
+from azimuth.cluster.sim.operators.commands import run_move, run_upgrade
 from azimuth.cluster.sim.operators.meetings import never_met
 from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
 from azimuth.cluster.sim.operators.runner import ignore
@@ -265,6 +265,18 @@ def test_drain_fails_if_another_directory_adds_a_node_to_its_zone_meanwhile():
     replace_from_another_directory(sim, "0001-001")
     replaced = True
     assert "has added 0001-004 to az-a" in first_error(job, sim)
+
+
+@pytest.mark.ci
+def test_upgrade_fails_if_another_directory_adds_a_node_with_the_old_engine_meanwhile():
+    sim = booted(replicas=2, primaries_return_after_us=0)
+    sim.operators.directory.is_locked = True
+    job = sim.operators.run("upgrade", run_upgrade)
+    other = Directory("other", sim.topology)
+    added = sim.operators.run("shard add", lambda it: add_shard(it, ignore), other)
+    assert not first_error(added, sim)
+    sim.operators.directory.is_locked = False
+    assert "has added 0002-001, 0002-002, 0002-003 to the cluster" in first_error(job, sim)
 
 
 def with_replaced_member():

@@ -37,6 +37,7 @@ from azimuth.cluster.node.setting_names import DAILY_LINEAGE
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.settings import effective_values
+from azimuth.cluster.operations.topology_refresh import check_no_node_was_added
 from azimuth.cluster.operations.unfinished import ROTATION
 from azimuth.cluster.operations.upgrade import Upgraded, restart_each
 from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
@@ -143,7 +144,8 @@ def rotate(
     `to` names the new master key; by default one is generated. The data keys of all nodes and snapshots are
     re-encrypted with it. `stores` lists further snapshot stores to cover, and `all_snapshots` includes the
     snapshots of other clusters. The returned report shows which nodes still need the old master key because
-    they were unreachable. Raises ConfigError if the cluster is not encrypted.
+    they were unreachable. Raises ConfigError if the cluster is not encrypted, or LaunchError if it gets a
+    node meanwhile.
 
     In a store that another copy of the cluster has used, old master keys still open the backups, unless
     `revoke` is set.
@@ -177,6 +179,7 @@ def rotate(
         while more := _check_snapshots(launcher, stores, rotation, known):
             snapshots += more
             known |= {(each.store, each.name) for each in more}
+        check_no_node_was_added(launcher, [it.node for it in nodes])
         is_finished = KeyReport([], snapshots).is_complete and all(it.provider == provider for it in nodes)
         if is_finished and ROTATION in launcher.state().begun:
             launcher.note_begun(ROTATION, {})
@@ -432,4 +435,5 @@ def enable(launcher: Launcher, asked: str, on_progress: Progress) -> Upgraded:
             keys = admin.keys(launcher.node_ids())
             due = [node for node in launcher.node_ids() if node not in keys or not keys[node].provider]
             restart_each(launcher, admin, due, done, on_progress)
+        check_no_node_was_added(launcher, answers)
     return done
