@@ -33,8 +33,9 @@ def print_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
     key = launcher.config.encryption
     needs = f" Its host needs the master key {key}." if key else ""
     print(  # not click.echo: the progress bar has replaced stderr, and would overwrite these lines
-        f"{node.id} is to run on {node.host}.{needs} Without systemd, start it with `azimuth node run "
-        f"--node {node.id}`. With systemd, type in another terminal:\n"
+        f"{node.id} is to run on {node.host}.{needs} Without systemd, copy {packed} there, and start the "
+        f"node in the copy with `azimuth node run --config cluster.toml --node {node.id}`. With systemd, "
+        "type in another terminal:\n"
         f"    ssh root@{node.host} mkdir -p /etc/azimuth\n"
         f"    {_copy(packed)}\n"
         f"    ssh root@{node.host} {quote(start)}",

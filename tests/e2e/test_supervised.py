@@ -159,7 +159,8 @@ def test_commands_refuse_to_manage_supervised_nodes_but_can_replace_them(
         wait_until(lambda: "joining" in (directory / "cluster.toml").read_text(), "the newcomer is described")
         start_node("--new", node="0001-004")
         done = replaced.result()
-    assert done.returncode == 0 and "--node 0001-004`" in done.stderr, done.stderr
+    assert done.returncode == 0, done.stderr
+    assert "`azimuth node run --config cluster.toml --node 0001-004`" in done.stderr
     assert "systemctl disable --now azimuth-0001-003" in done.stdout
     assert f"scp {directory / 'cluster.toml'} root@127.0.0.1:/etc/azimuth/" in done.stdout
     assert (directory / "nodes" / "0001-003").exists(), "its process may still run"
