@@ -17,13 +17,19 @@ from azimuth.cluster.shard.routing.slot_ownership import decode_record
 from azimuth.cluster.types import ShardId
 
 
-def read_other_nodes(admin: Admin, topology: Topology, shard: ShardId) -> list[NodeSpec]:
-    """Return the voting, joining and reserved nodes of all shards except `shard`."""
+def read_reserved_nodes(admin: Admin, topology: Topology) -> list[NodeSpec]:
+    """Return the nodes of the shard that is being added, if there is one. A caller that also needs the layout
+    must read that afterwards, because a reservation ends only after the layout has the new shard."""
     nodes = list[NodeSpec]()
-    # The reservation is read first, because it ends only after the layout has the new shard.
     for reply in admin.slots([node.id for node in topology.shards[0].nodes]).values():
         if reply.record and (reservation := decode_record(reply.record).reservation):
             nodes += decode_nodes(reservation.members).nodes
+    return nodes
+
+
+def read_other_nodes(admin: Admin, topology: Topology, shard: ShardId) -> list[NodeSpec]:
+    """Return the voting, joining and reserved nodes of all shards except `shard`."""
+    nodes = read_reserved_nodes(admin, topology)
     known = [node for node in current_topology(admin, topology).nodes if node.shard != shard]
     for status in admin.statuses([node.id for node in known]).values():
         members = {*status.voters, *status.learners}

@@ -22,6 +22,7 @@ from azimuth.cluster.runtime.security.master_keys import provider_of
 from azimuth.cluster.service.operations import WORK
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import FIRST_VERSION, members_of
+from azimuth.cluster.shard.routing.slot_ownership import Reservation, SlotRecord
 from tests.support.topologies import make_topology
 
 ONE_SHARD = make_topology(shards=1, replicas=2)
@@ -36,8 +37,10 @@ class FakeNodes:
         self.directory = directory
         self.running = list(REAL.nodes)
         self.shards = REAL.shards
+        self.reservation = None
         self.providers = {}
         self.master_key = ""
+        self.accepts_new_key = False
         self.is_old_release = False
 
     def write_copy(self, topology=REAL, encryption="") -> None:
@@ -53,9 +56,13 @@ class FakeNodes:
 
     def reply(self, node, request):
         if isinstance(request, admin_pb2.KeysRequest):
+            if request.provider and self.accepts_new_key:
+                self.providers[node] = request.provider
             return admin_pb2.KeysReply(provider=self.providers.get(node), master_key=self.master_key)
         if isinstance(request, admin_pb2.StatusRequest):
             return admin_pb2.StatusReply(cluster_id=REAL.cluster_id, node=node, serving="replica")
+        if isinstance(request, admin_pb2.SlotsRequest):
+            return admin_pb2.SlotsReply(record=SlotRecord(reservation=self.reservation).encode())
         members = [members_of(shard.nodes).encode() for shard in REAL.shards]
         record = admin_pb2.IntroduceRequest(shard=ADDED.id, version=FIRST_VERSION, members=members[1])
         newer = {} if self.is_old_release else {"node": node, "members": members[: len(self.shards)]}
@@ -203,14 +210,10 @@ def add_shard_during(step: str, nodes, monkeypatch) -> None:
 
 
 def test_rotation_stays_unfinished_if_a_shard_is_added_meanwhile(nodes, tmp_path, monkeypatch) -> None:
-    def ask_keys(launcher, provider):
-        nodes.providers |= dict.fromkeys(launcher.node_ids(), provider)
-        return real_ask_keys(launcher, provider)
-
-    old, new, real_ask_keys = f"file:{tmp_path}/old", f"file:{tmp_path}/new", keys.ask_keys
+    old, new = f"file:{tmp_path}/old", f"file:{tmp_path}/new"
     nodes.write_copy(ONE_SHARD, encryption=old)
     nodes.encrypt(old)
-    monkeypatch.setattr(keys, "ask_keys", ask_keys)
+    nodes.accepts_new_key = True
     add_shard_during("_check_snapshots", nodes, monkeypatch)
     with pytest.raises(AzimuthError, match="has added 0002-001, 0002-002, 0002-003 to the cluster"):
         nodes.run("keys", "rotate", "--to", new)
@@ -225,6 +228,30 @@ def test_encryption_fails_if_a_shard_is_added_meanwhile(nodes, tmp_path, monkeyp
     add_shard_during("restart_each", nodes, monkeypatch)
     with pytest.raises(AzimuthError, match="has added 0002-001, 0002-002, 0002-003 to the cluster"):
         nodes.run("keys", "enable", "--key", f"file:{tmp_path}/new")
+
+
+def test_rotation_stays_unfinished_while_another_directory_adds_a_shard(nodes, tmp_path, monkeypatch) -> None:
+    old, new = f"file:{tmp_path}/old", f"file:{tmp_path}/new"
+    monkeypatch.setattr(keys, "_check_snapshots", lambda *_: [])
+    nodes.shards = ONE_SHARD.shards
+    nodes.accepts_new_key = True
+    nodes.reservation = Reservation(ADDED.id, members_of(ADDED.nodes).encode())
+    nodes.write_copy(ONE_SHARD, encryption=old)
+    nodes.encrypt(old)
+    with pytest.raises(AzimuthError, match="shard 0002 is still being added"):
+        nodes.run("keys", "rotate", "--to", new)
+    assert ROTATION in Launcher(tmp_path).state().begun
+
+
+def test_nodes_that_a_command_has_added_do_not_hide_a_change_of_the_master_key(nodes, tmp_path) -> None:
+    old, new = f"file:{tmp_path}/old", f"file:{tmp_path}/new"
+    nodes.shards = ONE_SHARD.shards
+    nodes.write_copy(ONE_SHARD, encryption=old)
+    nodes.encrypt(old)
+    with pytest.raises(AzimuthError, match="changed while"), current_layout("shard add", tmp_path):
+        nodes.providers |= {node.id: new for node in ONE_SHARD.nodes}
+        nodes.shards = REAL.shards
+        nodes.write_copy(encryption=old)
 
 
 def test_sync_does_not_take_a_key_command_from_the_nodes(nodes, tmp_path) -> None:

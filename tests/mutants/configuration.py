@@ -106,7 +106,7 @@ MUTANTS = (
     Mutant(
         why="a change of the master key during a command is not reported",
         file="cluster/control/local/layout_refresh.py",
-        old="_describe_other_key(Launcher(directory))",
+        old="_describe_other_key(after, ignored={*after.node_ids()} - {*known})",
         new='""',
         test=COPY,
     ),

@@ -7,7 +7,7 @@
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from shlex import quote
@@ -26,6 +26,7 @@ from azimuth.cluster.runtime.security.master_keys import (
     provider_of,
 )
 from azimuth.cluster.runtime.security.tls import caller
+from azimuth.cluster.types import NodeId
 
 
 @contextmanager
@@ -48,8 +49,13 @@ def using_real_cluster(
             if not is_read_only:
                 raise ConfigError(problem)
             warn(problem)
+        known = launcher.node_ids()
         yield
-        if uses_master_key and not is_read_only and (problem := _describe_other_key(Launcher(directory))):
+        if not uses_master_key or is_read_only:
+            return
+        # The nodes that the command has added got their key from cluster.toml, so they cannot confirm it.
+        after = Launcher(directory)
+        if problem := _describe_other_key(after, ignored={*after.node_ids()} - {*known}):
             raise AzimuthError(
                 f"the master key changed while the command ran, so check its result or repeat it: {problem}"
             )
@@ -62,18 +68,19 @@ def refresh_layout(directory: Path) -> Launcher:
     return launcher
 
 
-def read_key_provider(launcher: Launcher) -> str:
+def read_key_provider(launcher: Launcher, ignored: Collection[NodeId] = ()) -> str:
     """Return the key provider that cluster.toml should name: that of the nodes, unless an unfinished rotation
-    in this directory is replacing it."""
+    in this directory is replacing it. The `ignored` nodes are not asked."""
     configured = launcher.config.encryption
     with launcher.admin(allow_expired_certificate=True) as admin:
-        used = current_key_provider(admin, launcher.topology, configured)
+        used = current_key_provider(admin, launcher.topology, configured, ignored)
     return configured if used in launcher.state().begun.get(ROTATION, ()) else used
 
 
-def _describe_other_key(launcher: Launcher) -> str:
-    """Return an error message if cluster.toml names another master key than the cluster's, or else ""."""
-    configured, used = launcher.config.encryption, read_key_provider(launcher)
+def _describe_other_key(launcher: Launcher, ignored: Collection[NodeId] = ()) -> str:
+    """Return an error message if cluster.toml names another master key than the cluster's, or else "". The
+    provider of the `ignored` nodes does not count."""
+    configured, used = launcher.config.encryption, read_key_provider(launcher, ignored)
     if used == configured:
         return _describe_outdated_key_file(launcher)
     rotation = f". If the file is right, run `azimuth keys rotate --to {quote(configured)}`"
@@ -112,12 +119,16 @@ def _has_certificate(launcher: Launcher) -> bool:
     return True
 
 
-def current_key_provider(admin: AdminClient, topology: Topology, configured: str) -> str:
+def current_key_provider(
+    admin: AdminClient, topology: Topology, configured: str, ignored: Collection[NodeId] = ()
+) -> str:
     """Return the key provider of most encrypted nodes; the others were down during a rotation.
 
     Returns `configured` if that is only another name for their master key, or if no encrypted node answers.
+    The `ignored` nodes are not asked.
     """
-    running = sorted(admin.statuses([node.id for node in topology.nodes]))  # `keys` has a long timeout
+    asked = [node.id for node in topology.nodes if node.id not in ignored]
+    running = sorted(admin.statuses(asked))  # `keys` has a long timeout
     replies = [reply for reply in admin.keys(running).values() if reply.provider]
     # A node uses another key command than the stored one only if the stored one fails.
     counts = Counter(it.opened_by if is_command(it.opened_by) else it.provider for it in replies)

@@ -34,6 +34,8 @@ from azimuth.cluster.control.snapshots.rewrap import (
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
 from azimuth.cluster.node.setting_names import DAILY_LINEAGE
+from azimuth.cluster.node.shard_changes import still_being_added
+from azimuth.cluster.operations.address_claims import read_reserved_nodes
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.settings import effective_values
@@ -144,8 +146,8 @@ def rotate(
     `to` names the new master key; by default one is generated. The data keys of all nodes and snapshots are
     re-encrypted with it. `stores` lists further snapshot stores to cover, and `all_snapshots` includes the
     snapshots of other clusters. The returned report shows which nodes still need the old master key because
-    they were unreachable. Raises ConfigError if the cluster is not encrypted, or LaunchError if it gets a
-    node meanwhile.
+    they were unreachable. Raises ConfigError if the cluster is not encrypted, and AzimuthError if another
+    command adds a node meanwhile.
 
     In a store that another copy of the cluster has used, old master keys still open the backups, unless
     `revoke` is set.
@@ -179,11 +181,23 @@ def rotate(
         while more := _check_snapshots(launcher, stores, rotation, known):
             snapshots += more
             known |= {(each.store, each.name) for each in more}
-        check_no_node_was_added(launcher, [it.node for it in nodes])
+        _check_no_node_is_left_out(launcher, [it.node for it in nodes])
         is_finished = KeyReport([], snapshots).is_complete and all(it.provider == provider for it in nodes)
         if is_finished and ROTATION in launcher.state().begun:
             launcher.note_begun(ROTATION, {})
         return KeyReport(nodes, snapshots)
+
+
+def _check_no_node_is_left_out(launcher: Launcher, handled: Collection[NodeId]) -> None:
+    """Raise AzimuthError if another command has added a node that is not in `handled`, or is about to start
+    one. Such a node has the previous encryption settings."""
+    with launcher.admin() as admin:
+        for node in read_reserved_nodes(admin, launcher.topology):
+            if node.id not in handled:
+                error = still_being_added(node.shard)
+                error.add_note("Its nodes do not have the new key. Repeat this command afterwards")
+                raise error
+    check_no_node_was_added(launcher, handled)
 
 
 @dataclass(frozen=True, slots=True)
@@ -435,5 +449,5 @@ def enable(launcher: Launcher, asked: str, on_progress: Progress) -> Upgraded:
             keys = admin.keys(launcher.node_ids())
             due = [node for node in launcher.node_ids() if node not in keys or not keys[node].provider]
             restart_each(launcher, admin, due, done, on_progress)
-        check_no_node_was_added(launcher, answers)
+        _check_no_node_is_left_out(launcher, answers)
     return done

@@ -101,6 +101,9 @@ class BackupWorld(FakeNodes):
     def keys(self, nodes, provider=""):
         return {node: KeysReply(provider=self.provider) for node in nodes}
 
+    def slots(self, nodes):
+        return {}
+
     def snapshot(self, node, on_reply, silent_s=0):
         shard = node[:4]
         data = rdb_file(

@@ -42,7 +42,7 @@ class Cluster:
         self.running = {}
         self.configured = {}  # node -> provider in its host's cluster.toml, if that differs
         monkeypatch.setattr(Launcher, "node_ids", lambda _: self.nodes)
-        monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(SimpleNamespace(keys=self.answer)))
+        monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(self.admin()))
         monkeypatch.setattr("azimuth.cli.supervised.current_layout", lambda *_, **__: nullcontext())
         self.settings = keep_settings_in_memory(monkeypatch)
         for node in self.nodes:
@@ -68,6 +68,9 @@ class Cluster:
                 configured=self.configured.get(node, self.launcher.config.encryption),
             )
         return answers
+
+    def admin(self):
+        return SimpleNamespace(keys=self.answer, slots=lambda nodes: {})
 
     def keys(self, *words):
         """Run `azimuth keys`, and return the reported problems by node or snapshot."""
@@ -353,7 +356,7 @@ def test_each_copy_of_a_cluster_opens_its_backups_with_its_newest_key_after_rota
     def switch_to(cluster):
         """Act on the host of `cluster`, whose key file has only its own newest key."""
         path.write_text(newest[cluster])
-        monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(SimpleNamespace(keys=cluster.answer)))
+        monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(cluster.admin()))
 
     for rotating in [clone, clone, original] if kind == "file" else [clone]:
         switch_to(rotating)
