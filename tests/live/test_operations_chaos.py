@@ -1,14 +1,18 @@
 """Tests `azimuth chaos --operations`, and that its checks can fail."""
 
+import itertools
 import json
 import subprocess
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from azimuth.cluster.live.operations_chaos.goals import ClusterState, NoEvidence
 from azimuth.cluster.live.operations_chaos.plan import Command, Plan
-from azimuth.cluster.live.operations_chaos.run import Operator, RuleBroken, operations_scenario
+from azimuth.cluster.live.operations_chaos.run import OperationsRun, Operator, RuleBroken, operations_scenario
+from azimuth.cluster.sim.result.verdict import Verdict
+from azimuth.cluster.sim.scenario.schema import Options, Step, Target, Trigger
 from tests.support.programs import AZIMUTH
 
 TOPOLOGY = operations_scenario(1, 1000, 1).cluster.topology()
@@ -94,3 +98,17 @@ def test_operations_during_faults_reach_their_goals_and_keep_200000_keys():
     assert checks["operations"]["met"] and checks["preload"]["met"] and "200,000" in checks["preload"]["what"]
     assert any("slots move" in str(it) and it["outcome"] == "done" for it in result["commands"])
     assert "keys rotate" in result["commands"][-1].values(), "the run ends with a backup"
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(900)
+def test_operator_replaces_one_of_two_voters_whose_zone_has_lost_its_disks(monkeypatch):
+    fault = Step(1, Trigger(0), "lose_disk", Target("az", "az-a"), Options(), 300)
+    monkeypatch.setattr(
+        Plan, "draw", lambda plan, *_: ([plan._load_function()], [fault] * (next(steps) == 0))
+    )
+    steps, scenario = itertools.count(), operations_scenario(0, 1_000, 1_000)
+    scenario = replace(scenario, cluster=replace(scenario.cluster, shards=1, replicas=4))
+    record = OperationsRun(scenario, seed=0).run()
+    assert [it.verdict for it in record.extra_checks if it.name == "operations"] == [Verdict.HELD]
+    assert sum("node replace" in str(it) for it in record.commands) == 1

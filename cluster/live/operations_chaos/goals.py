@@ -4,7 +4,7 @@ Each check returns what is wrong, or "". It raises NoEvidence while a fault hide
 """
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import closing
 from typing import Final
@@ -64,6 +64,18 @@ class ClusterState:
                 if (it := self._answers.get(node)) is None or not it.is_serving or it.recovering:
                     raise NoEvidence(f"{node} has not recovered")
 
+    def voters_to_replace(self) -> list[NodeId]:
+        """Return all but one of each shard's voters that have lost their disks in the same zone. The manual
+        says to replace them, because they wait for each other."""
+        lost = defaultdict[tuple[ShardId, str], list[NodeId]](list)
+        for shard in sorted(set(self.owners().values())):
+            for node in sorted(self.primary(shard).voters):
+                if node not in self._answers:
+                    raise NoEvidence(f"{node} does not answer")
+                if self._answers[node].recovering:
+                    lost[shard, self._cluster.known[node].az].append(node)
+        return [node for nodes in lost.values() for node in nodes[1:]]
+
     def call(self, shard: ShardId, *words: str) -> object:
         """Send a command to the primary of `shard`, and return its reply."""
         node, timeout_s = self._cluster.known[self.primary(shard).node], REPLY_S * slowness()
@@ -112,6 +124,9 @@ class ClusterState:
             return f"shard {shard} cannot lose every zone"
         found = sum(not node.journal_only for node in voters) - 1
         return "" if found == replicas else f"shard {shard} has {found} replicas instead of {replicas}"
+
+    def check_replaced(self, node: NodeId) -> str:
+        return f"{node} is still a voter" if self._is_member(node) else ""
 
     def check_ended(self, processes: Mapping[NodeId, ProcessRef]) -> str:
         """Check that none of `processes` still runs a member of the cluster."""

@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -128,6 +129,13 @@ class Operator:
                     if not all([*pool.map(self._attempt, [command, *twins])]):
                         return
             del task[0]
+
+    def restore_health(self) -> None:
+        """Replace the voters that cannot recover by themselves, and wait until all voters serve. Raises
+        RuleBroken if they do not."""
+        for node in self.observe(ClusterState.voters_to_replace):
+            self._attempt(Command(("node", "replace", node), partial(ClusterState.check_replaced, node=node)))
+        self.observe(ClusterState.require_healthy)
 
     def _has_ended(self, command: Command) -> bool:
         """Return whether a command that is not idempotent was complete, although it did not exit with 0."""
@@ -283,5 +291,5 @@ class _Step:
     def _heal(self) -> None:
         """Start all nodes, and wait until the voters of every shard with slots serve."""
         self._cluster.heal_everything()
-        self._wait((healthy := self._pool.submit(self._operator.observe, ClusterState.require_healthy)).done)
+        self._wait((healthy := self._pool.submit(self._operator.restore_health)).done)
         healthy.result()
