@@ -126,6 +126,7 @@ class ClusterState:
         return "" if found == replicas else f"shard {shard} has {found} replicas instead of {replicas}"
 
     def check_replaced(self, node: NodeId) -> str:
+        """Check that `node` is no longer a voter of its shard."""
         return f"{node} is still a voter" if self._is_member(node) else ""
 
     def check_ended(self, processes: Mapping[NodeId, ProcessRef]) -> str:

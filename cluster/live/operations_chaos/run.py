@@ -2,7 +2,8 @@
 
 1. Its tasks and faults begin. A command that exits with code 0 must have reached its goal. A task stops at a
    command that fails or is killed.
-2. The cluster is healed, and each stopped task continues by repeating that command. It must finish now.
+2. The cluster is healed, which includes replacing voters that wait for each other's recovery. Each stopped
+   task continues by repeating that command. It must finish now.
 3. `azimuth status` must list no unfinished operation, and all preloaded keys, users and functions are
    compared. Then some keys are changed for the next step.
 

@@ -94,7 +94,8 @@ class HealthMonitor(Part):
 
     @property
     def cannot_accept(self) -> bool:
-        """Whether this member keeps failing to accept clients' connections, as when it has no descriptors."""
+        """Return whether this member keeps failing to accept connections from clients, for example because
+        it has run out of file descriptors."""
         if self._accept_failed_us is None:
             return False
         first_us, last_us = self._accept_failed_us

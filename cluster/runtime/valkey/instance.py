@@ -71,7 +71,7 @@ class State(Enum):
 
 
 class EngineInstance:
-    """One engine process and its connections, from its start to its exit."""
+    """A Valkey process and the node's connections to it. A restart of the engine creates a new instance."""
 
     def __init__(self, engine: EngineState, on_over: Callable[["EngineInstance", str], None]) -> None:
         self._on_over = on_over
