@@ -4,4 +4,4 @@ The folders stand at the top of the repository; here are links to them. So a pro
 Azimuth can have packages `cluster` and `cli` of its own.
 """
 
-__version__ = "0.7.0.dev0"
+__version__ = "0.8.0.dev0"
