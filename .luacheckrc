@@ -20,5 +20,5 @@ max_line_length = 110
 codes = true
 
 -- Each command rule defines one function, which the code around it calls.
-files['cluster/front/commands/lua/rewrites'].ignore = {'211/rewrite'}
-files['cluster/front/commands/lua/refusals'].ignore = {'211/applies'}
+files['cluster/front/rules/lua/rewrites'].ignore = {'211/rewrite'}
+files['cluster/front/rules/lua/refusals'].ignore = {'211/applies'}

@@ -117,7 +117,7 @@ test-python:
 test-in-venv: $(VENV)/.installed-test
 	$(BIN)/python --version
 	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m "not nightly" tests/native \
-		tests/runtime/security/test_tls.py tests/runtime/net/test_peer_transport.py \
+		tests/system/security/test_tls.py tests/runtime/net/test_peer_transport.py \
 		tests/runtime/net/test_listener.py tests/runtime/net/test_admin_proxy.py
 	AZIMUTH_NATIVE=1 $(MAKE) test-stories
 

@@ -26,9 +26,9 @@ from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.net.codec import encode_message
+from azimuth.cluster.scenario.document import parse_document
+from azimuth.cluster.scenario.schema import Scenario
 from azimuth.cluster.shard.routing.gossip import Gossip
-from azimuth.cluster.sim.scenario.schema import Scenario
-from azimuth.cluster.sim.scenario_document import parse_document
 from azimuth.cluster.sim.scenario_run import ScenarioSimulation
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.types import NodeId, ShardId

@@ -12,8 +12,8 @@ from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
 from azimuth.cluster.operations.settings import Edit, Settings, read_settings
-from azimuth.cluster.runtime.settings.commands import allowed_commands, command_name
 from azimuth.cluster.shard.settings import Changes, Values
+from azimuth.cluster.system.allowed_commands import allowed_commands, command_name
 
 
 @click.group("commands")

@@ -12,9 +12,9 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.raft.config import ROUND_TRIP_MS_MAX
-from azimuth.cluster.runtime.config import KEYS, load
-from azimuth.cluster.runtime.config_options import CreatingCommand, Flag, Key
-from azimuth.cluster.runtime.system.directory import expanded
+from azimuth.cluster.system.config import KEYS, load
+from azimuth.cluster.system.config_options import CreatingCommand, Flag, Key
+from azimuth.cluster.system.directory import expanded
 from azimuth.cluster.types import Az
 
 DEFAULT_DIRECTORY = Path(".azimuth")
@@ -108,7 +108,7 @@ def metrics_host_option(flag: str, port_flag: str) -> Callable[[_Command], _Comm
 
 
 def config_flags(name: CreatingCommand, **overrides: Mapping[str, Any]) -> Callable[[_Command], _Command]:
-    """Return a decorator that adds the flags which runtime/config.py declares for the command `name`.
+    """Return a decorator that adds the flags which system/config.py declares for the command `name`.
 
     An omitted flag has the value None. `overrides` has further arguments of `click.option`, by key name.
     """

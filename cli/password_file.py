@@ -8,7 +8,7 @@ from typing import Final, TextIO
 
 import click
 
-from azimuth.cluster.runtime.system.text_files import decode_lines, read_limited, wide_encoding
+from azimuth.cluster.system.text_files import decode_lines, read_limited, wide_encoding
 
 BYTES_MAX: Final = 64 << 10
 _OPTION: Final = "--password-file"

@@ -11,11 +11,10 @@ from click.core import ParameterSource
 from azimuth.cli.options import METRICS_HOST, GivenPath, dir_option, json_option, metrics_host_option
 from azimuth.cli.output import print_json
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.router.process import Listening, RouterPorts, RouterTls, run_router
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.forwarder.caches.option import LOST_TRACKING_CHOICES, LostTracking
 from azimuth.cluster.front.commands.routes import Address
-from azimuth.cluster.front.engine.native_zone import READ_LEASE_US
+from azimuth.cluster.front.native.zone import READ_LEASE_US
 from azimuth.cluster.router.host import (
     PRIMARY_WAIT_US,
     CrossSlotMode,
@@ -24,9 +23,10 @@ from azimuth.cluster.router.host import (
     RouterSettings,
     format_address,
 )
+from azimuth.cluster.router.process.main import Listening, RouterPorts, RouterTls, run_router
 from azimuth.cluster.router.zone_reads import find_zone
-from azimuth.cluster.runtime.config import ClusterConfig, Limits, is_loopback
-from azimuth.cluster.runtime.security.tls import AUTHORITY
+from azimuth.cluster.system.config import ClusterConfig, Limits, is_loopback
+from azimuth.cluster.system.security.tls import AUTHORITY
 
 DEFAULT_PORT = 6379
 PEM_FILE = GivenPath(exists=True, dir_okay=False, readable=True)

@@ -14,7 +14,7 @@ import click
 from azimuth.cli.options import DEFAULT_DIRECTORY, GivenFile, GivenPath
 from azimuth.cli.password_file import read_first_password
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.security.pem import anonymous_file, read_pem_text, read_private_key
+from azimuth.cluster.system.security.pem import anonymous_file, read_pem_text, read_private_key
 
 HOST = "127.0.0.1"
 EVERY_ADDRESS = ("0.0.0.0", "::")

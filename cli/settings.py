@@ -7,8 +7,8 @@ import click
 
 from azimuth.cli.output import print_json
 from azimuth.cluster.operations.settings import NOT_IN_ASYNC, Settings
-from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.valkey.parameters import without_effect
+from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.valkey.parameters import without_effect
 
 EXIT_PENDING: Final = 3  # the change is committed, but not all nodes have applied it
 

@@ -10,9 +10,9 @@ from rich.table import Table
 from rich.text import Text
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.migration.report import ENDED, summary
 from azimuth.cluster.control.modules import module_captions
 from azimuth.cluster.errors import counted
+from azimuth.cluster.migration.commands.report import ENDED, summary
 from azimuth.cluster.operations.progress import CopyProgress
 
 STATE_STYLES = {"paused": "yellow", "silent": "yellow", "dead": "red"}

@@ -1,6 +1,6 @@
 """A strict TOML reader that validates key by key and reports the line of each mistake.
 
-`read_toml` returns the root `Table` of a text (runtime/system/text_files.py reads it). `Table.only` rejects
+`read_toml` returns the root `Table` of a text (system/text_files.py reads it). `Table.only` rejects
 unknown keys, so that a typo does not silently select a default. The other methods each read one key and check
 its type, range or allowed values. Every error is a one-line ConfigError: `FILE:LINE: what is wrong and what
 is allowed`. `Table.blame` adds the line to errors from checks that know nothing of the file.

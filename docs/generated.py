@@ -24,9 +24,9 @@ import click  # noqa: E402  # after the path, for a plain checkout
 from azimuth.cli.commands import cli  # noqa: E402
 from azimuth.cluster.raft.roles import TRANSITIONS as ROLE_TRANSITIONS  # noqa: E402
 from azimuth.cluster.raft.roles import Role  # noqa: E402
-from azimuth.cluster.runtime.config import KEYS  # noqa: E402
 from azimuth.cluster.shard.replica_host import TRANSITIONS as SERVING_TRANSITIONS  # noqa: E402
 from azimuth.cluster.shard.replica_host import Serving  # noqa: E402
+from azimuth.cluster.system.config import KEYS  # noqa: E402
 
 CHART_SCHEMA = "deploy/helm/azimuth/values.schema.json"
 JSON_TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}

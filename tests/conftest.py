@@ -34,7 +34,7 @@ TESTS = Path(__file__).parent
 LONG_FILES = {
     TESTS / "cli/sim/test_commands.py",
     TESTS / "runtime/valkey/test_rdb_transfer.py",
-    TESTS / "control/snapshots/test_create.py",
+    TESTS / "tests/backups/test_create.py",
 }
 
 

@@ -19,8 +19,8 @@ import pytest
 from azimuth.cluster import errors
 from azimuth.cluster.errors import Outcome, ReplyError
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.runtime.config import KEYS, load
-from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.system.config import KEYS, load
 from tests.live.clients.faulty_node import FakeNode, in_turn
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -234,7 +234,7 @@ def test_the_chart_accepts_the_options_that_are_declared_for_it() -> None:
 
 
 def test_exit_codes_are_those_of_the_node() -> None:
-    source = text_of("cluster/runtime/system/process_setup.py")
+    source = text_of("cluster/runtime/process_setup.py")
     constants = {int(value) for value in re.findall(r"^EXIT_\w+ = (\d+)$", source, re.M)}
     documented = {
         int(row[0]) for row in table_rows(text_of("docs/operate/recovery.md"), "Exit codes of a node")

@@ -6,18 +6,19 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.az import topology
-from azimuth.cluster.front.commands import effect_guards, script_cache
-from azimuth.cluster.front.engine import memory_meter
+from azimuth.cluster.front.clients import memory_meter
+from azimuth.cluster.front.commands import script_cache
 from azimuth.cluster.front.protocol import channel_patterns
 from azimuth.cluster.front.protocol.resp import ParserLimits
-from azimuth.cluster.front.search import aggregation, cursors, definitions, plan
+from azimuth.cluster.front.rules import effect_guards
 from azimuth.cluster.front.session import output, read_window, transaction
 from azimuth.cluster.node.messages import replay
 from azimuth.cluster.node.psync import server
 from azimuth.cluster.node.settlement import record_search
 from azimuth.cluster.rdb import values
-from azimuth.cluster.runtime.config import Limits
+from azimuth.cluster.search.queries import aggregation, cursors, definitions, plan
 from azimuth.cluster.shard import batcher, ledger
+from azimuth.cluster.system.config import Limits
 
 ROOT = Path(__file__).resolve().parent.parent
 DEFAULTS = Limits()

@@ -59,7 +59,7 @@ def test_a_seed_draws_the_same_valid_mutations_from_every_area():
 
 def test_a_mutation_gets_only_the_seeds_that_use_its_file():
     assert seeds_for("cluster/raft/node.py", 5) == [0, 1, 2, 3, 4]
-    runs = [draw_config(seed) for seed in seeds_for("cluster/shard/slot_moves/source.py", 5)]
+    runs = [draw_config(seed) for seed in seeds_for("cluster/slot_moves/source.py", 5)]
     assert len(runs) == 5 and all(run.shards > 1 or run.commands for run in runs)
 
 

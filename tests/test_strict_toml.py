@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from azimuth.cluster.strict_toml import line_numbers
-from tests.sim.scenario.toml_documents import keys, values
+from tests.scenario.toml_documents import keys, values
 
 
 def test_line_numbers_are_correct_despite_comments_strings_and_nesting() -> None:

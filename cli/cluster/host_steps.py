@@ -15,7 +15,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations.plan_hosts import pack, pack_all
 from azimuth.cluster.control.operations.systemd_unit import DATA, shared_directory
 from azimuth.cluster.operations.platform import unit_name
-from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.system.config import ClusterConfig
 
 # Shell commands to run as root. The systemd unit is enabled where it was copied.
 # The service's user may only read /etc/azimuth, because systemd loads the units there as root.

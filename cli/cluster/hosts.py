@@ -32,10 +32,10 @@ from azimuth.cluster.errors import ConfigError, counted
 from azimuth.cluster.operations.node_status import SERVING_ROLES
 from azimuth.cluster.operations.placement import hosts_by_zone
 from azimuth.cluster.operations.topology_refresh import sync_topology
-from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, ClusterConfig, flag_values, load, render
 from azimuth.cluster.runtime.readiness import why_not_ready
-from azimuth.cluster.runtime.security.master_keys import is_command
-from azimuth.cluster.runtime.security.tls import caller
+from azimuth.cluster.system.config import RETENTION_DAYS_MAX, ClusterConfig, flag_values, load, render
+from azimuth.cluster.system.security.master_keys import is_command
+from azimuth.cluster.system.security.tls import caller
 from azimuth.cluster.types import NodeId
 
 READY_TIMEOUT_S = 3.0
@@ -189,7 +189,7 @@ def plan(
 
 def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> tuple[list[Path], list[Path]]:
     from azimuth.cli.snapshot.stores import bar, open_store
-    from azimuth.cluster.control.snapshots.restore.run import seed_set
+    from azimuth.cluster.backups.commands.restore.run import seed_set
 
     source = open_store(store, out)
     with bar() as report:

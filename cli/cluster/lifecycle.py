@@ -21,7 +21,7 @@ from azimuth.cli.options import (
 from azimuth.cli.output import make_console, print_json, progress
 from azimuth.cli.settings import warn_about_settings_without_effect
 from azimuth.cli.snapshot.archive import absolute_store
-from azimuth.cluster.control.archive.times import time_text
+from azimuth.cluster.archive.commands.times import time_text
 from azimuth.cluster.control.local.ending import delete_cluster, stop_cluster
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
@@ -46,8 +46,8 @@ from azimuth.cluster.control.local.up import (
 from azimuth.cluster.errors import counted
 from azimuth.cluster.operations.settings import effective_values
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
 from azimuth.cluster.runtime.settings.stores import remembered_stores
+from azimuth.cluster.system.config import RETENTION_DAYS_MAX
 
 WATCH_INTERVAL_S = 0.5
 

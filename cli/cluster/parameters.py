@@ -17,7 +17,7 @@ from azimuth.cluster.node.setting_names import AUTO
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.settings.schema import PARAMETER
-from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, checked, without_effect
+from azimuth.cluster.system.valkey.parameters import PARAMETERS, checked, without_effect
 
 
 @click.group("parameters")

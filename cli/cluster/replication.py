@@ -14,21 +14,21 @@ from azimuth.cli.options import GivenFile, GivenPath, dir_option, json_option
 from azimuth.cli.output import make_console, print_json, progress
 from azimuth.cli.password_file import read_first_password
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.migration import start as starting
-from azimuth.cluster.control.migration.progress import CatchUpWaiter, read_report, wait_until_caught_up
-from azimuth.cluster.control.migration.promote import Promotion, promote, promote_by_force
-from azimuth.cluster.control.migration.report import (
+from azimuth.cluster.errors import ConfigError, clipped, counted
+from azimuth.cluster.migration.commands import start as starting
+from azimuth.cluster.migration.commands.progress import CatchUpWaiter, read_report, wait_until_caught_up
+from azimuth.cluster.migration.commands.promote import Promotion, promote, promote_by_force
+from azimuth.cluster.migration.commands.report import (
     Report,
     incomplete_data_notice,
     lag_text,
     omission_warnings,
     summary,
 )
-from azimuth.cluster.control.migration.target import open_target
-from azimuth.cluster.control.migration.url import parse_url
-from azimuth.cluster.errors import ConfigError, clipped, counted
-from azimuth.cluster.runtime.migration.config import SourceConfig
-from azimuth.cluster.runtime.security.pem import read_pem_text
+from azimuth.cluster.migration.commands.target import open_target
+from azimuth.cluster.migration.commands.url import parse_url
+from azimuth.cluster.migration.process.config import SourceConfig
+from azimuth.cluster.system.security.pem import read_pem_text
 
 PASSWORD_VARIABLE: Final = "AZIMUTH_SOURCE_PASSWORD"
 PAUSE_S: Final = 600

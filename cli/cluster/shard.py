@@ -13,9 +13,9 @@ from azimuth.cli.output import print_json, progress
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.operations.accept_loss import accept_loss
-from azimuth.cluster.operations.move_slots import known_owners
 from azimuth.cluster.operations.placement import hosts_by_zone
 from azimuth.cluster.operations.shards import add_shard, plan_shard, remove_shard
+from azimuth.cluster.slot_moves.operations.move_slots import known_owners
 from azimuth.cluster.types import NodeId
 
 

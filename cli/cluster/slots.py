@@ -14,21 +14,21 @@ from azimuth.cli.output import make_console, print_json, progress
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.operations.cancel_moves import cancel_moves
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.failover import check_shard
-from azimuth.cluster.operations.move_slots import (
+from azimuth.cluster.operations.progress import size_text
+from azimuth.cluster.operations.slot_ranges import count_slots, each_slot
+from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.slot_moves.operations.cancel_moves import cancel_moves
+from azimuth.cluster.slot_moves.operations.move_slots import (
     Report,
     SlotMover,
     read_owners,
     rebalance_slots,
 )
-from azimuth.cluster.operations.progress import size_text
-from azimuth.cluster.operations.slot_plans import Planned
-from azimuth.cluster.operations.slot_ranges import count_slots, each_slot
-from azimuth.cluster.operations.slot_sizes import ShardSizes, read_sizes
-from azimuth.cluster.runtime.valkey.parameters import size_in_bytes
-from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.slot_moves.operations.slot_plans import Planned
+from azimuth.cluster.slot_moves.operations.slot_sizes import ShardSizes, read_sizes
+from azimuth.cluster.system.valkey.parameters import size_in_bytes
 from azimuth.cluster.types import ShardId
 
 LARGEST_SLOTS: Final = 3  # listed for each shard

@@ -15,7 +15,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations.plan_hosts import pack
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.admin import ask
-from azimuth.cluster.runtime.config import load
+from azimuth.cluster.system.config import load
 from azimuth.cluster.types import NodeId
 
 

@@ -9,13 +9,13 @@ from rich.text import Text
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import make_console, progress
 from azimuth.cli.settings import show_change, show_settings
+from azimuth.cluster.access.process import iam_keys
+from azimuth.cluster.access.process.iam import IamKey
 from azimuth.cluster.control.audit import RECORDS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.settings import Settings, read_settings
-from azimuth.cluster.runtime.security import iam_keys
-from azimuth.cluster.runtime.security.iam import IamKey
 from azimuth.cluster.runtime.settings.schema import IAM_KEY, keys_in, values_of_keys
 from azimuth.cluster.shard.settings import Changes, Values
 

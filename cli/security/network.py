@@ -12,9 +12,9 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.settings import Edit, Settings, read_settings
-from azimuth.cluster.runtime.security.allowlist import checked_network, sorted_networks, without_network
 from azimuth.cluster.runtime.settings.schema import NETWORK_ALLOW
 from azimuth.cluster.shard.settings import Changes, Values
+from azimuth.cluster.system.security.allowlist import checked_network, sorted_networks, without_network
 
 
 @click.group("network")

@@ -15,12 +15,12 @@ from rich.table import Table
 from azimuth.cli.options import GivenFile, dir_option, json_option
 from azimuth.cli.output import make_console, print_json
 from azimuth.cli.password_file import read_passwords
+from azimuth.cluster.access.acl import ALL_PERMISSIONS, ALL_USERS, BY_TOKEN, OPEN_ACCESS, Access
+from azimuth.cluster.access.engine_users import DEFAULT
+from azimuth.cluster.access.operations import change_access, read_access
+from azimuth.cluster.access.passwords import hash_passwords
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.passwords import hash_passwords
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.engine.users import DEFAULT
-from azimuth.cluster.operations.users import change_access, read_access
-from azimuth.cluster.shard.acl import ALL_PERMISSIONS, ALL_USERS, BY_TOKEN, OPEN_ACCESS, Access
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 

@@ -34,8 +34,8 @@ from azimuth.cli.testing.run_options import (
 )
 from azimuth.cli.testing.scenario import find, load, reference_to
 from azimuth.cluster.errors import one_line
-from azimuth.cluster.runtime.system.text_files import read_text
-from azimuth.cluster.sim.scenario.schema import NO_OVERRIDE, Scenario, SizeOverride
+from azimuth.cluster.scenario.schema import NO_OVERRIDE, Scenario, SizeOverride
+from azimuth.cluster.system.text_files import read_text
 
 if TYPE_CHECKING:
     from azimuth.cluster.sim.kernel.config import SimConfig

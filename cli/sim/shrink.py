@@ -63,8 +63,8 @@ def shrink(
 
 def shrink_file(name: str, seed: int, subject: str, runs: int, out: Path | None, as_json: bool) -> None:
     """Shrink the scenario with the name or path `name`, and print the smallest one that still fails."""
+    from azimuth.cluster.scenario.document import document_text, read_document
     from azimuth.cluster.sim.outcome import as_json as outcome_json
-    from azimuth.cluster.sim.scenario_document import document_text, read_document
     from azimuth.cluster.sim.scenario_shrink import ShrunkScenario, shrink_scenario
 
     path = find(name)

@@ -35,10 +35,10 @@ from azimuth.cli.testing.run_options import (
     subjects_option,
 )
 from azimuth.cli.testing.scenario import find, load
-from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.schema import Scenario
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.operators.meetings import never_met
-from azimuth.cluster.sim.scenario.schema import Scenario
-from azimuth.cluster.sim.workloads.history import Violation
 
 if TYPE_CHECKING:
     from azimuth.cli.sim.coverage.measurement import Measurement

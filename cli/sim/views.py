@@ -9,12 +9,12 @@ from rich.text import Text
 
 from azimuth.cli.output import two_columns
 from azimuth.cluster.errors import one_line
+from azimuth.cluster.scenario.result.proof import describe_op, proof_lines
+from azimuth.cluster.scenario.result.verdict import StepStatus, loss_text, stale_text
+from azimuth.cluster.scenario.workloads.history import NEVER_US, Op, Violation
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.outcome import Outcome
-from azimuth.cluster.sim.result.proof import describe_op, proof_lines
-from azimuth.cluster.sim.result.verdict import StepStatus, loss_text, stale_text
 from azimuth.cluster.sim.shrink import Shrunk
-from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Violation
 
 OPS_SHOWN_MAX = 40
 VIOLATIONS_SHOWN_MAX = 10

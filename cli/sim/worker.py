@@ -9,7 +9,7 @@ import pickle
 import sys
 from collections.abc import Callable
 
-from azimuth.cluster.sim.scenario.schema import Scenario
+from azimuth.cluster.scenario.schema import Scenario
 from azimuth.cluster.sim.sweep import Summary, run_summarized
 
 Task = tuple[int, str, Scenario | None]  # seed, subject, scenario

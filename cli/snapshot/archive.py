@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from azimuth.cli.output import print_json, progress
-from azimuth.cluster.control.archive.times import time_text
+from azimuth.cluster.archive.commands.times import time_text
+from azimuth.cluster.archive.layout import ARCHIVE_PREFIX
+from azimuth.cluster.backups.commands.store import SnapshotRepository
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.settings.schema import with_values
-from azimuth.cluster.runtime.system.directory import expanded
-from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX
+from azimuth.cluster.system.directory import expanded
 
 if TYPE_CHECKING:
-    from azimuth.cluster.control.archive.listing import ArchiveSummary
+    from azimuth.cluster.archive.commands.listing import ArchiveSummary
 
 
 def absolute_store(context: click.Context, parameter: click.Parameter, store: str | None) -> str | None:
     """Validate the value of a `--store` that nodes will use, and make a directory's path absolute."""
-    from azimuth.cluster.control.snapshots.locations import S3, open_repository
+    from azimuth.cluster.backups.commands.locations import S3, open_repository
 
     if store is None:
         return None
@@ -88,8 +88,8 @@ def print_archives(archives: Sequence["ArchiveSummary"]) -> None:
 
 def maybe_delete_archive(store: SnapshotRepository, name: str, launcher: Launcher, *, as_json: bool) -> bool:
     """Delete the log archive `name`, and return True. Returns False if that is not the name of an archive."""
-    from azimuth.cluster.control.archive.deletion import watch_for_writer
-    from azimuth.cluster.control.archive.store import RepositoryStore
+    from azimuth.cluster.archive.commands.deletion import watch_for_writer
+    from azimuth.cluster.archive.commands.store import RepositoryStore
 
     if not name.startswith(ARCHIVE_PREFIX):
         return False

@@ -36,10 +36,10 @@ from azimuth.cli.snapshot.stores import (
     warn_if_incomplete,
 )
 from azimuth.cli.snapshot.verify import verify
+from azimuth.cluster.backups.commands.catalog import SnapshotSet, check_name
+from azimuth.cluster.backups.commands.needed_modules import needed_by
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.control.snapshots.catalog import SnapshotSet, check_name
-from azimuth.cluster.control.snapshots.needed_modules import needed_by
 from azimuth.cluster.errors import counted
 from azimuth.cluster.shard.modules import describe as describe_modules
 
@@ -82,9 +82,9 @@ def create(name: str | None, automatic: bool, directory: Path, store: str | None
         azimuth snapshot create nightly --store s3://bucket/azimuth
         azimuth snapshot create --automatic
     """
-    from azimuth.cluster.control.snapshots.automatic import create_automatic
-    from azimuth.cluster.control.snapshots.create import create_set
-    from azimuth.cluster.control.snapshots.daily import ConfiguredCluster
+    from azimuth.cluster.backups.commands.automatic import create_automatic
+    from azimuth.cluster.backups.commands.create import create_set
+    from azimuth.cluster.backups.commands.daily import ConfiguredCluster
 
     if automatic == bool(name):
         raise click.UsageError("give a NAME, or --automatic")
@@ -144,10 +144,10 @@ def list_command(directory: Path, store: str | None, as_json: bool) -> None:
         azimuth snapshot list
         azimuth snapshot list --store s3://bucket/azimuth --json
     """
-    from azimuth.cluster.control.archive.listing import list_archives
-    from azimuth.cluster.control.archive.store import RepositoryStore
-    from azimuth.cluster.control.snapshots.automatic import why_kept
-    from azimuth.cluster.control.snapshots.catalog import list_sets
+    from azimuth.cluster.archive.commands.listing import list_archives
+    from azimuth.cluster.archive.commands.store import RepositoryStore
+    from azimuth.cluster.backups.commands.automatic import why_kept
+    from azimuth.cluster.backups.commands.catalog import list_sets
 
     repository = open_store(store, directory)
     found, archives = list_sets(repository), list_archives(RepositoryStore(repository))
@@ -193,7 +193,7 @@ def describe(name: str, directory: Path, store: str | None, as_json: bool) -> No
     Example:
         azimuth snapshot describe before-upgrade
     """
-    from azimuth.cluster.control.snapshots.catalog import load_set
+    from azimuth.cluster.backups.commands.catalog import load_set
 
     found = load_set(open_store(store, directory), name)
     if as_json:
@@ -217,7 +217,7 @@ def delete(name: str, directory: Path, store: str | None, as_json: bool) -> None
     Example:
         azimuth snapshot delete before-upgrade
     """
-    from azimuth.cluster.control.snapshots.catalog import delete_set
+    from azimuth.cluster.backups.commands.catalog import delete_set
 
     repository = open_store(store, directory)
     if maybe_delete_archive(repository, name, Launcher(directory), as_json=as_json):
@@ -246,7 +246,7 @@ def copy(
         azimuth snapshot copy before-upgrade keep-this
         azimuth snapshot copy nightly nightly --to s3://bucket/azimuth
     """
-    from azimuth.cluster.control.snapshots.catalog import copy_set, load_set
+    from azimuth.cluster.backups.commands.catalog import copy_set, load_set
 
     check_name(new_name)
     source, launcher = open_store(store, directory), Launcher(directory)
@@ -280,8 +280,8 @@ def export(name: str, target: Path, directory: Path, store: str | None, as_json:
     Example:
         azimuth snapshot export before-upgrade --to rdb
     """
-    from azimuth.cluster.control.snapshots.catalog import export_set, load_set
-    from azimuth.cluster.control.snapshots.functions import make_portable
+    from azimuth.cluster.backups.commands.catalog import export_set, load_set
+    from azimuth.cluster.backups.commands.functions import make_portable
 
     libraries: dict[str, bool] = {}
     written: list[Path] = []

@@ -10,8 +10,8 @@ from azimuth.cli.snapshot.stores import bar, size_text
 from azimuth.cluster.errors import AzimuthError, ConfigError, counted
 
 if TYPE_CHECKING:
-    from azimuth.cluster.control.archive.ends import HistoryEnd
-    from azimuth.cluster.control.archive.replayer import Replayer
+    from azimuth.cluster.archive.commands.ends import HistoryEnd
+    from azimuth.cluster.archive.commands.replayer import Replayer
 
 COUNTED_BYTES_MAX = 2 << 30  # counting keys needs a replay, which should take no more than minutes
 

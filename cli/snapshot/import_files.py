@@ -49,7 +49,7 @@ def import_command(
         azimuth snapshot import s3://bucket/0001.rdb s3://bucket/0002.rdb
         azimuth snapshot import dump.rdb --dir seeded --shards 1 --port 8001
     """
-    from azimuth.cluster.control.snapshots.imports.run import import_files
+    from azimuth.cluster.backups.commands.imports.run import import_files
 
     launcher, login = Launcher(directory), read_login(user, password_file)
     wanted = wanted_cluster(launcher, options)

@@ -31,10 +31,10 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_SHARDS, UpOptions
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.errors import counted
-from azimuth.cluster.runtime.system.directory import expanded
+from azimuth.cluster.system.directory import expanded
 
 if TYPE_CHECKING:
-    from azimuth.cluster.control.snapshots.restore.shard_link import Login
+    from azimuth.cluster.backups.commands.restore.shard_link import Login
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -136,10 +136,10 @@ def restore(
     """
     import os
 
-    from azimuth.cluster.control.snapshots.catalog import check_complete, check_present, load_set
-    from azimuth.cluster.control.snapshots.data_files import open_key
-    from azimuth.cluster.control.snapshots.needed_modules import check_target_has, modules_in, needed_by
-    from azimuth.cluster.control.snapshots.restore.run import restore_set
+    from azimuth.cluster.backups.commands.catalog import check_complete, check_present, load_set
+    from azimuth.cluster.backups.commands.data_files import open_key
+    from azimuth.cluster.backups.commands.needed_modules import check_target_has, modules_in, needed_by
+    from azimuth.cluster.backups.commands.restore.run import restore_set
 
     check_source(name, to_time, cluster, shift_expiry)
     current = Path(expanded(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY))
@@ -220,7 +220,7 @@ def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | N
 
 
 def read_login(user: str | None, password_file: Any) -> "Login | None":
-    from azimuth.cluster.control.snapshots.restore.shard_link import Login
+    from azimuth.cluster.backups.commands.restore.shard_link import Login
 
     if (user is None) != (password_file is None):
         raise click.UsageError("--user and --password-file go together")

@@ -17,8 +17,8 @@ from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import Slot
 
 if TYPE_CHECKING:
-    from azimuth.cluster.control.snapshots.salvage.node_directory import Copy
-    from azimuth.cluster.control.snapshots.salvage.run import Salvaged
+    from azimuth.cluster.backups.commands.salvage.node_directory import Copy
+    from azimuth.cluster.backups.commands.salvage.run import Salvaged
 
 SHOWN_MAX = 5  # damaged places of one copy, or slot ranges
 
@@ -65,8 +65,8 @@ def salvage(
         azimuth snapshot salvage rescued
         azimuth snapshot salvage rescued --from /mnt/disk/0002-001 --store s3://bucket/azimuth
     """
+    from azimuth.cluster.backups.commands.salvage import run
     from azimuth.cluster.control.local.up import provider_for
-    from azimuth.cluster.control.snapshots.salvage import run
 
     options = run.SalvageOptions(places, partial, provider_for(key, "") if key else "", engine, modules)
     repository, launcher = open_store(store, directory), Launcher(directory)
@@ -108,7 +108,7 @@ def salvage(
 
 def _restore_options(done: "Salvaged", launcher: Launcher, modules: Sequence[str]) -> Iterator[str]:
     """Yield the options that make a restored cluster like the old one."""
-    from azimuth.cluster.control.snapshots.needed_modules import modules_in
+    from azimuth.cluster.backups.commands.needed_modules import modules_in
 
     if launcher.exists():
         flags = {"--plain": launcher.config.plain, "--tls": bool(launcher.config.tls)}

@@ -9,15 +9,15 @@ from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import progress
 from azimuth.cli.settings import show_change, show_settings
 from azimuth.cli.snapshot.stores import warn
+from azimuth.cluster.backups.commands.known_stores import forget_store, remember_local_store
 from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import set_schedule
-from azimuth.cluster.control.snapshots.known_stores import forget_store, remember_local_store
 from azimuth.cluster.errors import ConfigError, counted
 from azimuth.cluster.operations.settings import read_settings
-from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
 from azimuth.cluster.runtime.settings.schema import SNAPSHOT, with_values
 from azimuth.cluster.runtime.settings.stores import normalized, remembered_stores
+from azimuth.cluster.system.config import RETENTION_DAYS_MAX
 
 
 @click.command("schedule")

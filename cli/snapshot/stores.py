@@ -9,15 +9,15 @@ import click
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TimeRemainingColumn
 
 from azimuth.cli.output import stderr_console, text_column
+from azimuth.cluster.backups.commands.catalog import MANIFEST, Report, check_any_name
+from azimuth.cluster.backups.commands.known_stores import open_for_reading, open_for_writing
+from azimuth.cluster.backups.commands.locations import open_repository
+from azimuth.cluster.backups.commands.store import SnapshotRepository
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.control.snapshots.catalog import MANIFEST, Report, check_any_name
-from azimuth.cluster.control.snapshots.known_stores import open_for_reading, open_for_writing
-from azimuth.cluster.control.snapshots.locations import open_repository
-from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.progress import size_text as size_text
-from azimuth.cluster.runtime.config import SnapshotSettings
+from azimuth.cluster.system.config import SnapshotSettings
 
 store_option = click.option(
     "--store",
@@ -64,8 +64,8 @@ def store_with(name: str | None, store: str | None, directories: Sequence[Path])
 
     Raises ConfigError if none has the snapshot. Returns the last store if none has an archive.
     """
-    from azimuth.cluster.control.archive.store import RepositoryStore
-    from azimuth.cluster.shard.archive.catalog import list_cluster_ids
+    from azimuth.cluster.archive.catalog import list_cluster_ids
+    from azimuth.cluster.archive.commands.store import RepositoryStore
 
     if store is not None:
         return open_repository(store)

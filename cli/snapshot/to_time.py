@@ -14,16 +14,16 @@ from azimuth.cli.snapshot.master_key import (
     warn_if_target_is_unencrypted,
 )
 from azimuth.cli.snapshot.stores import bar, warn_if_incomplete
-from azimuth.cluster.control.archive.times import EXAMPLE, parse_time, time_text
+from azimuth.cluster.archive.commands.times import EXAMPLE, parse_time, time_text
+from azimuth.cluster.backups.commands.catalog import no_report
+from azimuth.cluster.backups.commands.store import SnapshotRepository
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions
-from azimuth.cluster.control.snapshots.catalog import no_report
-from azimuth.cluster.control.snapshots.store import SnapshotRepository
 
 if TYPE_CHECKING:
-    from azimuth.cluster.control.archive.choose import Choice
-    from azimuth.cluster.control.archive.replayer import Replayer
-    from azimuth.cluster.control.archive.restore import TimeRestore
+    from azimuth.cluster.archive.commands.choose import Choice
+    from azimuth.cluster.archive.commands.replayer import Replayer
+    from azimuth.cluster.archive.commands.restore import TimeRestore
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 IMPRECISE_MS = 1_100  # an idle shard has a time mark every second
@@ -82,10 +82,10 @@ def choose_time(
     for a given time, and for a rehearsal. `target_id` is the id of the empty cluster that is to be filled.
     `open_replayer` is used to count keys.
     """
-    from azimuth.cluster.control.archive.choose import choose_cluster, choose_plan
-    from azimuth.cluster.control.archive.ends import ends_to_choose_from, is_in_other_archive
-    from azimuth.cluster.control.archive.idle_shards import confirm_idle_shards, request_flush
-    from azimuth.cluster.control.archive.store import RepositoryStore
+    from azimuth.cluster.archive.commands.choose import choose_cluster, choose_plan
+    from azimuth.cluster.archive.commands.ends import ends_to_choose_from, is_in_other_archive
+    from azimuth.cluster.archive.commands.idle_shards import confirm_idle_shards, request_flush
+    from azimuth.cluster.archive.commands.store import RepositoryStore
 
     store, time_ms = RepositoryStore(source), parse_time(to_time)
     current_id = default = current.config.topology.cluster_id if current.exists() else ""
@@ -125,8 +125,8 @@ def choose_time(
 
 
 def _warn_about(choice: "Choice") -> None:
-    from azimuth.cluster.control.archive.listing import UNKNOWN_NAME
-    from azimuth.cluster.shard.archive.histories import history_changes
+    from azimuth.cluster.archive.commands.listing import UNKNOWN_NAME
+    from azimuth.cluster.archive.histories import history_changes
 
     plan, warnings = choice.plan, []
     if plan.time_ms - plan.complete_ms > IMPRECISE_MS and not (plan.idle_shards and plan.incomplete):
@@ -181,8 +181,8 @@ def prepare(
     `current` is the cluster that other commands would use, which need not exist. It supplies the default
     archive, the modules and the key provider.
     """
-    from azimuth.cluster.control.archive.choose import check_complete
-    from azimuth.cluster.control.archive.keys import read_key
+    from azimuth.cluster.archive.commands.choose import check_complete
+    from azimuth.cluster.archive.commands.keys import read_key
 
     def open_replayer(choice: "Choice") -> "Replayer":
         return _prepare_choice(choice, current, target, options).restore.replayer
@@ -209,8 +209,8 @@ def prepare(
 def _prepare_choice(
     choice: "Choice", current: Launcher, target: Launcher, options: UpOptions | None
 ) -> Prepared:
-    from azimuth.cluster.control.archive.restore import TimeRestore
-    from azimuth.cluster.control.snapshots.needed_modules import modules_in
+    from azimuth.cluster.archive.commands.restore import TimeRestore
+    from azimuth.cluster.backups.commands.needed_modules import modules_in
 
     plan, info = choice.plan, choice.cluster
     providers = key_providers(options.encrypt if options else None, current.directory, target.directory)

@@ -12,15 +12,15 @@ from azimuth.cli.output import print_json
 from azimuth.cli.snapshot.master_key import key_providers, suggesting_key_option
 from azimuth.cli.snapshot.stores import bar, open_store, size_text, store_option, vars_of
 from azimuth.cli.snapshot.to_time import check_source, choose_time, cluster_option, describe_choice
-from azimuth.cluster.control.archive.times import EXAMPLE, age_text, parse_time
+from azimuth.cluster.archive.commands.times import EXAMPLE, age_text, parse_time
+from azimuth.cluster.backups.commands.catalog import load_set
+from azimuth.cluster.backups.commands.needed_modules import modules_in
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.snapshots.catalog import load_set
-from azimuth.cluster.control.snapshots.needed_modules import modules_in
 from azimuth.cluster.errors import SnapshotInvalid
 
 if TYPE_CHECKING:
-    from azimuth.cluster.control.archive.choose import Choice
-    from azimuth.cluster.control.snapshots.verify import Verified
+    from azimuth.cluster.archive.commands.choose import Choice
+    from azimuth.cluster.backups.commands.verify import Verified
 
 
 @click.command()
@@ -64,11 +64,11 @@ def verify(
         azimuth snapshot verify before-upgrade
         azimuth snapshot verify --to-time latest --store s3://bucket/azimuth
     """
-    from azimuth.cluster.control.archive.replayer import Replayer
-    from azimuth.cluster.control.archive.staleness import why_stale
-    from azimuth.cluster.control.snapshots.verify import verify_set
-    from azimuth.cluster.runtime.valkey.binary import find_engine
-    from azimuth.cluster.runtime.valkey.modules import find_modules
+    from azimuth.cluster.archive.commands.replayer import Replayer
+    from azimuth.cluster.archive.commands.staleness import why_stale
+    from azimuth.cluster.backups.commands.verify import verify_set
+    from azimuth.cluster.system.valkey.binary import find_engine
+    from azimuth.cluster.system.valkey.modules import find_modules
 
     check_source(name, to_time, cluster, shift_expiry=False)
     source, modules = open_store(store, directory), modules or modules_in(directory)

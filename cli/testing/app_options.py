@@ -9,7 +9,7 @@ import click
 from azimuth.cli.options import module_option
 from azimuth.cli.testing.run_options import NumberRange
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.sim.scenario.schema import NEEDS_SHARDS, TARGETS, Scenario
+from azimuth.cluster.scenario.schema import NEEDS_SHARDS, TARGETS, Scenario
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -87,9 +87,9 @@ class AppSettings:
         """Return the settings with absolute module paths. Raises AzimuthError if one cannot be loaded."""
         if not self.modules:
             return self
-        from azimuth.cluster.runtime.valkey.binary import find_engine
-        from azimuth.cluster.runtime.valkey.modules import find_modules
-        from azimuth.cluster.runtime.valkey.trial import try_engine
+        from azimuth.cluster.system.valkey.binary import find_engine
+        from azimuth.cluster.system.valkey.modules import find_modules
+        from azimuth.cluster.system.valkey.trial import try_engine
 
         modules = find_modules(self.modules)
         try_engine(find_engine(None), modules=modules)

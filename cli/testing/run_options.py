@@ -19,8 +19,8 @@ from azimuth.cli.options import GivenPath
 from azimuth.cli.output import stderr_console
 from azimuth.cluster.az.topology import REPLICAS_MAX, SHARDS_MAX, check_placement
 from azimuth.cluster.errors import ConfigError, one_line
-from azimuth.cluster.sim.scenario.schema import Scenario, Subject
-from azimuth.cluster.sim.workloads.history import Violation
+from azimuth.cluster.scenario.schema import Scenario, Subject
+from azimuth.cluster.scenario.workloads.history import Violation
 
 EXIT_FAILED: Final = 1
 EXIT_INTERRUPTED: Final = 130

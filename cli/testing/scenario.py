@@ -22,9 +22,8 @@ from azimuth.cli.options import json_option
 from azimuth.cli.output import make_console, print_json, two_columns
 from azimuth.cli.testing.run_options import placement_problem
 from azimuth.cluster.errors import ConfigError, counted, one_line, shown
-from azimuth.cluster.runtime.system.text_files import read_text
-from azimuth.cluster.sim.scenario.parser import parse_scenario
-from azimuth.cluster.sim.scenario.schema import (
+from azimuth.cluster.scenario.parser import parse_scenario
+from azimuth.cluster.scenario.schema import (
     ACTIONS,
     NO_OVERRIDE,
     Expect,
@@ -33,6 +32,7 @@ from azimuth.cluster.sim.scenario.schema import (
     Step,
     times_of,
 )
+from azimuth.cluster.system.text_files import read_text
 
 BESIDE_PACKAGE: Final = Path(__file__).resolve().parents[2] / "scenarios"
 FILE_BYTES_MAX: Final = 64 << 10  # the largest bundled scenario has 4 kB

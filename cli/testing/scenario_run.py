@@ -33,13 +33,13 @@ from azimuth.cli.testing.run_options import (
 )
 from azimuth.cli.testing.scenario import EXIT_FAILED, find, known_files, load, reference_to, scenario_group
 from azimuth.cluster.errors import AzimuthError, ConfigError, one_line
-from azimuth.cluster.sim.result.verdict import loss_text, stale_text
-from azimuth.cluster.sim.scenario.schema import PRELOAD_KEYS_MAX, Scenario, SizeOverride
+from azimuth.cluster.scenario.result.verdict import loss_text, stale_text
+from azimuth.cluster.scenario.schema import PRELOAD_KEYS_MAX, Scenario, SizeOverride
 
 if TYPE_CHECKING:
     from azimuth.cluster.live.scenario_run import LiveRun, View
-    from azimuth.cluster.runtime.config import Durability
-    from azimuth.cluster.sim.result.observations import Observations
+    from azimuth.cluster.scenario.result.observations import Observations
+    from azimuth.cluster.system.config import Durability
 
 CHAOS_MINUTES_MAX: Final = 15  # maximum per cluster and checked history
 CHAOS_KEYS: Final = 200_000
@@ -391,7 +391,7 @@ def run_in_simulator(scenario: Scenario, seed: int, how: RunSettings) -> dict[st
 
 def write_history(path: Path | None, run: "Observations") -> None:
     if path is not None:
-        from azimuth.cluster.sim.workloads.jepsen import jepsen_lines
+        from azimuth.cluster.scenario.workloads.jepsen import jepsen_lines
 
         write_lines(path, jepsen_lines(run.history, run.steps))
 

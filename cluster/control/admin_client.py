@@ -32,7 +32,7 @@ from azimuth.cluster.operations.admin import CALL_ROUND_TRIPS, Admin, Unreachabl
 from azimuth.cluster.runtime.delayed_start import delay_reason
 from azimuth.cluster.runtime.logs.audit import RECIPIENT
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
-from azimuth.cluster.runtime.security.tls import Identity
+from azimuth.cluster.system.security.tls import Identity
 from azimuth.cluster.types import NodeId
 
 CLOSE_TIMEOUT_S = 2.0

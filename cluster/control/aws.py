@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from azimuth.cluster.errors import AzimuthError, ConfigError, one_line
-from azimuth.cluster.runtime.aws_client import AwsClient
-from azimuth.cluster.runtime.aws_errors import is_transient
 from azimuth.cluster.runtime.logs.url_logins import without_logins
+from azimuth.cluster.system.aws_client import AwsClient
+from azimuth.cluster.system.aws_errors import is_transient
 
 
 class NotSent(AzimuthError):

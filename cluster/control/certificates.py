@@ -1,4 +1,4 @@
-"""Issues a cluster's TLS certificates and reports their expiry. runtime/security/tls.py describes their
+"""Issues a cluster's TLS certificates and reports their expiry. system/security/tls.py describes their
 contents.
 
 Certificates from the user's own authority also work, if they have the same file names and subject names.
@@ -21,7 +21,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.security.tls import (
+from azimuth.cluster.system.directory import make_directories, save_atomically
+from azimuth.cluster.system.security.tls import (
     ADMIN,
     AUTHORITY,
     identity,
@@ -29,7 +30,6 @@ from azimuth.cluster.runtime.security.tls import (
     load_chain,
     read_tls_file,
 )
-from azimuth.cluster.runtime.system.directory import make_directories, save_atomically
 from azimuth.cluster.types import NodeId
 
 AUTHORITY_DAYS, LEAF_DAYS, RENEW_DAYS = 3650, 398, 30

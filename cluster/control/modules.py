@@ -7,10 +7,10 @@ from typing import Any
 from azimuth.cluster.control.local.cluster_directory import ClusterDirectory
 from azimuth.cluster.operations.modules import yet_to_load
 from azimuth.cluster.operations.node_status import NodeStatus
-from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.runtime.valkey.modules import InstalledModule, ModuleFile, find_modules
-from azimuth.cluster.runtime.valkey.trial import identify_modules
 from azimuth.cluster.shard import modules
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.modules import InstalledModule, ModuleFile, find_modules
+from azimuth.cluster.system.valkey.trial import identify_modules
 from azimuth.cluster.types import NodeId
 
 

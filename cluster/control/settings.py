@@ -28,7 +28,6 @@ from azimuth.cluster.operations.settings import (
     is_cluster_stopped,
     settings_when_stopped,
 )
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.settings.schema import (
     NETWORK_ALLOW,
     PARAMETER,
@@ -36,8 +35,9 @@ from azimuth.cluster.runtime.settings.schema import (
     with_changes,
     without_secret,
 )
-from azimuth.cluster.runtime.valkey.parameters import NEW_PARAMETERS, PARAMETERS, checked
 from azimuth.cluster.shard.settings import Changes, SettingsRecord, Values
+from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.valkey.parameters import NEW_PARAMETERS, PARAMETERS, checked
 
 NETWORK_RULES_MAX: Final = 500  # a node parses the rules on its event loop, which delays its heartbeats
 

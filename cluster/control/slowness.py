@@ -14,7 +14,7 @@ from functools import cache
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.waiting import CommandClock
-from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.system.config import ClusterConfig
 
 VARIABLE = "AZIMUTH_SLOWNESS"
 MOST = 100.0

@@ -14,5 +14,5 @@ whose connection is lost. Does no I/O. docs/internals/settlement.md explains the
 | `caches/` | the invalidation of client-side caches by name |
 | `open_sessions.py` | the table of sessions, with their limits and timeouts |
 
-What the primary must know too is in front/settlement/ and front/engine/forwarding.py.
+What the primary must know too is in front/settlement/ and front/forwarding/protocol.py.
 """

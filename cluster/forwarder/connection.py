@@ -19,9 +19,9 @@ from typing import Final, Protocol
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.forwarder.handshake import BindRequest, LeaderFront
 from azimuth.cluster.forwarder.states import TRANSITIONS, Event, State
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.forwarded import Request, RequestKind
-from azimuth.cluster.front.engine.upstreams import Upstream
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.forwarding.forwarded import Request, RequestKind
+from azimuth.cluster.front.forwarding.upstreams import Upstream
 from azimuth.cluster.front.settlement.protocol import Bound, parse_bound, with_number
 
 HOLDS_SHARED_STATE = True

@@ -37,15 +37,15 @@ from azimuth.cluster.forwarder.pause_detector import PauseDetector
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.forwarder.settler import Settler
 from azimuth.cluster.forwarder.states import Event, State
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.forwarding import Connect
-from azimuth.cluster.front.engine.identity import NodeIdentity
-from azimuth.cluster.front.engine.native_admission import OpenedUpstream
-from azimuth.cluster.front.engine.native_core import UpstreamKind
-from azimuth.cluster.front.engine.timers import Scheduler, Timers
-from azimuth.cluster.front.engine.upstreams import Upstreams
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.clients.timers import Scheduler, Timers
+from azimuth.cluster.front.clients.work_budget import Turns
+from azimuth.cluster.front.forwarding.identity import NodeIdentity
+from azimuth.cluster.front.forwarding.protocol import Connect
+from azimuth.cluster.front.forwarding.upstreams import Upstreams
+from azimuth.cluster.front.native.admission import OpenedUpstream
+from azimuth.cluster.front.native.core import UpstreamKind
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.protocol import Bound
 from azimuth.cluster.types import NodeId, ShardId
@@ -110,12 +110,12 @@ class ClusterView(Protocol):
     def identity_of(self, node: NodeId) -> NodeIdentity: ...
 
     def token_for(self, node: NodeId | None) -> bytes:
-        """Return the token to present to `node` (front/engine/node_tokens.py). None stands for any node of
+        """Return the token to present to `node` (access/node_tokens.py). None stands for any node of
         this release."""
         ...
 
     def ticket_for(self, session: Session, node: NodeId) -> bytes:
-        """Return the ticket with which a client logs in at `node` (front/commands/tickets.py). Returns b"" if
+        """Return the ticket with which a client logs in at `node` (access/tickets/protocol.py). Returns b"" if
         the client has none, or the node does not accept tickets."""
         ...
 

@@ -11,10 +11,10 @@ from azimuth.cluster.errors import ClientRefused, Loading, ReplyError
 from azimuth.cluster.forwarder.connection import Connection, Sender
 from azimuth.cluster.forwarder.handshake import LeaderFront
 from azimuth.cluster.forwarder.states import Event
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.forwarded import Forwarded, Request, RequestKind, has_database_write
-from azimuth.cluster.front.engine.lane import Blocking, PushingLane, Queued, Receiver
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.clients.work_budget import Turns
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind, has_database_write
+from azimuth.cluster.front.lanes.lane import Blocking, PushingLane, Queued, Receiver
 from azimuth.cluster.front.settlement.protocol import Bound
 from azimuth.cluster.types import NodeId
 

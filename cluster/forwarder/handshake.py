@@ -1,8 +1,8 @@
 """Opens a forwarder's connections to a primary for one client.
 
-Each connection begins with a check of the leader's identity (front/engine/identity.py), and an introduction
-of the client, which needs a node's token (front/engine/node_tokens.py). One command carries both, unless the
-leader is too old (front/engine/opening.py). No data command is sent until the handshake is answered, so a
+Each connection begins with a check of the leader's identity (front/forwarding/identity.py), and an introduction
+of the client, which needs a node's token (access/node_tokens.py). One command carries both, unless the
+leader is too old (front/forwarding/opening.py). No data command is sent until the handshake is answered, so a
 command is in doubt only if the leader may have seen it. Only C sends commands behind a pipelined opening.
 """
 
@@ -12,18 +12,18 @@ from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from azimuth.cluster.access.tickets.protocol import NO_PASSWORD, RESUME
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ClientRefused
 from azimuth.cluster.front.commands.routes import ROUTES, decode_report
-from azimuth.cluster.front.commands.tickets import NO_PASSWORD, RESUME
-from azimuth.cluster.front.engine.forwarding import (
+from azimuth.cluster.front.forwarding.identity import CONFIRMED, Check, Identify, NodeIdentity
+from azimuth.cluster.front.forwarding.opening import Opening, split_ticket
+from azimuth.cluster.front.forwarding.protocol import (
     ACCEPTS_RETURNS,
     INTRODUCTION,
     Connect,
     returned_reply,
 )
-from azimuth.cluster.front.engine.identity import CONFIRMED, Check, Identify, NodeIdentity
-from azimuth.cluster.front.engine.opening import Opening, split_ticket
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.command_queue import BEFORE_AUTH
 from azimuth.cluster.front.settlement.protocol import SESSION, UNBOUND
@@ -63,7 +63,7 @@ class Greeting(NamedTuple):
 
 def greeting_for_settlement(client: ForwardedClient, ticket: bytes, settings: Sequence[bytes]) -> Greeting:
     """Return the commands that give a connection the client's user, database and `settings`. Without a
-    `ticket` (front/commands/tickets.py), the client's password must still be valid."""
+    `ticket` (access/tickets/protocol.py), the client's password must still be valid."""
     command = [RESUME, ticket] if ticket else [b"AUTH"]
     credentials = client.credentials or (NO_PASSWORD if ticket else None)
     selects = [encode_command([b"SELECT", b"%d" % client.database])] if client.database else []

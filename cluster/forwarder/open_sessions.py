@@ -9,14 +9,14 @@ from azimuth.cluster.forwarder.caches.guard import CacheGuard
 from azimuth.cluster.forwarder.caches.option import LostTracking
 from azimuth.cluster.forwarder.forwarder import Forwarder
 from azimuth.cluster.forwarder.idle_timeout import IdleTimeout
+from azimuth.cluster.front.clients.client_errors import ContainedLanes, call_for
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.clients.connection_limit import ConnectionLimit
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
 from azimuth.cluster.front.clients.pending_logins import PendingLogins
-from azimuth.cluster.front.engine.client_errors import ContainedLanes, call_for
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.timers import Scheduler
-from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
+from azimuth.cluster.front.clients.timers import Scheduler
+from azimuth.cluster.front.clients.work_budget import COMMAND_WORK, Turns
 from azimuth.cluster.front.session.host import ChangeSource
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.types import Log

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from azimuth.cluster.front.engine.timers import Timers
+from azimuth.cluster.front.clients.timers import Timers
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 
 HOLDS_SHARED_STATE = False

@@ -18,9 +18,9 @@ from typing import Final, NamedTuple, Protocol
 from azimuth.cluster.errors import ClientRefused, InDoubt, ReplyError
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane, Loss
 from azimuth.cluster.forwarder.handshake import Guest, Refusal
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.forwarded import Forwarded, Request, RequestKind
-from azimuth.cluster.front.engine.lane import Queued, ReplyTo
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind
+from azimuth.cluster.front.lanes.lane import Queued, ReplyTo
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.front.settlement.protocol import NoReply, Outcome, Query, parse_outcomes
 from azimuth.cluster.shard.ledger import REPLY_LOST

@@ -7,12 +7,12 @@ from functools import partial
 from itertools import count
 from typing import Final, Protocol
 
+from azimuth.cluster.access.node_tokens import farewell_for
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane, Loss
 from azimuth.cluster.forwarder.handshake import LeaderFront
 from azimuth.cluster.forwarder.resumption import Primary, Resumption
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.forwarding import Connect
-from azimuth.cluster.front.engine.node_tokens import farewell_for
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.forwarding.protocol import Connect
 from azimuth.cluster.shard.ledger import SESSION_KEY_BYTES
 from azimuth.cluster.types import NodeId
 

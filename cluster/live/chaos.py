@@ -15,8 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from azimuth.cluster.runtime.config import COMMAND_BYTES_LEAST
-from azimuth.cluster.sim.scenario.schema import (
+from azimuth.cluster.scenario.schema import (
     Action,
     ClusterPart,
     Direction,
@@ -28,7 +27,8 @@ from azimuth.cluster.sim.scenario.schema import (
     Trigger,
     WorkloadPart,
 )
-from azimuth.cluster.sim.workloads.base import Setup
+from azimuth.cluster.scenario.workloads.base import Setup
+from azimuth.cluster.system.config import COMMAND_BYTES_LEAST
 
 FIRST_MS: Final = 2_000
 LAST_MS: Final = 6_000  # no fault starts within this time before the end

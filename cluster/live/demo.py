@@ -30,6 +30,7 @@ from typing import Any
 import redis
 
 from azimuth.cluster.az.topology import check_placement
+from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
@@ -41,7 +42,6 @@ from azimuth.cluster.control.local.up import (
 )
 from azimuth.cluster.control.proof_keys import VERIFIABLE_S
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.snapshots.restore.shard_link import Login
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.clients.client_processes import ClientProcesses
 from azimuth.cluster.live.clients.demo_check import Final, Kind, Outcome, Verdict, check, longest_gaps_ms
@@ -58,8 +58,8 @@ from azimuth.cluster.operations.cluster_status import (
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.security.pem import read_pem_text
-from azimuth.cluster.runtime.security.tls import AUTHORITY
+from azimuth.cluster.system.security.pem import read_pem_text
+from azimuth.cluster.system.security.tls import AUTHORITY
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 WORKERS = 3

@@ -19,9 +19,9 @@ from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster, wait_until
 from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster, why_not
 from azimuth.cluster.live.scenario_run import LiveScene, StatusWatch
-from azimuth.cluster.runtime.valkey.modules import find_modules
-from azimuth.cluster.sim.scenario.effects import REPAIRS, StepDone, Undo
-from azimuth.cluster.sim.scenario.schema import (
+from azimuth.cluster.scenario.document import parse_document
+from azimuth.cluster.scenario.effects import REPAIRS, StepDone, Undo
+from azimuth.cluster.scenario.schema import (
     ACTIONS,
     APP,
     CHANGES_NODES,
@@ -32,9 +32,9 @@ from azimuth.cluster.sim.scenario.schema import (
     Scenario,
     Step,
 )
-from azimuth.cluster.sim.scenario.steps import StepRunner
-from azimuth.cluster.sim.scenario_document import parse_document
-from azimuth.cluster.sim.workloads.base import Setup
+from azimuth.cluster.scenario.steps import StepRunner
+from azimuth.cluster.scenario.workloads.base import Setup
+from azimuth.cluster.system.valkey.modules import find_modules
 
 # Most operations would change the cluster that all tests share.
 FAULTS: Final = tuple(

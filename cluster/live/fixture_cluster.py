@@ -33,8 +33,8 @@ from azimuth.cluster.live.load_balancer import LoadBalancer
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.replace_node import replace_node
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.system.config import ClusterConfig
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 
 FLUSH_TIMEOUT_S = 120.0

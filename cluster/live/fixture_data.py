@@ -16,12 +16,12 @@ from redis.retry import Retry
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import LaunchError
-from azimuth.cluster.front.search.definitions import Definitions, decode_definitions
-from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.live.app.traffic import UNAVAILABLE
 from azimuth.cluster.live.fixture_cluster import FLUSH_TIMEOUT_S, REDIS_ERRORS, AzimuthCluster, wait_until
 from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.operations.settings import read_settings
+from azimuth.cluster.search.queries.definitions import Definitions, decode_definitions
+from azimuth.cluster.search.queries.replies import as_map
 from azimuth.cluster.shard.settings import Changes, Values
 from azimuth.cluster.types import NodeId
 

@@ -109,7 +109,7 @@ def shards_of(config: pytest.Config) -> int:
 
 def modules_of(config: pytest.Config) -> list[str]:
     """Return the values of `--azimuth-module` with absolute paths, because tests may change the directory."""
-    from azimuth.cluster.runtime.valkey.modules import locate_modules
+    from azimuth.cluster.system.valkey.modules import locate_modules
 
     return list(map(str, locate_modules(config.getoption("azimuth_module"), config.invocation_params.dir)))
 

@@ -1,7 +1,7 @@
 """Runs a scenario file with real nodes, real Valkey and real clients, and applies the simulator's checkers to
 the clients' history.
 
-`cluster/sim/scenario/steps.py` defines what a file means; this module implements its `Scene` in real time.
+`cluster/scenario/steps.py` defines what a file means; this module implements its `Scene` in real time.
 Each action has its own thread (timers.py), so a slow one, such as the start of a zone, delays only later
 actions on the same nodes. The record stores when each really began. A further thread polls the status of all
 nodes, because a paused node blocks the caller.
@@ -49,15 +49,15 @@ from azimuth.cluster.operations.cluster_status import (
 )
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.runtime.config import Durability
-from azimuth.cluster.sim.checkers import check_digests, check_history
+from azimuth.cluster.scenario.checkers import check_digests, check_history
+from azimuth.cluster.scenario.effects import NEEDS_ENGINE, Applied, NodeState
+from azimuth.cluster.scenario.operations import StepOperations
+from azimuth.cluster.scenario.result.evaluate import preload_check
+from azimuth.cluster.scenario.schema import OPERATOR_ACTIONS, Scenario, Step
+from azimuth.cluster.scenario.steps import StepRunner
+from azimuth.cluster.scenario.workloads.history import DIVERGED, LIVENESS, Violation
 from azimuth.cluster.sim.kernel.environment import BUG
-from azimuth.cluster.sim.result.evaluate import preload_check
-from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState
-from azimuth.cluster.sim.scenario.operations import StepOperations
-from azimuth.cluster.sim.scenario.schema import OPERATOR_ACTIONS, Scenario, Step
-from azimuth.cluster.sim.scenario.steps import StepRunner
-from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, Violation
+from azimuth.cluster.system.config import Durability
 from azimuth.cluster.types import NodeId, ShardId, Subscribers
 
 POLL_S = 0.1  # interval for polling conditions and nodes
@@ -142,7 +142,7 @@ class StatusWatch(threading.Thread):
 
 class LiveScene:
     """The adapter through which a scenario's steps act on a cluster of real processes, in real time. It
-    implements the simulator's `Scene` interface (cluster/sim/scenario/steps.py)."""
+    implements the simulator's `Scene` interface (cluster/scenario/steps.py)."""
 
     def __init__(
         self, cluster: LiveCluster, watch: StatusWatch, chance: random.Random, timers: Timers | None = None

@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.engine.native_core import Core
+from azimuth.cluster.front.native.core import Core
 
 SWITCH: Final = "AZIMUTH_NATIVE"
 

@@ -1,9 +1,9 @@
 """The part of the binding for clients without a session (include/admission.h). It implements `AdmissionCore`
-of cluster/front/engine/native_admission.py."""
+of cluster/front/native/admission.py."""
 
 from collections import Counter
 
-from azimuth.cluster.front.engine.native_admission import (
+from azimuth.cluster.front.native.admission import (
     NewLogin,
     OpenedUpstream,
     SessionlessClient,

@@ -1,4 +1,4 @@
-"""The C extension as a Python object, implementing `Core` of cluster/front/engine/native_core.py.
+"""The C extension as a Python object, implementing `Core` of cluster/front/native/core.py.
 
 C does the work for each command and entry. Work that happens once per process, session or handoff is done
 here, directly on the C structs, whose fields the headers document. The extension holds no Python objects, and
@@ -12,9 +12,9 @@ import select
 import struct
 import sys
 
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
-from azimuth.cluster.front.engine.native_admission import SessionlessFilter
-from azimuth.cluster.front.engine.native_core import (
+from azimuth.cluster.front.clients.memory_meter import GROWTH_BYTES_MIN
+from azimuth.cluster.front.native.admission import SessionlessFilter
+from azimuth.cluster.front.native.core import (
     ClientEvent,
     ClientMemory,
     ClientState,
@@ -26,7 +26,7 @@ from azimuth.cluster.front.engine.native_core import (
     ReturnedCommand,
     SlowCommand,
 )
-from azimuth.cluster.front.engine.native_path import NATIVE_COMMAND_BYTES_MAX
+from azimuth.cluster.front.native.path import NATIVE_COMMAND_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import parse_all
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.admission_binding import AdmissionBinding
@@ -505,7 +505,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     @locked
     def release_others(self, number: int, unsent_bytes: int = 0, release: int = 0) -> None:
         """Let the commands run that wait for the client's announced input, except for its last
-        `unsent_bytes`. `release` is a `Release` (cluster/front/engine/arrival_order.py)."""
+        `unsent_bytes`. `release` is a `Release` (cluster/front/lanes/arrival_order.py)."""
         lib.order_release(self._front, self._clients[number], unsent_bytes, release)
         lib.thread_admit_follower(self._thread)
         self._wake_for_order()

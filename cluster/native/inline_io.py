@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
-from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.native_client import SessionOwner, adopt_client
 from azimuth.cluster.front.session.session import Session

@@ -1,9 +1,9 @@
-"""Python methods for the lanes of the C extension (lane.h), called by cluster/front/engine/native_path.py."""
+"""Python methods for the lanes of the C extension (lane.h), called by cluster/front/native/path.py."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from azimuth.cluster.front.engine.native_core import LostReplies, NativeRoute, WantedLane
+from azimuth.cluster.front.native.core import LostReplies, NativeRoute, WantedLane
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import Guarded, Pointer, as_slice, locked, size_of
 

@@ -5,7 +5,7 @@ import os
 import struct
 from collections.abc import Iterator, Sequence
 
-from azimuth.cluster.front.engine.native_log import (
+from azimuth.cluster.front.native.log import (
     EffectStream,
     HandedOffLink,
     LogReport,

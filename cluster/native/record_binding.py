@@ -5,8 +5,8 @@ from functools import cache
 from operator import attrgetter
 from typing import Any, Final
 
-from azimuth.cluster.front.engine.client_record import ClientRecord, RecordFields
-from azimuth.cluster.front.engine.connection_record import ConnectionRecord
+from azimuth.cluster.front.clients.client_record import ClientRecord, RecordFields
+from azimuth.cluster.front.clients.connection_record import ConnectionRecord
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import Guarded, Pointer, as_optional_slice, as_slice, locked
 

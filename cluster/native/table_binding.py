@@ -4,8 +4,8 @@
 from collections import Counter
 from collections.abc import Mapping
 
-from azimuth.cluster.front.engine.native_admission import KnownHost, RecordChange
-from azimuth.cluster.front.engine.native_core import CachedReply, Kind, NativeCommand, NativeScript
+from azimuth.cluster.front.native.admission import KnownHost, RecordChange
+from azimuth.cluster.front.native.core import CachedReply, Kind, NativeCommand, NativeScript
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import Guarded, Pointer, as_optional_slice, as_slice, clear, locked
 

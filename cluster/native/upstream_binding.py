@@ -1,21 +1,21 @@
 """The part of the binding for upstreams (include/upstream.h) and multiplexed connections (include/proxy.h).
 
-It implements `UpstreamCore` of cluster/front/engine/native_core.py. Upstreams and clients are identified by
+It implements `UpstreamCore` of cluster/front/native/core.py. Upstreams and clients are identified by
 their ids, and connections by their index.
 """
 
 import hashlib
 from collections.abc import Mapping, Sequence
 
-from azimuth.cluster.front.engine.forwarded import Request, RequestKind
-from azimuth.cluster.front.engine.native_admission import OpeningTarget
-from azimuth.cluster.front.engine.native_core import (
+from azimuth.cluster.front.forwarding.forwarded import Request, RequestKind
+from azimuth.cluster.front.native.admission import OpeningTarget
+from azimuth.cluster.front.native.core import (
     BatchHandoff,
     ReturnedMessages,
     UpstreamEvent,
     UpstreamKind,
 )
-from azimuth.cluster.front.engine.native_path import lost_replies
+from azimuth.cluster.front.native.path import lost_replies
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import (
     Guarded,
@@ -232,7 +232,7 @@ class UpstreamBinding(Guarded):
         if upstream := lib.upstream_find(self._front, number):
             upstream.delivery = lib.DELIVERY_DIRECT if is_direct else lib.DELIVERY_PYTHON
 
-    # -- batches of messages (cluster/front/engine/message_batches.py) -------------------------------------
+    # -- batches of messages (cluster/front/forwarding/message_batches.py) -------------------------------------
 
     @locked
     def unpack_batches(self, number: int, position: bytes) -> None:

@@ -1,6 +1,6 @@
 """The part of the binding for the reads in a router's zone (include/zone_reads.h).
 
-It implements `ZoneCore` of cluster/front/engine/native_zone.py. Nodes are identified by their numbers, and
+It implements `ZoneCore` of cluster/front/native/zone.py. Nodes are identified by their numbers, and
 shards by their indexes, as in upstream_binding.py.
 """
 
@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import hiredis
 
 from azimuth.cluster.engine.protocol import EXPIRY_PROBE
-from azimuth.cluster.front.engine.native_zone import ShardNodes, Traffic
+from azimuth.cluster.front.native.zone import ShardNodes, Traffic
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import Guarded, as_slice, clear, free, locked, size_of, take
 

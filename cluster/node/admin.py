@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from azimuth import __version__
+from azimuth.cluster.access import acl as users
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
 from azimuth.cluster.node.health.monitor import ClockAhead, HealthMonitor
 from azimuth.cluster.node.host import Sleep
@@ -21,9 +22,7 @@ from azimuth.cluster.node.node import Node
 from azimuth.cluster.node.setting_names import FEATURES_PREFIX, UNFINISHED_PREFIX
 from azimuth.cluster.node.settings import SettingsConflict
 from azimuth.cluster.node.shard_changes import check_introduction, take_step
-from azimuth.cluster.node.slot_sizes import measure_sizes
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.shard import acl as users
 from azimuth.cluster.shard.log_reader import LogPositionGone
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import MembersRecord
@@ -32,8 +31,9 @@ from azimuth.cluster.shard.routing.members import decode_nodes, members_of
 from azimuth.cluster.shard.routing.slot_ownership import ShardStep, checked_shard_id
 from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
 from azimuth.cluster.shard.settings import Changes, SettingsRecord
-from azimuth.cluster.shard.slot_moves.manager import HOLD_US_MAX
 from azimuth.cluster.shard.stream import first_keys_in
+from azimuth.cluster.slot_moves.manager import HOLD_US_MAX
+from azimuth.cluster.slot_moves.size_report import measure_sizes
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot
 
 CONFIRMED_S: Final = 0.5

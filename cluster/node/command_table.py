@@ -1,11 +1,11 @@
 """Keeps a node's command table current: it depends on the engine, and on the commands that the operator has
 allowed by name."""
 
+from azimuth.cluster.access.authentication import Admission
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
 from azimuth.cluster.node.settings import ClusterSettings
-from azimuth.cluster.node.users import Admission
 
 
 class CommandTableUpdater:

@@ -5,13 +5,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from azimuth.cluster.access.authentication import Admission
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.front.commands.script_cache import ScriptCache
-from azimuth.cluster.front.engine.identity import Check, NodeIdentity
+from azimuth.cluster.front.forwarding.identity import Check, NodeIdentity
 from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES
 from azimuth.cluster.node.features import Feature, PeerFeatures
 from azimuth.cluster.node.host import Host, NodeSettings
-from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.ledger import Ledger, PythonLedger
@@ -20,8 +20,8 @@ from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.member_directory import Roster
 from azimuth.cluster.shard.routing.shard_map import ShardMap
-from azimuth.cluster.shard.slot_moves.manager import SlotMoves
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
+from azimuth.cluster.slot_moves.manager import SlotMoves
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Term
 
 

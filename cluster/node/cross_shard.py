@@ -7,10 +7,10 @@ from functools import partial
 from itertools import chain, islice
 from typing import Final
 
+from azimuth.cluster.access.engine_users import DEFAULT
 from azimuth.cluster.errors import ClusterDown, NoPermission, ReplyError
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.lane import Receiver, ScriptReply
-from azimuth.cluster.front.engine.users import DEFAULT
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.lanes.lane import Receiver, ScriptReply
 from azimuth.cluster.front.protocol.channel_patterns import matches
 from azimuth.cluster.front.protocol.resp import encode_integer
 from azimuth.cluster.front.session.session import Session
@@ -25,10 +25,10 @@ from azimuth.cluster.shard.publications import COPY, publications_in
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves.effects import DELETING
-from azimuth.cluster.shard.slot_moves.table import SlotState
 from azimuth.cluster.shard.stream import decode_header
 from azimuth.cluster.shard.uncommitted import KeysOf
+from azimuth.cluster.slot_moves.effects import DELETING
+from azimuth.cluster.slot_moves.table import SlotState
 from azimuth.cluster.types import NodeId, Offset
 
 PATTERNS_PER_TURN_MAX: Final = 16  # matched in one iteration of the event loop

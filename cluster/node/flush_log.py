@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 
 import hiredis
 
-from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.engine.users import DEFAULT, engine_name
+from azimuth.cluster.access.engine_users import DEFAULT, engine_name
+from azimuth.cluster.archive.marks import MarkFormat, next_second_mark_ms
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard.archive.marks import MarkFormat, next_second_mark_ms
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.stream import HEADER_BYTES, commands_in, decode_header
 

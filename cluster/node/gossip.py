@@ -16,8 +16,8 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
+from azimuth.cluster.archive.copy_ids import CopyIds
 from azimuth.cluster.node import legacy
-from azimuth.cluster.node.archive.copy_ids import CopyIds
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.modules import ClusterModules

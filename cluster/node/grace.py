@@ -10,7 +10,7 @@ extended.
 from collections.abc import Callable
 from typing import Final
 
-from azimuth.cluster.front.engine.work_budget import LARGE_BYTES
+from azimuth.cluster.front.clients.work_budget import LARGE_BYTES
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 
 BYTES_A_US: Final = 8  # 8 MB a second, for copies, network and disk together

@@ -9,8 +9,8 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.forks import DumpCheck, EngineForks
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.forwarder.caches.option import LostTracking
+from azimuth.cluster.front.clients.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
-from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.raft import RaftConfig
@@ -218,9 +218,9 @@ class NodeSettings:
     lost_tracking: LostTracking = "invalidate"
     real_zone: str = ""  # for routers, if the zones of the topology are not the real ones
     needs_users: bool = False  # reachable from other machines, so clients must log in
-    # False makes a bug in handling one client fatal, as tests need (front/engine/client_errors.py).
+    # False makes a bug in handling one client fatal, as tests need (front/clients/client_errors.py).
     contains_client_errors: bool = False
-    node_token: bytes = field(default=b"", repr=False)  # see front/engine/node_tokens.py
+    node_token: bytes = field(default=b"", repr=False)  # see access/node_tokens.py
     # A secret that never leaves the process (tickets/). The simulator has none, and uses `node_token`.
     ticket_seed: bytes = field(default=b"", repr=False)
     incarnation: int = 0  # a random id of this process; 0: it gives its shard no history id (history.py)

@@ -19,9 +19,9 @@ from typing import Final
 
 import msgpack
 
-from azimuth.cluster.node.confirmation import Confirmation, decode_confirmation
+from azimuth.cluster.access.confirmation import Confirmation, decode_confirmation
+from azimuth.cluster.migration.record import PREFIX as MIGRATION_PREFIX
 from azimuth.cluster.node.features import Feature, Handshake
-from azimuth.cluster.node.migration.record import PREFIX as MIGRATION_PREFIX
 from azimuth.cluster.node.setting_names import PARAMETER_PREFIX
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import Envelope

@@ -21,7 +21,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from azimuth.cluster.front.engine.native_log import (
+from azimuth.cluster.front.native.log import (
     EffectStream,
     HandedOffLink,
     LogCore,

@@ -16,8 +16,8 @@ follower assumes that its leader has. Earlier releases do not wait, so a shard w
 from collections.abc import Callable
 from typing import Final
 
-from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.engine.native_zone import READ_LEASE_US
+from azimuth.cluster.front.native.path import NativePath
+from azimuth.cluster.front.native.zone import READ_LEASE_US
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part

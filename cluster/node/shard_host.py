@@ -9,17 +9,17 @@ from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.grace import Grace
-from azimuth.cluster.node.key_snapshot import NodeKeySnapshot
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.router_leases import RouterLeases
-from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.rdb.exact_copy import ExactReader, KeyDecoder
+from azimuth.cluster.search.service import Search
 from azimuth.cluster.shard.log_reader import LogReader
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import shard_of
-from azimuth.cluster.shard.slot_moves.messages import SlotMessage, SlotUpdate
+from azimuth.cluster.slot_moves.key_snapshot import NodeKeySnapshot
+from azimuth.cluster.slot_moves.messages import SlotMessage, SlotUpdate
 from azimuth.cluster.types import NodeId, Offset, Slot
 
 

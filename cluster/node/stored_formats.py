@@ -14,13 +14,14 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from azimuth.cluster.access import acl
 from azimuth.cluster.errors import AzimuthError, NewerFormat
+from azimuth.cluster.migration import record as migration
 from azimuth.cluster.node.features import ALL_FEATURES
 from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
-from azimuth.cluster.node.migration import record as migration
 from azimuth.cluster.raft import membership
 from azimuth.cluster.raft.messages import Entry, EntryKind, Membership
-from azimuth.cluster.shard import acl, history, ledger, settings, stream
+from azimuth.cluster.shard import history, ledger, settings, stream
 from azimuth.cluster.shard.envelope import Envelope, decode_envelope
 from azimuth.cluster.shard.routing import members, slot_ownership
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode_load

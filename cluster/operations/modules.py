@@ -8,11 +8,11 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError, LaunchError
-from azimuth.cluster.front.search.valkey_search import is_version_of_valkey_search
 from azimuth.cluster.operations.admin import Admin
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.operations.progress import Progress
+from azimuth.cluster.search.queries.valkey_search import is_version_of_valkey_search
 from azimuth.cluster.shard import modules
 from azimuth.cluster.shard.modules import Versions
 from azimuth.cluster.types import NodeId, ShardId

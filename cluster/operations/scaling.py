@@ -8,13 +8,13 @@ from azimuth.cluster.az.replicas import check_plan, plan_replicas
 from azimuth.cluster.az.topology import REPLICAS_MAX, Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.change_members import save_members
-from azimuth.cluster.operations.move_slots import Report, rebalance_slots
 from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.replicas import change_replicas, read_after_failover, undo_each
 from azimuth.cluster.operations.shard_members import ShardMembers
 from azimuth.cluster.operations.shard_steps import shards_being_removed
 from azimuth.cluster.operations.shards import add_shard, is_half_added, remove_shard
+from azimuth.cluster.slot_moves.operations.move_slots import Report, rebalance_slots
 
 
 def scale_shards(platform: Platform, count: int, on_progress: Progress, report: Report | None = None) -> None:

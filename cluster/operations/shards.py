@@ -22,6 +22,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
+from azimuth.cluster.archive.operations import (
+    ArchiveIncomplete,
+    complete_and_verify,
+    verify_on_primary,
+)
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
 from azimuth.cluster.engine.info import in_databases, parse_info
 from azimuth.cluster.errors import ConfigError, LaunchError, counted
@@ -39,11 +44,6 @@ from azimuth.cluster.operations.cluster_status import (
     may_have_newest_functions,
     primary_of,
 )
-from azimuth.cluster.operations.complete_archive import (
-    ArchiveIncomplete,
-    complete_and_verify,
-    verify_on_primary,
-)
 from azimuth.cluster.operations.failover import check_shard
 from azimuth.cluster.operations.find_primary import FIND_S, find_primary
 from azimuth.cluster.operations.layout import introduce, nodes_with_shared_address, read_records
@@ -54,7 +54,6 @@ from azimuth.cluster.operations.modules import (
     lacking_modules,
     reported_requirements,
 )
-from azimuth.cluster.operations.move_slots import read_owners
 from azimuth.cluster.operations.node_status import ACTIVE
 from azimuth.cluster.operations.placement import check_new_shard, choose_host, parse_host, place_node
 from azimuth.cluster.operations.platform import Platform, await_serving
@@ -78,6 +77,7 @@ from azimuth.cluster.shard.routing.slot_ownership import (
     SlotRecord,
     decode_record,
 )
+from azimuth.cluster.slot_moves.operations.move_slots import read_owners
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 ADD, REMOVE = "shard add", "shard remove"  # in state.json while this directory has work left for them

@@ -4,9 +4,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from random import Random
 
+from azimuth.cluster.access.node_tokens import ROUTER_TOKEN_PREFIX, farewell_for
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.forwarder.resumption import Primary
-from azimuth.cluster.front.engine.node_tokens import ROUTER_TOKEN_PREFIX, farewell_for
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router.host import RouterHost
 from azimuth.cluster.router.routing_table import RoutingTable

@@ -6,9 +6,12 @@ work through a router (see also cross_slot.py and keyless.py).
 
 from typing import Final, Protocol
 
+from azimuth.cluster.access.engine_users import OnReply
+from azimuth.cluster.access.router.login_links import LoginLinks
+from azimuth.cluster.access.router.logins import AcceptedLogins, is_refusal, login_in
+from azimuth.cluster.access.router.tickets import ClientTickets
 from azimuth.cluster.errors import CrossSlot, Err, NoAuth, ReplyError
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
 from azimuth.cluster.front.protocol.resp import OK, Command
 from azimuth.cluster.front.session.pipeline import Stall
@@ -16,11 +19,8 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.keyless import check_covers_all_shards
-from azimuth.cluster.router.login_links import LoginLinks
-from azimuth.cluster.router.logins import AcceptedLogins, is_refusal, login_in
 from azimuth.cluster.router.returned_commands import Answered
 from azimuth.cluster.router.routing_table import RoutingTable
-from azimuth.cluster.router.tickets import ClientTickets
 
 HOLDS_SHARED_STATE = False
 

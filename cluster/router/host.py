@@ -7,9 +7,9 @@ from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.forwarder.caches.option import LostTracking
+from azimuth.cluster.front.clients.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from azimuth.cluster.front.commands.routes import Address
-from azimuth.cluster.front.engine.lane import ClientLane
-from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
+from azimuth.cluster.front.lanes.lane import ClientLane
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 
 HOLDS_SHARED_STATE = False
@@ -74,7 +74,7 @@ class RouterSettings:
     keeps_memory_limit: bool = False  # the operator has chosen it, so the nodes' limit does not replace it
     adopted_memory_bytes_max: int = 1 << 60  # otherwise the router's own memory caps its budget
     needs_users: bool = False  # reachable from other machines, so a cluster without users is not served
-    contains_client_errors: bool = False  # see front/engine/client_errors.py
+    contains_client_errors: bool = False  # see front/clients/client_errors.py
 
     def memory_ceiling_bytes(self, at_nodes: int = 0) -> int:
         """Return the ceiling for the clients' memory, given that of the nodes, or 0 if that is unknown."""

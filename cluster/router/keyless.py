@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front.clients.client_record import SETTINGS
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
-from azimuth.cluster.front.engine.client_record import SETTINGS
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Err, TryAgain
+from azimuth.cluster.front.commands.cursors import is_issued_by, with_shifted_mark
 from azimuth.cluster.front.commands.routes import ROUTES, NodeReport, decode_report
-from azimuth.cluster.front.engine.cursors import is_issued_by, with_shifted_mark
 from azimuth.cluster.front.protocol.resp import OK, encode_bulk, encode_command, strict_integer
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.shard.ledger import REPLY_LOST
@@ -21,7 +21,7 @@ HOLDS_SHARED_STATE = False
 ABOUT_ALL_KEYS: Final = frozenset({"dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"})
 SLOTS_MOVING: Final = TryAgain("Slots are moving between shards, and this command needs all of them")
 ATTEMPTS_MAX: Final = 10  # at each shard
-_NODE_CURSORS: Final = 10**14  # see front/engine/cursors.py
+_NODE_CURSORS: Final = 10**14  # see front/commands/cursors.py
 _MARKED_CURSORS: Final = range(10**13, _NODE_CURSORS)
 _START_CURSORS: Final = range(10**12, 10**13)  # they begin a shard, as a node's restart cursors do
 _EXACT_PREFIXES: Final = 89  # a cursor with a greater prefix exceeds 2^53

@@ -14,9 +14,9 @@ from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.front.commands.script_cache import EVALUATED_MAX, LOADED_MAX, ScriptCache, digest_of
 from azimuth.cluster.front.commands.scripts import digests_in, text_in
-from azimuth.cluster.front.engine.forwarded import Forwarded, RequestKind
-from azimuth.cluster.front.engine.lane import Receiver, ReplyTo
-from azimuth.cluster.front.engine.reply_rewriting import Rewritten
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, RequestKind
+from azimuth.cluster.front.lanes.lane import Receiver, ReplyTo
+from azimuth.cluster.front.lanes.reply_rewriting import Rewritten
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_command, parse_all
 from azimuth.cluster.types import Subscribers

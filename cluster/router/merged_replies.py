@@ -9,17 +9,17 @@ from hashlib import blake2b
 from typing import Final
 
 from azimuth.cluster.errors import InDoubt
+from azimuth.cluster.front.clients.memory_meter import MemoryMeter
+from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.commands.info import FORWARDER_PREFIX
-from azimuth.cluster.front.engine.memory_meter import MemoryMeter
-from azimuth.cluster.front.engine.reply_rewriting import change_text
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.lanes.reply_rewriting import change_text
 from azimuth.cluster.front.protocol.resp import encode_integer, reply_end
 from azimuth.cluster.shard.ledger import REPLY_LOST
 
 HOLDS_SHARED_STATE = False
 
 ELEMENTS_PER_TURN_MAX: Final = 2_000
-ELEMENT_WORK: Final = 2  # see front/engine/work_budget.py
+ELEMENT_WORK: Final = 2  # see front/clients/work_budget.py
 DIGEST_BYTES: Final = 14  # two of a billion elements have the same digest with a probability below 2^-50
 _NOTHING_TO_KILL: Final = (b"-NOTBUSY ", b"-ERR No such client")
 _IN_DOUBT: Final = b"-%b " % InDoubt.code.encode()

@@ -8,10 +8,10 @@ from functools import partial
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.errors import ClientRefused
+from azimuth.cluster.front.clients.client_errors import ContainedLanes
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.commands.monitor import Monitors
-from azimuth.cluster.front.engine.client_errors import ContainedLanes
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason
 from azimuth.cluster.front.protocol.resp import OK, ReplySplitter, encode_command
 
 HOLDS_SHARED_STATE = False

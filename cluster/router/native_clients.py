@@ -15,8 +15,8 @@ from functools import cached_property
 from itertools import count
 from typing import Final
 
-from azimuth.cluster.front.engine.native_core import UpstreamCore
-from azimuth.cluster.front.engine.upstreams import OpeningPrimary, Upstreams
+from azimuth.cluster.front.forwarding.upstreams import OpeningPrimary, Upstreams
+from azimuth.cluster.front.native.core import UpstreamCore
 from azimuth.cluster.front.session.sessionless import SessionlessClients
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId

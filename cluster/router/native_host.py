@@ -4,9 +4,9 @@ a follower. In front of a sharded cluster, it also chooses each command's shard.
 from collections.abc import Callable
 
 from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.native_core import ClientState
+from azimuth.cluster.front.native.core import ClientState
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router.host import RouterHost

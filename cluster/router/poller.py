@@ -21,23 +21,23 @@ from typing import Final, NamedTuple
 
 import hiredis
 
+from azimuth.cluster.access.router.login_requirement import LoginRequirement
+from azimuth.cluster.access.router.logins import AcceptedLogins, Candidate, Login, LoginChecker, is_refusal
+from azimuth.cluster.access.tickets.protocol import ENDED, VOID
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.commands.routes import COMMANDS, ROUTES, Address, NodeReport, decode_report
-from azimuth.cluster.front.commands.tickets import ENDED, VOID
-from azimuth.cluster.front.engine.identity import (
+from azimuth.cluster.front.forwarding.identity import (
     CONFIRMED,
     OTHER_CLUSTER,
     OTHER_NODE,
     NodeIdentity,
     is_wrong_node,
 )
-from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
+from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.router.host import RouterSettings, format_address, open_control_lane
-from azimuth.cluster.router.login_requirement import LoginRequirement
-from azimuth.cluster.router.logins import AcceptedLogins, Candidate, Login, LoginChecker, is_refusal
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.router.running_clock import RunningClock
 from azimuth.cluster.types import Log, NodeId

@@ -6,12 +6,12 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.errors import ClusterDown, Err
+from azimuth.cluster.front.clients.client_record import SETTINGS
+from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
-from azimuth.cluster.front.engine.client_record import SETTINGS
-from azimuth.cluster.front.engine.forwarded import Forwarded, RequestKind
-from azimuth.cluster.front.engine.lane import Queued, Receiver
-from azimuth.cluster.front.engine.reply_rewriting import Rewritten
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, RequestKind
+from azimuth.cluster.front.lanes.lane import Queued, Receiver
+from azimuth.cluster.front.lanes.reply_rewriting import Rewritten
 from azimuth.cluster.front.protocol.command_sets import NEED_OWN_LANE
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, parse_all

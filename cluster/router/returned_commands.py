@@ -10,9 +10,9 @@ from typing import Final
 
 import hiredis
 
-from azimuth.cluster.front.engine.native_core import ClientState, ReturnedCommand
-from azimuth.cluster.front.engine.native_path import lost_replies
-from azimuth.cluster.front.engine.reply_rewriting import ABORTED
+from azimuth.cluster.front.lanes.reply_rewriting import ABORTED
+from azimuth.cluster.front.native.core import ClientState, ReturnedCommand
+from azimuth.cluster.front.native.path import lost_replies
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.native_state import restore_session

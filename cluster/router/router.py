@@ -5,28 +5,32 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import Final, cast
 
+from azimuth.cluster.access.engine_users import OnReply
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
+from azimuth.cluster.access.router.login_links import LoginLinks
+from azimuth.cluster.access.router.logins import AcceptedLogins
+from azimuth.cluster.access.router.tickets import ClientTickets
+from azimuth.cluster.access.router.users import ForwardedUsers
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import ClusterDown, Err, Loading, ReplyError
 from azimuth.cluster.forwarder.forwarder import Forwarder, Link
 from azimuth.cluster.forwarder.open_sessions import OpenSessions
 from azimuth.cluster.forwarder.resumption import Primary
+from azimuth.cluster.front.clients.client_errors import ClientErrors, ContainedLanes, call_for
+from azimuth.cluster.front.clients.client_record import ClientRecord
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
 from azimuth.cluster.front.clients.wait_queue import HeldClients
+from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.commands.client_counts import OWN_FIELD, ClientCounts, forwarder_field
-from azimuth.cluster.front.engine.arrival_order import ArrivalOrder
-from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes, call_for
-from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.lane import Blocking, ClientLane
-from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.native_admission import SessionlessClient
-from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, Policy
-from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
-from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite
-from azimuth.cluster.front.engine.users import OnReply
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.lanes.arrival_order import ArrivalOrder
+from azimuth.cluster.front.lanes.lane import Blocking, ClientLane
+from azimuth.cluster.front.lanes.lane_queue import LaneQueue
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
+from azimuth.cluster.front.native.admission import SessionlessClient
+from azimuth.cluster.front.native.core import NativeRoute, NativeScript, Policy
+from azimuth.cluster.front.native.path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol import command_table
 from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
@@ -48,8 +52,6 @@ from azimuth.cluster.router.host import (
     format_address,
 )
 from azimuth.cluster.router.known_scripts import KnownScripts
-from azimuth.cluster.router.login_links import LoginLinks
-from azimuth.cluster.router.logins import AcceptedLogins
 from azimuth.cluster.router.monitor import RelayedMonitors
 from azimuth.cluster.router.native_clients import NativeClients
 from azimuth.cluster.router.native_host import RouterNativeHost
@@ -61,8 +63,6 @@ from azimuth.cluster.router.running_clock import RunningClock
 from azimuth.cluster.router.splitting import first_slot
 from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.router.tick_timer import TickTimer
-from azimuth.cluster.router.tickets import ClientTickets
-from azimuth.cluster.router.users import ForwardedUsers
 from azimuth.cluster.router.zone_reads import ZoneReads
 from azimuth.cluster.types import Log, NodeId, ShardId, Slot
 

@@ -8,7 +8,7 @@
 4. The parts of a split command are sent only once all their shards have a primary, and none is sent after one
    has failed. So a failure rarely leaves the command half done.
 5. An invalidation never overtakes a reply, which the client would then cache for good.
-6. A link carries a request only while it agrees with the client's record (front/engine/record_copy.py).
+6. A link carries a request only while it agrees with the client's record (front/forwarding/record_copy.py).
 7. A command about all keys runs alone, because it may have to be repeated at a shard (keyspace.py).
 
 A shard's lane settles the commands whose connection is lost, except that it leaves reads to this lane. If a
@@ -30,14 +30,14 @@ from typing import Final
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ClientRefused, ReplyError
 from azimuth.cluster.forwarder.forwarder import Forwarder, Link
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.close_reasons import LOST_TOO_OFTEN
-from azimuth.cluster.front.engine.forwarded import Forwarded, RequestKind
-from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver, ReplyTo
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
-from azimuth.cluster.front.engine.native_admission import OpenedUpstream
-from azimuth.cluster.front.engine.record_copy import Agreement, RecordCopy
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.client_record import ClientRecord
+from azimuth.cluster.front.clients.close_reasons import LOST_TOO_OFTEN
+from azimuth.cluster.front.clients.memory_meter import GROWTH_BYTES_MIN
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, RequestKind
+from azimuth.cluster.front.forwarding.record_copy import Agreement, RecordCopy
+from azimuth.cluster.front.lanes.lane import ClientLane, Queued, Receiver, ReplyTo
+from azimuth.cluster.front.native.admission import OpenedUpstream
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.session import READ_RETRIES_MAX, Session
 from azimuth.cluster.front.settlement.refusals import OUTAGE

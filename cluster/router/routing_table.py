@@ -13,7 +13,7 @@ from typing import Final
 
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.front.commands.routes import Address, Layout, NodeReport
-from azimuth.cluster.front.engine.identity import NodeIdentity
+from azimuth.cluster.front.forwarding.identity import NodeIdentity
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
 HOLDS_SHARED_STATE = True

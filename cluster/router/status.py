@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from azimuth.cluster.front.engine.native_zone import Traffic
+from azimuth.cluster.front.native.zone import Traffic
 from azimuth.cluster.types import ShardId
 
 HOLDS_SHARED_STATE = False

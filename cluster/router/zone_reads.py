@@ -18,14 +18,14 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from azimuth.cluster.forwarder.handshake import LeaderFront, greeting_for_settlement
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.client_record import ClientRecord
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.commands.routes import NodeReport
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.native_core import UpstreamKind
-from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.engine.native_zone import READ_LEASE_US, ShardNodes, Traffic
-from azimuth.cluster.front.engine.upstreams import NativeIdentity, Upstream
+from azimuth.cluster.front.forwarding.upstreams import NativeIdentity, Upstream
+from azimuth.cluster.front.native.core import UpstreamKind
+from azimuth.cluster.front.native.path import NativePath
+from azimuth.cluster.front.native.zone import READ_LEASE_US, ShardNodes, Traffic
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router.cluster_view import RouterView
 from azimuth.cluster.router.host import ReadFrom, RouterSettings

@@ -62,16 +62,16 @@ from azimuth.cluster.runtime.async_valkey import (
     nodes_conf,
     prepare,
 )
-from azimuth.cluster.runtime.config import (
+from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
+from azimuth.cluster.runtime.process_setup import JsonLog, exit_code_of, now_us
+from azimuth.cluster.runtime.startup import restartable_host_errors
+from azimuth.cluster.runtime.valkey.process import open_engine_log
+from azimuth.cluster.system.config import (
     ClusterConfig,
     check_runnable,
     load,
 )
-from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
-from azimuth.cluster.runtime.startup import restartable_host_errors
-from azimuth.cluster.runtime.system.process_setup import JsonLog, exit_code_of, now_us
-from azimuth.cluster.runtime.valkey.binary import GUARD, describe_exit, find_engine, guarded
-from azimuth.cluster.runtime.valkey.process import open_engine_log
+from azimuth.cluster.system.valkey.binary import GUARD, describe_exit, find_engine, guarded
 from azimuth.cluster.types import NodeId
 
 WATCH_S: Final = 0.1

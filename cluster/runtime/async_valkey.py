@@ -26,8 +26,8 @@ import hiredis
 from azimuth.cluster.az.topology import NodeSpec, Topology, redis_node_id, redis_shard_id
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import ConfigError, EngineError
-from azimuth.cluster.runtime.config import bus_port
-from azimuth.cluster.runtime.valkey.binary import version_in_info
+from azimuth.cluster.system.config import bus_port
+from azimuth.cluster.system.valkey.binary import version_in_info
 from azimuth.cluster.types import NodeId, Offset, Term
 
 # How long a node may be silent before its peers suspect it. An election starts 0.5 to 1 s later. Valkey's

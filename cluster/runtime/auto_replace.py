@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.child_command import run_child
+from azimuth.cluster.system.child_command import run_child
 from azimuth.cluster.types import Log, NodeId
 
 POLL_S: Final = 1.0

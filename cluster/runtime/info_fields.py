@@ -8,7 +8,7 @@ from pathlib import Path
 
 from azimuth.cluster.front.commands.info import Plus
 from azimuth.cluster.node.node import Node
-from azimuth.cluster.runtime.security.tls import Reloaded
+from azimuth.cluster.system.security.tls import Reloaded
 
 HOLDS_SHARED_STATE = False
 

@@ -20,13 +20,13 @@ from azimuth.cluster.az.topology import ADDRESS_KEYS
 from azimuth.cluster.errors import AzimuthError, ServiceError, WalCorrupt
 from azimuth.cluster.rdb import encoding
 from azimuth.cluster.runtime.admin import AdminService, register_admin
-from azimuth.cluster.runtime.config import ClusterConfig, check_runnable, load
 from azimuth.cluster.runtime.logs.background_writer import flush_writers
 from azimuth.cluster.runtime.net.listener import bind
 from azimuth.cluster.runtime.node_process import NodeProcess
+from azimuth.cluster.runtime.process_setup import Stderr, exit_code_of
 from azimuth.cluster.runtime.readiness import ReadinessPort
 from azimuth.cluster.runtime.startup import restartable_host_errors
-from azimuth.cluster.runtime.system.process_setup import Stderr, exit_code_of
+from azimuth.cluster.system.config import ClusterConfig, check_runnable, load
 from azimuth.cluster.types import NodeId
 
 WAY_OUT: Final = "; see 'A lost or damaged disk' in docs/operate/recovery.md"

@@ -4,7 +4,7 @@ engine process and client connections, and makes no decisions itself.
 Rules:
 1. An exception that reaches the event loop kills the engine and then ends the process. A node with a failed
    assertion must not acknowledge anything more. A bug in handling one client does not reach the loop
-   (front/engine/client_errors.py).
+   (front/clients/client_errors.py).
 2. A failed write or fsync ends the process (exit code 74). A lost or corrupt WAL is never used: the node
    recovers from its peers or refuses to start (exit code 65). See node/data_directory/startup.py.
 3. The clock is CLOCK_BOOTTIME, which keeps running while the process is stopped or the machine is suspended,
@@ -31,7 +31,9 @@ import grpc
 
 from azimuth import __version__
 from azimuth.cluster import native
+from azimuth.cluster.archive.process.runner import ProcessArchive
 from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.backups.process.daily_snapshot import DailySnapshots
 from azimuth.cluster.errors import (
     ConfigError,
     EngineError,
@@ -40,29 +42,24 @@ from azimuth.cluster.errors import (
     WalCorrupt,
     WalFailed,
 )
-from azimuth.cluster.front.commands.key_guard import slots_text
-from azimuth.cluster.front.engine.client_errors import ClientErrors
-from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX, log_share_bytes, spare_bytes
-from azimuth.cluster.front.engine.multiplexing import ROUTERS_MAX
-from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
+from azimuth.cluster.front.clients.client_errors import ClientErrors
+from azimuth.cluster.front.clients.memory_meter import CLIENT_MEMORY_BYTES_MAX, log_share_bytes, spare_bytes
+from azimuth.cluster.front.forwarding.multiplexing import ROUTERS_MAX
+from azimuth.cluster.front.native.path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.lua import place_text
+from azimuth.cluster.front.rules.key_guard import slots_text
 from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.native_client import Acceptor, SessionOwner
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.migration.process.admin import MigrationAdmin
+from azimuth.cluster.migration.process.links import SourceLinks
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.node.native_handoff import enable_handoff
 from azimuth.cluster.node.shutdown import leave
 from azimuth.cluster.raft.messages import Entry, HardState
-from azimuth.cluster.runtime.archive import ProcessArchive
 from azimuth.cluster.runtime.auto_replace import AutoReplacer
-from azimuth.cluster.runtime.config import (
-    ClusterConfig,
-    SnapshotSettings,
-    load,
-)
 from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker
-from azimuth.cluster.runtime.daily_snapshot import DailySnapshots
 from azimuth.cluster.runtime.delayed_start import DelayedStartHandler
 from azimuth.cluster.runtime.health import (
     CrashLoop,
@@ -84,27 +81,13 @@ from azimuth.cluster.runtime.memory.connections import NODE, ConnectionMemory
 from azimuth.cluster.runtime.memory.headroom import HeadroomMonitor
 from azimuth.cluster.runtime.memory.limits import memory_pools
 from azimuth.cluster.runtime.memory.node import NodeMemory, share_bytes
-from azimuth.cluster.runtime.migration.admin import MigrationAdmin
-from azimuth.cluster.runtime.migration.links import SourceLinks
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.forwarding import FrontLinks
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen
 from azimuth.cluster.runtime.net.native_sockets import ThreadAcceptor, ThreadIo, adopt_socket
 from azimuth.cluster.runtime.net.peer_transport import CONNECTIONS_A_PEER, PeerTransport
-from azimuth.cluster.runtime.security.node_keys import NodeKeys
-from azimuth.cluster.runtime.security.tls import Reloaded, caller
-from azimuth.cluster.runtime.settings.files import SettingsFiles
-from azimuth.cluster.runtime.settings.live import LiveSettings
-from azimuth.cluster.runtime.startup import listen_address, retry_while_unavailable
-from azimuth.cluster.runtime.storage.data_directory import OpenedDataDirectory, RealDataFiles, open_data
-from azimuth.cluster.runtime.storage.layout_file import LayoutFile
-from azimuth.cluster.runtime.storage.shard_history import HistoryFiles
-from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
-from azimuth.cluster.runtime.storage.snapshot_io import ProcessSnapshots
-from azimuth.cluster.runtime.storage.timeout_marker import wait_for_earlier_leases
-from azimuth.cluster.runtime.storage.wal_thread import Wal
-from azimuth.cluster.runtime.system.process_setup import (
+from azimuth.cluster.runtime.process_setup import (
     BOOTTIME,
     EXIT_BUG,
     EXIT_DISK,
@@ -118,15 +101,32 @@ from azimuth.cluster.runtime.system.process_setup import (
     process_age_us,
     raise_descriptors,
 )
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.settings.files import SettingsFiles
+from azimuth.cluster.runtime.settings.live import LiveSettings
+from azimuth.cluster.runtime.startup import listen_address, retry_while_unavailable
+from azimuth.cluster.runtime.storage.data_directory import OpenedDataDirectory, RealDataFiles, open_data
+from azimuth.cluster.runtime.storage.layout_file import LayoutFile
+from azimuth.cluster.runtime.storage.shard_history import HistoryFiles
+from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
+from azimuth.cluster.runtime.storage.snapshot_io import ProcessSnapshots
+from azimuth.cluster.runtime.storage.timeout_marker import wait_for_earlier_leases
+from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.forks import ValkeyForks
-from azimuth.cluster.runtime.valkey.modules import find_modules, versions_of
-from azimuth.cluster.runtime.valkey.trial import identify_modules
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX
+from azimuth.cluster.system.config import (
+    ClusterConfig,
+    SnapshotSettings,
+    load,
+)
+from azimuth.cluster.system.security.node_keys import NodeKeys
+from azimuth.cluster.system.security.tls import Reloaded, caller
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.modules import find_modules, versions_of
+from azimuth.cluster.system.valkey.trial import identify_modules
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import NodeId
 from azimuth.cluster.wal.encryption import FileKeys

@@ -1,7 +1,7 @@
 """Copies the service's users and ACLs into its clusters.
 
 In the service, as in MemoryDB, users and ACLs belong to no single cluster, and each cluster names one ACL.
-Each cluster also stores its own users and ACLs (cluster/shard/acl.py), which this module updates. Users that
+Each cluster also stores its own users and ACLs (cluster/access/acl.py), which this module updates. Users that
 were created in a cluster with `azimuth user` remain, but cannot log in because no ACL of the service lists
 them.
 """
@@ -10,18 +10,18 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
+from azimuth.cluster.access.acl import OPEN_ACCESS
+from azimuth.cluster.access.operations import change_access, read_access
+from azimuth.cluster.access.process import iam_keys
+from azimuth.cluster.access.process.iam import IamKey
 from azimuth.cluster.control.audit import RECORDS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.settings import Settings
-from azimuth.cluster.operations.users import change_access, read_access
-from azimuth.cluster.runtime.security import iam_keys
-from azimuth.cluster.runtime.security.iam import IamKey
 from azimuth.cluster.runtime.settings.schema import IAM_KEY, values_of_keys
 from azimuth.cluster.service.records import Records
 from azimuth.cluster.service.registry import Registry
-from azimuth.cluster.shard.acl import OPEN_ACCESS
 from azimuth.cluster.shard.settings import Changes, Values
 from azimuth.cluster.types import NodeId
 

@@ -12,7 +12,7 @@ from urllib.parse import quote, unquote
 
 from azimuth.cluster.control.local.up import check_provider
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.security.master_keys import default_path
+from azimuth.cluster.system.security.master_keys import default_path
 
 FILE_NAME_CHARS_MAX: Final = 250
 _PREFIX: Final = "kms-"

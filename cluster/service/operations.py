@@ -14,6 +14,15 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.az.topology import SlotRange
+from azimuth.cluster.backups.commands.automatic import may_end_earlier_history
+from azimuth.cluster.backups.commands.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
+from azimuth.cluster.backups.commands.create import create_set
+from azimuth.cluster.backups.commands.known_stores import open_for_reading, open_for_writing
+from azimuth.cluster.backups.commands.locations import open_repository
+from azimuth.cluster.backups.commands.needed_modules import modules_in
+from azimuth.cluster.backups.commands.restore.run import restore_set
+from azimuth.cluster.backups.commands.store import SnapshotRepository
+from azimuth.cluster.backups.commands.verify import verify_set
 from azimuth.cluster.control import settings
 from azimuth.cluster.control.local.ending import delete_cluster, stop_cluster
 from azimuth.cluster.control.local.launcher import Launcher
@@ -22,32 +31,23 @@ from azimuth.cluster.control.local.leftovers import backups_and_keys_in
 from azimuth.cluster.control.local.new_cluster import remove_unless_written
 from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.control.operations.upgrade import upgrade
-from azimuth.cluster.control.snapshots.automatic import may_end_earlier_history
-from azimuth.cluster.control.snapshots.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
-from azimuth.cluster.control.snapshots.create import create_set
-from azimuth.cluster.control.snapshots.known_stores import open_for_reading, open_for_writing
-from azimuth.cluster.control.snapshots.locations import open_repository
-from azimuth.cluster.control.snapshots.needed_modules import modules_in
-from azimuth.cluster.control.snapshots.restore.run import restore_set
-from azimuth.cluster.control.snapshots.store import SnapshotRepository
-from azimuth.cluster.control.snapshots.verify import verify_set
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.setting_names import DAILY_LINEAGE
 from azimuth.cluster.operations.drain import drain, undrain
 from azimuth.cluster.operations.failover import fail_over
-from azimuth.cluster.operations.move_slots import (
+from azimuth.cluster.operations.scaling import scale_replicas, scale_shards
+from azimuth.cluster.operations.settings import Settings, effective_values
+from azimuth.cluster.service.access import apply_acl
+from azimuth.cluster.service.registry import Registry
+from azimuth.cluster.slot_moves.operations.move_slots import (
     MoveProgress,
     Report,
     move_slots,
     rebalance_slots,
 )
-from azimuth.cluster.operations.scaling import scale_replicas, scale_shards
-from azimuth.cluster.operations.settings import Settings, effective_values
-from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.runtime.valkey.parameters import NO_DEFRAG, checked
-from azimuth.cluster.runtime.valkey.trial import can_defragment
-from azimuth.cluster.service.access import apply_acl
-from azimuth.cluster.service.registry import Registry
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.parameters import NO_DEFRAG, checked
+from azimuth.cluster.system.valkey.trial import can_defragment
 from azimuth.cluster.types import ShardId, Slot
 
 MOVE_EVENT_INTERVAL_S: Final = 60.0

@@ -39,11 +39,11 @@ from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher
 from azimuth.cluster.control.local.up import HOST, UpOptions, free_base_port
 from azimuth.cluster.control.monitoring.events import Event
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.config import TLS_NAME
-from azimuth.cluster.runtime.security.tls import AUTHORITY
-from azimuth.cluster.runtime.system.directory import make_directories
 from azimuth.cluster.service.records import ClusterRecord, Records
 from azimuth.cluster.service.status_cache import CachedStatus
+from azimuth.cluster.system.config import TLS_NAME
+from azimuth.cluster.system.directory import make_directories
+from azimuth.cluster.system.security.tls import AUTHORITY
 
 log = logging.getLogger(__name__)
 

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
+from azimuth.cluster.access.acl import ALL_USERS, OPEN_ACCESS
+from azimuth.cluster.access.operations import read_access
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.cluster_directory import STATE_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import collect
 from azimuth.cluster.control.monitoring.events import Event, read_history
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.operations.users import read_access
-from azimuth.cluster.shard.acl import ALL_USERS, OPEN_ACCESS
 
 OVERVIEW_S: Final = 1.0
 EVENTS_S: Final = 2.0

@@ -5,7 +5,7 @@ another shard, no client can read it, because reads are redirected to the owner.
 refuses the write. Our engines run standalone and know nothing of other shards, so the result would be an
 acknowledged write that is lost, and a duplicate key in snapshots.
 
-Most such calls are refused in advance (front/commands/key_guard.py). This module catches the rest.
+Most such calls are refused in advance (front/rules/key_guard.py). This module catches the rest.
 
 A script's effects are checked after they commit and before its reply is released. Keys of other shards are
 deleted, and the reply becomes INDOUBT. The script's other writes stay, as they do in Redis when a script
@@ -23,9 +23,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
 from azimuth.cluster.errors import InDoubt
-from azimuth.cluster.shard.slot_moves.effects import outside_pieces
 from azimuth.cluster.shard.stream import HEADER_BYTES, commands_in, decode_header
 from azimuth.cluster.shard.uncommitted import KeysOf
+from azimuth.cluster.slot_moves.effects import outside_pieces
 from azimuth.cluster.types import Offset
 
 PARSE_BYTES_MAX: Final = 256 << 10  # takes about 6 ms to parse

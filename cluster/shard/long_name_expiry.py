@@ -14,7 +14,7 @@ A search begins:
    searches always take only that small share.
 
 If the engine is faster than a search, it may exhaust its memory once. The next primary then begins with a
-search. Left out: Redis 7.4, which cannot show expired fields (front/commands/rule_table.py).
+search. Left out: Redis 7.4, which cannot show expired fields (front/rules/rule_table.py).
 """
 
 import re

@@ -18,7 +18,7 @@ from azimuth.cluster.shard.routing.gossip import (
     MembersRecord,
     Publication,
 )
-from azimuth.cluster.shard.slot_moves.messages import SlotMessage
+from azimuth.cluster.slot_moves.messages import SlotMessage
 from azimuth.cluster.types import Index, Term
 
 
@@ -54,7 +54,7 @@ class SnapshotChunk:
 
 @dataclass(frozen=True, slots=True)
 class SearchMessage:
-    """A search query, its answer or a change of index definitions, encoded by node/search/messages.py. Only
+    """A search query, its answer or a change of index definitions, encoded by search/messages.py. Only
     nodes whose engines have a search module send it."""
 
     data: bytes

@@ -1,7 +1,7 @@
 """Rewrites of commands in a source's stream that the engine would not accept from a client.
 
 A command is in the stream only if it changed data, so a condition in it is known to have held. Commands that
-need several of the engine's are in node/migration/emulations.py. The engine's refusal of any other stops the
+need several of the engine's are in migration/emulations.py. The engine's refusal of any other stops the
 migration or the slot move.
 """
 

@@ -10,7 +10,7 @@ operation once:
 | `INDOUBT`, `EXECUTED`, a lost connection or a timeout | DOUBT |
 | any other error | a violation: nothing in the workloads may cause one |
 
-A pipeline (sim/workloads/pipelines.py) is never resent, and the reply to each of its commands is recorded.
+A pipeline (scenario/workloads/pipelines.py) is never resent, and the reply to each of its commands is recorded.
 
 Connections behave like TCP: bytes arrive in order, delayed and possibly split. When the node's process dies,
 a connection is either reset or goes silent. Both directions carry RESP through the product's own parser and
@@ -26,8 +26,13 @@ from typing import Any, Protocol, cast
 
 import hiredis
 
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.base import DEFINITE, REDIRECTS_MAX, RETRY_US, Request, Workload
+from azimuth.cluster.scenario.workloads.history import Op, Result, Violation
+from azimuth.cluster.scenario.workloads.kinds import LISTEN, LISTEN_S, MESSAGES
+from azimuth.cluster.scenario.workloads.pipelines import PIPELINE, needs_reconnect, result_of
+from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.sim.cluster import UNEXPECTED_ERROR, SimCluster
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults.splitting import split_at_random
 from azimuth.cluster.sim.invariants.cluster_subscribers import check_messages
 from azimuth.cluster.sim.invariants.pipeline_waits import PipelineWait
@@ -38,11 +43,6 @@ from azimuth.cluster.sim.machine.router import ROUTER
 from azimuth.cluster.sim.model.parser import CommandReader, pack
 from azimuth.cluster.sim.subjects import ClientSession
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.base import DEFINITE, REDIRECTS_MAX, RETRY_US, Request, Workload
-from azimuth.cluster.sim.workloads.history import Op, Result, Violation
-from azimuth.cluster.sim.workloads.kinds import LISTEN, LISTEN_S, MESSAGES
-from azimuth.cluster.sim.workloads.pipelines import PIPELINE, needs_reconnect, result_of
-from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.types import NodeId, ShardId
 
 LOGIN = pack([b"AUTH", WRITER.encode(), PASSWORD.encode()])

@@ -12,9 +12,13 @@ from azimuth.cluster.az.replicas import Goal
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, links_between_regions
 from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.raft.messages import Entry, EntryKind
+from azimuth.cluster.scenario.checkers.sessions import CLOCKS_APART_US
+from azimuth.cluster.scenario.workloads.base import Request, Setup, Workload
+from azimuth.cluster.scenario.workloads.history import Op, Violation
+from azimuth.cluster.scenario.workloads.kinds import find_tags
+from azimuth.cluster.scenario.workloads.users import Logins
 from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.shard.routing.slot_ownership import with_first_owners
-from azimuth.cluster.sim.checkers.sessions import CLOCKS_APART_US
 from azimuth.cluster.sim.faults.basic import Faults
 from azimuth.cluster.sim.invariants.availability import Availability
 from azimuth.cluster.sim.invariants.safety import Safety
@@ -29,10 +33,6 @@ from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Machine, Subject, Watcher
 from azimuth.cluster.sim.machine.router import ROUTER, RouterProcess
 from azimuth.cluster.sim.machine.stored_state import SimHistory
-from azimuth.cluster.sim.workloads.base import Request, Setup, Workload
-from azimuth.cluster.sim.workloads.history import Op, Violation
-from azimuth.cluster.sim.workloads.kinds import find_tags
-from azimuth.cluster.sim.workloads.users import Logins
 from azimuth.cluster.types import NodeId, ShardId, Subscribers
 
 UNEXPECTED_ERROR = "unexpected_error"

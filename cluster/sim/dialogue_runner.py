@@ -11,13 +11,13 @@ from typing import Any, ClassVar, Final
 
 import hiredis
 
+from azimuth.cluster.scenario.workloads.base import DEFINITE
+from azimuth.cluster.scenario.workloads.history import Op, Violation
+from azimuth.cluster.scenario.workloads.pipelines import PIPELINE
 from azimuth.cluster.sim.client import Connection, Pending
 from azimuth.cluster.sim.cluster import UNEXPECTED_ERROR, SimCluster
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.parser import pack
-from azimuth.cluster.sim.workloads.base import DEFINITE
-from azimuth.cluster.sim.workloads.history import Op, Violation
-from azimuth.cluster.sim.workloads.pipelines import PIPELINE
 
 Words = Sequence[str]
 Dialogue = Generator[Sequence[Words] | int, list[Any], None]

@@ -14,9 +14,9 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.sweep import run_config
-from azimuth.cluster.sim.workloads.history import Violation
 
 AT_US = 3_000_000
 AWAY_US = 3_000_000

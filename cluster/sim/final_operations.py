@@ -11,10 +11,10 @@ from typing import Final
 
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.shard.routing.slots import ranges_of
-from azimuth.cluster.shard.slot_moves.manager import HOLD_US_MAX
+from azimuth.cluster.sim.key_slots import slots_with_keys
 from azimuth.cluster.sim.operators.planned import OperatedCluster
 from azimuth.cluster.sim.operators.runner import ignore
-from azimuth.cluster.sim.workloads.slots import slots_with_keys
+from azimuth.cluster.slot_moves.manager import HOLD_US_MAX
 from azimuth.cluster.types import ShardId
 
 DEADLINE_US: Final = 50_000_000  # less than a move waits for the answer to its offer

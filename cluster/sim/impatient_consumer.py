@@ -8,12 +8,12 @@ loss, because the pop is in doubt.
 import random
 from functools import partial
 
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.direct_connection import DirectConnection
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Violation
 
 LOST_ELEMENT = "lost_element"
 BLOCK_US = 30_000  # from the pop until the disconnect

@@ -115,6 +115,23 @@ _MOVED: Final = {
     "shard.slot_moves.source.STEP_KEYS": "shard.slot_moves.copier.DIRTY_KEYS_MAX",
     "shard.slot_moves.source._FEED_BYTES": "shard.stream._PARSE_PIECE_BYTES",
 }
+# The names seed the draws too, so they also keep the former packages.
+_MOVED_PACKAGES: Final = {
+    "front.engine.": "front.lanes.",
+    "node.archive.": "archive.",
+    "node.migration.": "migration.",
+    "shard.archive.": "archive.",
+    "shard.slot_moves.": "slot_moves.",
+}
+
+
+def _location(limit: str) -> tuple[str, str]:
+    """Return the module and the constant that the name `limit` stands for."""
+    path = _MOVED.get(limit, limit)
+    for former, current in _MOVED_PACKAGES.items():
+        path = path.replace(former, current)
+    module, _, name = path.rpartition(".")
+    return module, name
 
 
 @contextmanager
@@ -122,7 +139,7 @@ def lowered(limits: Sequence[LoweredLimit]) -> Iterator[None]:
     """Apply `limits` until the `with` block ends. Those of C are skipped if the extension is missing."""
     with ExitStack() as stack:
         for limit in limits:
-            module, _, name = _MOVED.get(limit.name, limit.name).rpartition(".")
+            module, name = _location(limit.name)
             if module != IN_C:
                 owner = import_module(f"azimuth.cluster.{module}")
             elif native.core is not None:

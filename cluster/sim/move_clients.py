@@ -13,7 +13,6 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves.effects import outside_pieces
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.direct_connection import DirectConnection
 from azimuth.cluster.sim.invariants.listings import LISTINGS, Listing
@@ -22,6 +21,7 @@ from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.model.parser import cut_whole, pack
 from azimuth.cluster.sim.model.scripts import PUSH_UNDECLARED
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.slot_moves.effects import outside_pieces
 from azimuth.cluster.types import ShardId
 
 CLIENTS_MAX: Final = 300  # in one run

@@ -2,11 +2,11 @@
 
 from typing import cast
 
+from azimuth.cluster.scenario.effects import StepDone
+from azimuth.cluster.scenario.result.observations import Observations
+from azimuth.cluster.scenario.schema import Action, Scenario, Step, Trigger
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.result.observations import Observations
-from azimuth.cluster.sim.scenario.effects import StepDone
-from azimuth.cluster.sim.scenario.schema import Action, Scenario, Step, Trigger
 from azimuth.cluster.types import NodeId
 
 

@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.sim.result.observations import Observations
-from azimuth.cluster.sim.result.verdict import RunResult, Verdict
-from azimuth.cluster.sim.workloads.history import Op, Violation
+from azimuth.cluster.scenario.result.observations import Observations
+from azimuth.cluster.scenario.result.verdict import RunResult, Verdict
+from azimuth.cluster.scenario.workloads.history import Op, Violation
 
 
 @dataclass(slots=True)

@@ -12,12 +12,12 @@ from typing import Final
 
 import hiredis
 
+from azimuth.cluster.scenario.workloads.history import Op, is_read, is_write
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.client import Connection, Pending
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.parser import pack
-from azimuth.cluster.sim.workloads.history import Op, is_read, is_write
 from azimuth.cluster.types import NodeId, ShardId
 
 POLL_US: Final = 20_000

@@ -10,14 +10,14 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from azimuth.cluster.sim.checkers.psync import check_data, check_snapshot, check_stream
+from azimuth.cluster.scenario.checkers.psync import check_data, check_snapshot, check_stream
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.client import LOGIN
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.model.engine import NEWER_VERSION, ModelEngine
 from azimuth.cluster.sim.model.parser import CommandReader, pack
 from azimuth.cluster.sim.subjects import ClientSession
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import Offset, ShardId
 
 RECONNECT_US = 50_000

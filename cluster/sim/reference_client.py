@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import hiredis
 
+from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.client import Pending
 from azimuth.cluster.sim.cluster import SimCluster
@@ -28,14 +29,13 @@ from azimuth.cluster.sim.dialogue_runner import (
     Words,
     error_code,
 )
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.kernel.clock import WALL_START_US
 from azimuth.cluster.sim.kernel.config import ReferenceLoad
+from azimuth.cluster.sim.key_slots import slots_with_keys
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.data import HANDLERS
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.model.replies import encode
-from azimuth.cluster.sim.workloads.slots import slots_with_keys
 
 LARGE_PIPELINE_SHARE: Final = 0.1
 TRANSACTION_SHARE: Final = 0.1  # of the requests in a pipeline

@@ -13,13 +13,13 @@ from dataclasses import MISSING, asdict, fields, is_dataclass
 from typing import Any, Final, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
 from azimuth.cluster.errors import ConfigError, shown
+from azimuth.cluster.scenario.schema import VALUE_BYTES_MAX, Subject
+from azimuth.cluster.scenario.workloads.kinds import KINDS
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.phase_faults import PHASE_FAULTS
 from azimuth.cluster.sim.kernel.config import OPERATORS_MAX, SimConfig
 from azimuth.cluster.sim.limits import JOB_LIMITS, LIMITS, OPERATOR_LIMITS
 from azimuth.cluster.sim.operators import choices
-from azimuth.cluster.sim.scenario.schema import VALUE_BYTES_MAX, Subject
-from azimuth.cluster.sim.workloads.kinds import KINDS
 
 FORMAT: Final = 1
 T = TypeVar("T")

@@ -12,12 +12,12 @@ from functools import partial
 
 import hiredis
 
+from azimuth.cluster.scenario.workloads.base import Request, Workload
+from azimuth.cluster.scenario.workloads.history import STALE_READ, Op, Violation
 from azimuth.cluster.sim.client import Connection, Pending
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.key_slots import tag_slot
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.workloads.base import Request, Workload
-from azimuth.cluster.sim.workloads.history import STALE_READ, Op, Violation
-from azimuth.cluster.sim.workloads.slots import tag_slot
 
 READONLY = b"*1\r\n$8\r\nREADONLY\r\n"
 PAUSE_US = 5_000

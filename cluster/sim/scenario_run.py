@@ -15,8 +15,18 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.operations.upgrade import Upgraded, upgrade_nodes
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS
+from azimuth.cluster.scenario import schema as files
+from azimuth.cluster.scenario.checkers.coverage import TRANSIENT_WORKLOADS, keeps_every_write
+from azimuth.cluster.scenario.effects import NEEDS_ENGINE, Applied, NodeState, Undo, nothing
+from azimuth.cluster.scenario.operations import Job, StepOperations
+from azimuth.cluster.scenario.result.evaluate import preload_check
+from azimuth.cluster.scenario.result.observations import Observations
+from azimuth.cluster.scenario.result.verdict import StepOutcome
+from azimuth.cluster.scenario.snapshots import needs_frequent_snapshots
+from azimuth.cluster.scenario.steps import StepRunner, is_minority
+from azimuth.cluster.scenario.workloads.history import Op
+from azimuth.cluster.scenario.workloads.values import ValueSizes
 from azimuth.cluster.shard.snapshot.transfer import CHUNK_BYTES
-from azimuth.cluster.sim.checkers.coverage import TRANSIENT_WORKLOADS, keeps_every_write
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Machine, Subject
@@ -24,17 +34,7 @@ from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.observe import observe
 from azimuth.cluster.sim.outcome import Outcome
 from azimuth.cluster.sim.probes import Probes
-from azimuth.cluster.sim.result.evaluate import preload_check
-from azimuth.cluster.sim.result.observations import Observations
-from azimuth.cluster.sim.result.verdict import StepOutcome
-from azimuth.cluster.sim.scenario import schema as files
-from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState, Undo, nothing
-from azimuth.cluster.sim.scenario.operations import Job, StepOperations
-from azimuth.cluster.sim.scenario.steps import StepRunner, is_minority
-from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.workloads.history import Op
-from azimuth.cluster.sim.workloads.values import ValueSizes
 from azimuth.cluster.types import NodeId, ShardId
 
 POLL_US = 5_000

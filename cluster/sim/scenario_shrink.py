@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.scenario.document import Document, document_text, parse_document
+from azimuth.cluster.scenario.result.evaluate import EXPECTATION, NOT_VERIFIED
+from azimuth.cluster.scenario.result.verdict import Verdict
+from azimuth.cluster.scenario.schema import ClusterPart
+from azimuth.cluster.scenario.workloads.history import LOST_WRITE
 from azimuth.cluster.sim.outcome import Outcome
-from azimuth.cluster.sim.result.evaluate import EXPECTATION, NOT_VERIFIED
-from azimuth.cluster.sim.result.verdict import Verdict
-from azimuth.cluster.sim.scenario.schema import ClusterPart
-from azimuth.cluster.sim.scenario_document import Document, document_text, parse_document
 from azimuth.cluster.sim.shrink import Step, sort_of
 from azimuth.cluster.sim.sweep import run_seed
-from azimuth.cluster.sim.workloads.history import LOST_WRITE
 
 TIME_STEP_MS: Final = 100
 DURATION_MS_LEAST: Final = 1_000

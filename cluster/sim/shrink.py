@@ -29,12 +29,12 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.kernel.environment import BUG, INVARIANT
 from azimuth.cluster.sim.machine.process import Subject
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.sweep import Summary, crashed, summarize
-from azimuth.cluster.sim.workloads.history import Violation
 
 RUNS_MAX: Final = 400
 DURATION_STEP_US: Final = 10_000

@@ -19,13 +19,20 @@ from functools import partial
 from itertools import compress, product
 
 from azimuth.cluster.node.messages import confirmations
+from azimuth.cluster.scenario.checkers import check_digests, check_history
+from azimuth.cluster.scenario.checkers.zone_session import check_zone_session
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.result.evaluate import evaluate
+from azimuth.cluster.scenario.result.observations import Observations
+from azimuth.cluster.scenario.schema import Expect, Scenario
+from azimuth.cluster.scenario.workloads.base import Request, Workload
+from azimuth.cluster.scenario.workloads.history import DIVERGED, LIVENESS, Op, Result, Violation
+from azimuth.cluster.scenario.workloads.kinds import LISTEN, make_workload
+from azimuth.cluster.scenario.workloads.users import ACCESS
 from azimuth.cluster.sim.archive.run import SimArchive
 from azimuth.cluster.sim.bursts import schedule_bursts
-from azimuth.cluster.sim.checkers import check_digests, check_history
-from azimuth.cluster.sim.checkers.zone_session import check_zone_session
 from azimuth.cluster.sim.client import Driver, Listener, SimClient
 from azimuth.cluster.sim.early_reader import EarlyReader
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.damaged_copies import damage_copies
 from azimuth.cluster.sim.faults.engine_versions import finish_upgrades, upgrade_outdated
@@ -63,15 +70,8 @@ from azimuth.cluster.sim.psync_client import SimPsyncClient, start_followers
 from azimuth.cluster.sim.racing_clients import RacingClients
 from azimuth.cluster.sim.reference_client import ReferenceClient, start_reference_clients
 from azimuth.cluster.sim.replica_reader import ReplicaReader
-from azimuth.cluster.sim.result.evaluate import evaluate
-from azimuth.cluster.sim.result.observations import Observations
-from azimuth.cluster.sim.scenario.schema import Expect, Scenario
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
 from azimuth.cluster.sim.waiting_client import WaitingClient
-from azimuth.cluster.sim.workloads.base import Request, Workload
-from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, Op, Result, Violation
-from azimuth.cluster.sim.workloads.kinds import LISTEN, make_workload
-from azimuth.cluster.sim.workloads.users import ACCESS
 from azimuth.cluster.types import NodeId, ShardId
 
 LOSS_REPORT_US = confirmations.TIMEOUT_US + 2_000_000  # with the slow ticks that send and repeat a report

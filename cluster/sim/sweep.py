@@ -13,15 +13,15 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError, shown
+from azimuth.cluster.scenario.schema import Scenario
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Subject
 from azimuth.cluster.sim.outcome import Outcome
-from azimuth.cluster.sim.scenario.schema import Scenario
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.subjects.registry import SUBJECTS
-from azimuth.cluster.sim.workloads.history import Violation
 
 SIMULATOR_ERROR: Final = "simulator_error"
 LISTED_SEEDS_MAX: Final = 1_000_000  # a list is kept in memory; a single range is not

@@ -10,14 +10,14 @@ The committed offset comes from the safety checker, because the node's own view 
 import random
 from functools import partial
 
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.history import STALE_READ, Op, Violation
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.client import Connection, Pending
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import STALE_READ, Op, Violation
 
 PAUSE_US = 100_000
 TIMEOUTS_MS = (1, 30, 300)

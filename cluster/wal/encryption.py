@@ -2,7 +2,7 @@
 
 Every file has its own key, stored in its header and wrapped (RFC 3394) by the `FileKeys` of the file's owner:
 a node or a user snapshot. The owner's key is also on disk, wrapped by a master key that is stored elsewhere
-(cluster/runtime/security/master_keys.py).
+(cluster/system/security/master_keys.py).
 
     encrypted block = salt 8 | ciphertext, as long as the block | tag 16        AES-256-GCM
 

@@ -1,5 +1,5 @@
 """The WAL's file format: segments and records. Pure: `Directory` is implemented by
-`cluster/runtime/system/directory.py`, and simulated in the simulator and in tests.
+`cluster/system/directory.py`, and simulated in the simulator and in tests.
 
 **Segments.** The log is a sequence of files `00000001.wal`, `00000002.wal` …. Each is created under a
 temporary name at its full size, gets its header record and an fsync, and is then renamed (with a directory

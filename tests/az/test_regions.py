@@ -13,7 +13,7 @@ from azimuth.cluster.control.local.region_status import describe_risks
 from azimuth.cluster.control.local.up import UpOptions, check_agrees, plan
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import ROUND_TRIP_MS_MAX, RaftConfig
-from azimuth.cluster.runtime.config import ClusterConfig, Limits, check_runnable, load, render
+from azimuth.cluster.system.config import ClusterConfig, Limits, check_runnable, load, render
 
 
 def regions_of(*sizes, preferred=""):

@@ -16,9 +16,9 @@ import pytest
 from azimuth.cli.policies import POLICIES, Policy, Support
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
-from azimuth.cluster.runtime.config import save
 from azimuth.cluster.runtime.logs.events import AUDIT_NAME
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
+from azimuth.cluster.system.config import save
 from azimuth.cluster.types import Az
 from tests.cli.in_process import azimuth
 from tests.support.topologies import make_topology

@@ -12,8 +12,8 @@ from azimuth.cli.snapshot import import_files
 from azimuth.cli.snapshot.restore import wanted_cluster
 from azimuth.cluster.control.local import up
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.config import KEYS, load, save
 from azimuth.cluster.service.operations import options_of
+from azimuth.cluster.system.config import KEYS, load, save
 
 FLAGGED = [key for key in KEYS if key.option.flag]
 STORE = "s3://backups/azimuth"

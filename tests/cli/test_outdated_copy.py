@@ -8,21 +8,21 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cli.supervised import current_layout
+from azimuth.cluster.backups.commands import daily
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations import keys
-from azimuth.cluster.control.snapshots import daily
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.layout import _updated_shard
 from azimuth.cluster.operations.unfinished import ROTATION
 from azimuth.cluster.runtime.admin import AdminService
-from azimuth.cluster.runtime.config import ClusterConfig, save
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.security.master_keys import provider_of
 from azimuth.cluster.service.operations import WORK
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import FIRST_VERSION, members_of
 from azimuth.cluster.shard.routing.slot_ownership import Reservation, SlotRecord
+from azimuth.cluster.system.config import ClusterConfig, save
+from azimuth.cluster.system.security.master_keys import provider_of
 from tests.support.topologies import make_topology
 
 ONE_SHARD = make_topology(shards=1, replicas=2)
@@ -286,7 +286,7 @@ def test_daily_snapshot_uses_the_master_key_of_the_nodes(nodes, tmp_path, monkey
         raise AzimuthError("not stored")
 
     monkeypatch.setattr(daily, "NICE", 0)
-    monkeypatch.setattr("azimuth.cluster.control.snapshots.automatic.create_set", create_set)
+    monkeypatch.setattr("azimuth.cluster.backups.commands.automatic.create_set", create_set)
     daily.main([f"{tmp_path}/cluster.toml", f"{tmp_path}/scratch", "0001-001", "00:00", "1", ""])
     assert used == [f"file:{tmp_path}/new"]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.control.aws import NotSent
-from azimuth.cluster.control.migration.url import parse_url
+from azimuth.cluster.migration.commands.url import parse_url
 from azimuth.cluster.runtime.logs.audit import without_secrets
 from tests.cli.in_process import azimuth
 

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cli.snapshot import restore
-from azimuth.cluster.control.snapshots import catalog, needed_modules
+from azimuth.cluster.backups.commands import catalog, needed_modules
 
 
 @pytest.mark.parametrize(("options", "shards"), [([], 4), (["--plain"], 1), (["--shards", "2"], 2)])

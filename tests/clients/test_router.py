@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.move_slots import move_slots
-from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
+from azimuth.cluster.slot_moves.operations.move_slots import move_slots
 from tests.clients import matrix
 from tests.e2e.plain_clients import plain_client
 from tests.support.cluster_fixtures import make_cluster

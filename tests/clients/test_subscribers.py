@@ -14,8 +14,8 @@ from threading import Event
 import pytest
 import redis
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.users import change_access
 from tests.clients import matrix
 from tests.e2e.plain_clients import plain_client
 from tests.support.cluster_fixtures import make_cluster

@@ -27,11 +27,11 @@ from hypothesis import note
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.move_slots import move_slots
-from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
+from azimuth.cluster.slot_moves.operations.move_slots import move_slots
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 from tests.cli.in_process import azimuth
 from tests.compat.servers import HOST, Address, Connection, free_ports

@@ -21,6 +21,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.front.protocol.resp import encode_command
@@ -28,10 +29,9 @@ from azimuth.cluster.live.faults.links import ProxyLinks
 from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.users import change_access
-from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.security.tls import AUTHORITY
-from azimuth.cluster.runtime.system.process_setup import raise_descriptors
+from azimuth.cluster.runtime.process_setup import raise_descriptors
+from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.security.tls import AUTHORITY
 from azimuth.cluster.types import NodeId
 from tests.compat.conversations import PASSWORD, USERS, Words
 from tests.compat.data_set import DataSet

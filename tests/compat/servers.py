@@ -14,12 +14,12 @@ from typing import Any, Final
 from unittest import mock
 
 from azimuth.cluster import native
+from azimuth.cluster.access.acl import ALL_USERS, OPEN_ACCESS
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.users import change_access
-from azimuth.cluster.shard.acl import ALL_USERS, OPEN_ACCESS
 from azimuth.cluster.types import NodeId
 from tests.compat.conversations import (
     CONNECTIONS,

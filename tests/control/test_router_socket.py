@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.router.unix_socket import bind_unix
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.router.process.unix_socket import bind_unix
 
 PATH = Path("router.sock")  # relative, because the length of a socket's path is limited
 

@@ -6,7 +6,7 @@ import ssl
 import pytest
 
 from azimuth.cluster.control.certificates import ensure_certificates
-from azimuth.cluster.control.router.process import LoopHost
+from azimuth.cluster.router.process.main import LoopHost
 from azimuth.cluster.types import NullLog
 from tests.support.topologies import make_topology
 

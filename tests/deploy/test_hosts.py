@@ -13,7 +13,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from azimuth.cluster.runtime.config import load
+from azimuth.cluster.system.config import load
 from azimuth.cluster.types import Az
 from tests.deploy.remote import command_of_unit
 from tests.deploy.simulated_hosts import AZIMUTH, Hosts

@@ -23,7 +23,7 @@ from azimuth import __version__
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.live.faults.netns import CLIENTS
-from azimuth.cluster.runtime.config import load
+from azimuth.cluster.system.config import load
 from azimuth.cluster.types import SLOT_COUNT, Az
 from tests.deploy.remote import write_script
 from tests.live.faults.namespaces import needs_root

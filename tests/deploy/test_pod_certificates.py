@@ -6,7 +6,7 @@ import pytest
 
 from azimuth.cluster.control.local import host_probe
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts, write_out
-from azimuth.cluster.runtime.security.tls import caller
+from azimuth.cluster.system.security.tls import caller
 from azimuth.cluster.types import Az
 from tests.support.certificates import names_in
 

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.runtime.config import ClusterConfig, save
+from azimuth.cluster.system.config import ClusterConfig, save
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 

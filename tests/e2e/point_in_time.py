@@ -7,7 +7,7 @@ from pathlib import Path
 
 import redis
 
-from azimuth.cluster.control.archive.times import time_text
+from azimuth.cluster.archive.commands.times import time_text
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from tests.support.programs import azimuth

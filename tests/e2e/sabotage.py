@@ -5,8 +5,8 @@ import signal
 
 import redis
 
-from azimuth.cluster.runtime.system.socket_directory import LINK
 from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
+from azimuth.cluster.system.socket_directory import LINK
 from tests.support.waiting import wait_until
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
-from azimuth.cluster.runtime.config import Limits
+from azimuth.cluster.system.config import Limits
 from tests.support.running_cluster import RunningCluster
 
 

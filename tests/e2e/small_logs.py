@@ -14,7 +14,7 @@ import redis
 from azimuth.cluster.control.local.processes import family
 from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.live.harness.temporary import make_anywhere
-from azimuth.cluster.runtime.config import SnapshotSettings
+from azimuth.cluster.system.config import SnapshotSettings
 from azimuth.cluster.types import NodeId
 from tests.support.running_cluster import ANSWER_S, Cluster
 from tests.support.waiting import DEADLINE_S, wait_until

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from azimuth.cluster.control.archive.times import parse_time, time_text
+from azimuth.cluster.archive.commands.times import parse_time, time_text
 from azimuth.cluster.control.local.launcher import Launcher
 from tests.e2e.copies import flushes
 from tests.e2e.point_in_time import compact_log, pass_a_second, restored

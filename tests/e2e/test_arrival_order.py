@@ -9,8 +9,8 @@ from functools import partial
 
 import pytest
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.users import change_access
 from tests.native.arrival_cases import CASES, WATCH_CASE, check_over_sockets
 from tests.support.stock_engine import Connection
 from tests.support.waiting import DEADLINE_S

@@ -23,7 +23,7 @@ from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.live.faults.links import ProxyLinks
 from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.raft.roles import Role
-from azimuth.cluster.runtime.config import bus_port
+from azimuth.cluster.system.config import bus_port
 from azimuth.cluster.types import NodeId
 from tests.support.running_cluster import ANSWER_S, RunningCluster
 from tests.support.waiting import wait_until

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.backups.commands.restore import shard_link
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.control.snapshots.restore import shard_link
 from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY
-from tests.control.snapshots.real_clusters import refusal, snapshot_json
+from tests.backups.real_clusters import refusal, snapshot_json
 from tests.e2e.copies import flushes, links, url_of
 from tests.e2e.point_in_time import pass_a_second, restored
 from tests.support.programs import AZIMUTH, azimuth, azimuth_json, run_azimuth

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 import redis
 
-from azimuth.cluster.control.archive.store import RepositoryStore
-from azimuth.cluster.control.archive.times import parse_time, time_text
+from azimuth.cluster.archive.catalog import Catalog
+from azimuth.cluster.archive.commands.store import RepositoryStore
+from azimuth.cluster.archive.commands.times import parse_time, time_text
+from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.control.snapshots.locations import open_repository
-from azimuth.cluster.shard.archive.catalog import Catalog
 from tests.support import modules
 from tests.support.object_store import object_store  # noqa: F401
 from tests.support.programs import azimuth, run_azimuth

@@ -18,7 +18,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts, write_out
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.accept_loss import accept_loss
-from azimuth.cluster.runtime.config import load, save
+from azimuth.cluster.system.config import load, save
 from tests.support.modules import SEARCH, needs_modules
 from tests.support.programs import AZIMUTH, run_azimuth
 from tests.support.running_cluster import RunningCluster

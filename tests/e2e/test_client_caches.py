@@ -9,8 +9,8 @@ import pytest
 import redis
 import valkey
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.users import change_access
 from tests.e2e.plain_clients import plain_client
 from tests.support.programs import azimuth
 from tests.support.waiting import DEADLINE_S, wait_until

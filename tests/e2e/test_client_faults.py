@@ -7,10 +7,10 @@ import socket
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.access.node_tokens import legacy_token
 from azimuth.cluster.forwarder.resumption import RESENDS_MAX
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.multiplexing import preface
-from azimuth.cluster.front.engine.node_tokens import legacy_token
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.forwarding.multiplexing import preface
 from azimuth.cluster.runtime.logs.events import CLIENT_ERRORS_VARIABLE
 from tests.e2e.raw import Connection, InDoubtError
 from tests.support.client_errors import take_contained_errors

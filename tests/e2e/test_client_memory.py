@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from azimuth.cluster.front.clients.memory_budget import STALLED_SHARE
-from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
+from azimuth.cluster.front.clients.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from tests.e2e.raw import Connection, InDoubtError
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until

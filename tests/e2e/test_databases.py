@@ -15,7 +15,7 @@ from rq import Queue, SimpleWorker
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.types import NodeId
-from tests.control.snapshots.real_clusters import port_of, refusal, snapshot_json
+from tests.backups.real_clusters import port_of, refusal, snapshot_json
 from tests.e2e.plain_clients import plain_client
 from tests.e2e.raw import Connection
 from tests.e2e.small_logs import KIB, NODES, VALUE_BYTES, SmallLogs

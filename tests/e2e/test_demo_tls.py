@@ -3,10 +3,10 @@
 import pytest
 import redis
 
-from azimuth.cluster.control.snapshots.restore.shard_link import Login
+from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.live.demo import Demo, DemoFailed
 from azimuth.cluster.live.harness.setup import create_users
-from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
+from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.backups.commands.catalog import no_report
+from azimuth.cluster.backups.commands.create import create_set
+from azimuth.cluster.backups.commands.locations import open_repository
+from azimuth.cluster.backups.commands.restore.run import restore_set
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, down, free_base_port, up
 from azimuth.cluster.control.operations.keys import ask_keys, enable, rotate
-from azimuth.cluster.control.snapshots.catalog import no_report
-from azimuth.cluster.control.snapshots.create import create_set
-from azimuth.cluster.control.snapshots.locations import open_repository
-from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.security.master_keys import FileProvider
+from azimuth.cluster.system.security.master_keys import FileProvider
 from tests.e2e.small_logs import NODES, SmallLogs
 from tests.support.checked_load import CheckedLoad
 from tests.support.running_cluster import Cluster, RunningCluster

@@ -40,6 +40,7 @@ import psutil
 import pytest
 import redis
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.control.local.processes import identify, send_signal
 from azimuth.cluster.control.local.status import has_caught_up
 from azimuth.cluster.control.local.up import down
@@ -47,7 +48,6 @@ from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.live.harness.crashes import logged_bugs
 from azimuth.cluster.live.router import THIS_RELEASE, TemporaryRouter
 from azimuth.cluster.operations.admin import Unreachable
-from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.mixed_load import (

@@ -11,8 +11,8 @@ import pytest
 import redis
 
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from azimuth.cluster.runtime.valkey.modules import MODULE_SETTINGS
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.system.valkey.modules import MODULE_SETTINGS
 from tests.e2e.point_in_time import pass_a_second, restored
 from tests.support import modules
 from tests.support.programs import azimuth_json, run_azimuth

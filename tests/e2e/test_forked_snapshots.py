@@ -11,8 +11,8 @@ import pytest
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, down, free_base_port
 from azimuth.cluster.control.operations.check import check_cluster
-from azimuth.cluster.runtime.config import save
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.config import save
+from azimuth.cluster.system.valkey.binary import find_engine
 from tests.e2e.raw import Connection
 from tests.e2e.sabotage import engine_client, write_on_replica_only
 from tests.e2e.small_logs import LOG_BYTES, NODES, SmallLogs

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.binary import find_engine
 from tests.e2e.raw import Client, InDoubtError, code
 from tests.support.programs import azimuth
 from tests.support.running_cluster import RunningCluster

@@ -13,7 +13,7 @@ from azimuth.cluster.control.monitoring.events import read_history
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.scenario_run import LiveRun
 from tests.e2e.raw import Connection
-from tests.sim.result.runs import scenario, step
+from tests.scenario.result.runs import scenario, step
 from tests.support.programs import azimuth
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster

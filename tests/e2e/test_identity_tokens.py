@@ -10,9 +10,9 @@ import pytest
 import redis
 from redis.exceptions import RedisClusterException
 
-from tests.runtime.security.iam_tokens import token
 from tests.support.programs import azimuth, refusal
 from tests.support.running_cluster import RunningCluster
+from tests.system.security.iam_tokens import token
 
 pytestmark = pytest.mark.e2e
 

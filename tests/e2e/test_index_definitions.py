@@ -5,7 +5,7 @@ import struct
 
 import pytest
 
-from azimuth.cluster.front.search.document_deletion import VECTORS_DELETED_AT_ONCE
+from azimuth.cluster.search.queries.document_deletion import VECTORS_DELETED_AT_ONCE
 from tests.e2e.sabotage import write_on_replica_only
 from tests.support.migration import Migration
 from tests.support.modules import SEARCH, needs_modules

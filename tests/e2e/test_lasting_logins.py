@@ -13,20 +13,20 @@ from unittest.mock import patch
 import pytest
 import redis
 
+from azimuth.cluster.access.operations import change_access
+from azimuth.cluster.access.process.iam import TOKEN_AGE_MAX_S
+from azimuth.cluster.access.tickets.keys import SETTING
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.node.tickets.keys import SETTING
-from azimuth.cluster.operations.users import change_access
-from azimuth.cluster.runtime.security.iam import TOKEN_AGE_MAX_S
 from azimuth.cluster.shard.settings import decode_local
 from tests.e2e.plain_clients import plain_client
 from tests.e2e.secrets_on_disk import files_below
-from tests.runtime.security.iam_tokens import token
 from tests.support.programs import AZIMUTH, azimuth, json_output
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
+from tests.system.security.iam_tokens import token
 
 pytestmark = pytest.mark.e2e
 

@@ -12,7 +12,7 @@ import pytest
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.monitoring.events import read_history
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
-from azimuth.cluster.runtime.config import load
+from azimuth.cluster.system.config import load
 from azimuth.cluster.types import NodeId
 from tests.support.programs import AZIMUTH
 from tests.support.waiting import wait_until

@@ -12,13 +12,13 @@ import pytest
 import redis
 
 from azimuth.cluster.control.local.up import UpOptions, down
-from azimuth.cluster.front.engine.memory_meter import COMMANDS_IN_BUDGET, write_bytes_max
+from azimuth.cluster.front.clients.memory_meter import COMMANDS_IN_BUDGET, write_bytes_max
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.operations.admin import Unreachable
-from azimuth.cluster.runtime.config import Limits
 from azimuth.cluster.runtime.memory.clients import ROUTER_BUDGET_BYTES_MIN, largest_router_budget
 from azimuth.cluster.runtime.memory.limits import MemoryPool
+from azimuth.cluster.system.config import Limits
 from azimuth.cluster.types import NodeId
 from tests.e2e import client_loads
 from tests.e2e.client_loads import DOCUMENTS, KEY, LONG_ROWS, MB, SHORT_ROWS, VALUE, Load, Server, measure

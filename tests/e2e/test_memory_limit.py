@@ -7,7 +7,7 @@ import pytest
 import redis
 
 from azimuth.cluster.control.local.up import down
-from azimuth.cluster.runtime.config import SnapshotSettings
+from azimuth.cluster.system.config import SnapshotSettings
 from tests.e2e.small_logs import NODES, SmallLogs
 from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_in_cgroup
 from tests.support.programs import azimuth_json, run_azimuth

@@ -12,9 +12,9 @@ import pytest
 import redis
 
 from azimuth.cluster import native
+from azimuth.cluster.backups.commands.catalog import load_set
+from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.control.local.up import NEW_KEY_FILE
-from azimuth.cluster.control.snapshots.catalog import load_set
-from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.raw import Connection

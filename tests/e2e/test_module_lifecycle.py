@@ -11,7 +11,7 @@ import redis
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from azimuth.cluster.runtime.config import save
+from azimuth.cluster.system.config import save
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, BLOOM, JSON, SEARCH, needs_modules
 from tests.support.programs import azimuth, refusal

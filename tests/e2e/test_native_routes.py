@@ -13,8 +13,8 @@ import pytest
 import redis
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.multiplexing import preface
-from azimuth.cluster.operations.users import change_access
+from azimuth.cluster.access.operations import change_access
+from azimuth.cluster.front.forwarding.multiplexing import preface
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.support.running_cluster import NO_RETRY, RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until

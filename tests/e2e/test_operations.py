@@ -21,7 +21,7 @@ from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.operations import drain
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.settings import recorded_rebalance
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.types import NodeId
 from tests.support.checked_load import CheckedLoad
 from tests.support.programs import AZIMUTH, azimuth_json, run_azimuth

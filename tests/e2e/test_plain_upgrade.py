@@ -9,8 +9,8 @@ from itertools import cycle
 import pytest
 import redis
 
+from azimuth.cluster.access.node_tokens import legacy_token
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.front.engine.node_tokens import legacy_token
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.e2e.raw import Connection
 from tests.support.programs import AZIMUTH, json_output

@@ -12,9 +12,9 @@ import hiredis
 import pytest
 import redis
 
-from azimuth.cluster.control.snapshots.catalog import no_report
-from azimuth.cluster.control.snapshots.restore import bulk_load
-from azimuth.cluster.runtime.security.master_keys import FileProvider
+from azimuth.cluster.backups.commands.catalog import no_report
+from azimuth.cluster.backups.commands.restore import bulk_load
+from azimuth.cluster.system.security.master_keys import FileProvider
 from azimuth.cluster.types import NodeId
 from tests.support.importing import import_file
 from tests.support.programs import run_azimuth

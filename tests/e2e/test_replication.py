@@ -8,9 +8,9 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import redis
 
-from azimuth.cluster.control.migration.start import plan_start
-from azimuth.cluster.control.migration.target import Target
-from azimuth.cluster.control.migration.url import parse_url
+from azimuth.cluster.migration.commands.start import plan_start
+from azimuth.cluster.migration.commands.target import Target
+from azimuth.cluster.migration.commands.url import parse_url
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.migration_fixtures import binary_of

@@ -15,12 +15,12 @@ import psutil
 import pytest
 import redis
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.move_slots import move_slots
 from azimuth.cluster.operations.replace_node import replace_node
-from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
+from azimuth.cluster.slot_moves.operations.move_slots import move_slots
 from tests.cli.in_process import azimuth as azimuth_in_process
 from tests.e2e.plain_clients import plain_client
 from tests.e2e.router_metrics import fetch, metric

@@ -6,8 +6,8 @@ from contextlib import ExitStack
 import pytest
 import redis
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.users import change_access
 from tests.e2e.plain_clients import plain_client
 from tests.support.waiting import DEADLINE_S, wait_until
 

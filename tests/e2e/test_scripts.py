@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
-# front/commands/key_guard.py does not check the key that GEORADIUS stores to.
+# front/rules/key_guard.py does not check the key that GEORADIUS stores to.
 SET_ALL = """redis.call('GEOADD', '{b}', 1, 1, 'place')
 for _, key in ipairs(ARGV) do
   redis.call('GEORADIUS', '{b}', 1, 1, 1, 'km', 'STORE', key) redis.pcall('SET', key, 'x')

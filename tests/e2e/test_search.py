@@ -13,8 +13,8 @@ from redis.commands.search.index_definition import IndexDefinition, IndexType
 from redis.commands.search.query import Query
 from redis.exceptions import NoPermissionError, ResponseError
 
-from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from azimuth.cluster.search.queries.replies import as_map
 from tests.search.engines import as_words, search_engine
 from tests.search.random_queries import check_aggregate, check_search, commands_to_fill
 from tests.support.modules import JSON, SEARCH, needs_modules

@@ -9,11 +9,11 @@ import psutil
 import pytest
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS
-from azimuth.cluster.front.search.definition_store import command_to_read, read_definitions
-from azimuth.cluster.front.search.document_deletion import DELETED_AT_ONCE
-from azimuth.cluster.front.search.replies import as_map
-from azimuth.cluster.front.search.slot_filter import KEY_BYTES_MAX
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, free_base_port
+from azimuth.cluster.search.queries.definition_store import command_to_read, read_definitions
+from azimuth.cluster.search.queries.document_deletion import DELETED_AT_ONCE
+from azimuth.cluster.search.queries.replies import as_map
+from azimuth.cluster.search.queries.slot_filter import KEY_BYTES_MAX
 from tests.e2e.raw import Connection, InDoubtError, NotSentError, code
 from tests.e2e.sabotage import engine_client
 from tests.search.engines import as_words, search_engine

@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 import redis
 
+from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import down
 from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.operations.settings import read_settings
-from azimuth.cluster.runtime.config import load, save
-from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.settings.schema import NETWORK_ALLOW, keys_in
+from azimuth.cluster.system.config import load, save
 from tests.e2e.secrets_on_disk import SECRET, files_below
-from tests.runtime.security.iam_tokens import token
 from tests.support.programs import azimuth, run_azimuth
 from tests.support.running_cluster import NO_RETRY, RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
+from tests.system.security.iam_tokens import token
 
 pytestmark = pytest.mark.e2e
 

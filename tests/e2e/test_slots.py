@@ -16,9 +16,9 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node.clients.unblock_queue import BATCH_CLIENTS_MAX
-from azimuth.cluster.operations import slot_sizes
-from azimuth.cluster.operations.move_slots import read_owners
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.slot_moves.operations import slot_sizes
+from azimuth.cluster.slot_moves.operations.move_slots import read_owners
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Connection, code
 from tests.support.programs import AZIMUTH, azimuth_json, run_azimuth

@@ -14,11 +14,11 @@ import psutil
 import pytest
 import redis
 
+from azimuth.cluster.backups.commands.catalog import list_sets, no_report
+from azimuth.cluster.backups.commands.locations import open_repository
+from azimuth.cluster.backups.commands.verify import verify_set
 from azimuth.cluster.control.local.processes import family
 from azimuth.cluster.control.local.up import down
-from azimuth.cluster.control.snapshots.catalog import list_sets, no_report
-from azimuth.cluster.control.snapshots.locations import open_repository
-from azimuth.cluster.control.snapshots.verify import verify_set
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.shard.snapshot.manifest import decode
 from azimuth.cluster.types import NodeId

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import redis
 
-from azimuth.cluster.control.snapshots.catalog import no_report
-from azimuth.cluster.control.snapshots.restore import bulk_load
+from azimuth.cluster.backups.commands.catalog import no_report
+from azimuth.cluster.backups.commands.restore import bulk_load
 from tests.e2e.copies import links, url_of
 from tests.support.importing import import_file
 from tests.support.programs import azimuth_json, run_azimuth

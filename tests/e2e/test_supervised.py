@@ -13,7 +13,7 @@ import pytest
 
 from azimuth.cluster.control.local.processes import family, identify, is_alive, kill_families
 from azimuth.cluster.control.local.up import DEFAULT_AZS, DEFAULT_REPLICAS, UpOptions, free_base_port, plan
-from azimuth.cluster.runtime.config import load, save
+from azimuth.cluster.system.config import load, save
 from tests.support.programs import AZIMUTH, run_azimuth
 from tests.support.waiting import DEADLINE_S, wait_until
 

@@ -70,7 +70,7 @@ def test_added_shard_survives_an_interruption_old_files_and_a_restart_of_everyth
     assert hosts.ask("snapshot create all", old_copy)["shards"] == 2
     daily = [
         "-m",
-        "azimuth.cluster.control.snapshots.daily",
+        "azimuth.cluster.backups.commands.daily",
         old_copy / "cluster.toml",
         hosts.root / "scratch",
     ]

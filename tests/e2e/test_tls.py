@@ -13,9 +13,9 @@ import redis
 from cryptography import x509
 from redis.cluster import RedisCluster
 
+from azimuth.cluster.backups.commands.catalog import no_report
 from azimuth.cluster.control.certificates import ensure_certificates
 from azimuth.cluster.control.local.up import UpOptions, down, up
-from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.types import NodeId
 from tests.support.importing import import_file
 from tests.support.running_cluster import NO_RETRY, RunningCluster

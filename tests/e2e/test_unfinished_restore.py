@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
+from azimuth.cluster.migration.completeness import UNFINISHED_RESTORE
 from tests.e2e.point_in_time import pass_a_second
 from tests.support.killed_restore import kill_restore
 from tests.support.migration import Migration

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.live.clients.oplog import answered_by, read_log
-from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.workloads.history import LOST_WRITE, Op, Result
-from azimuth.cluster.sim.workloads.kinds import KINDS
+from azimuth.cluster.scenario.checkers import check_history
+from azimuth.cluster.scenario.workloads.history import LOST_WRITE, Op, Result
+from azimuth.cluster.scenario.workloads.kinds import KINDS
 from tests.live.clients.faulty_node import Worker, job, read_history
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until

@@ -6,9 +6,9 @@ from collections.abc import Callable
 import pytest
 import redis
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.users import change_access
 from tests.e2e.plain_clients import plain_client
 from tests.e2e.router_metrics import samples
 from tests.support.running_cluster import RunningCluster

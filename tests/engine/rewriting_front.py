@@ -2,10 +2,10 @@
 
 import hiredis
 
-from azimuth.cluster.front.commands import determinism
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_command, reply_end
+from azimuth.cluster.front.rules import determinism
 from tests.support.stock_engine import Connection
 
 WAYS = ["direct", "script", "script in RESP3", "hidden call", "function"]

@@ -11,23 +11,23 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import Err, ReplyError
-from azimuth.cluster.front.commands.determinism import replacement_script
-from azimuth.cluster.front.commands.effect_guards import LONG_HASH_NAME
-from azimuth.cluster.front.commands.rule import EffectLimit, EntryPoint, Example, Replacement
-from azimuth.cluster.front.commands.rule_table import RULES, by_command, for_engine, limits_hash_names
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.protocol.command_table import CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.rules.determinism import replacement_script
+from azimuth.cluster.front.rules.effect_guards import LONG_HASH_NAME
+from azimuth.cluster.front.rules.rule import EffectLimit, EntryPoint, Example, Replacement
+from azimuth.cluster.front.rules.rule_table import RULES, by_command, for_engine, limits_hash_names
 from azimuth.cluster.front.session.effect_limits import limit_effects, pop_refusal, pop_size_check
 from azimuth.cluster.front.session.restore import RESTORES, RestoreConverter
 from azimuth.cluster.front.session.translation import translated
-from azimuth.cluster.node.migration.command_filter import CommandFilter
-from azimuth.cluster.node.migration.errors import CannotFollow
-from azimuth.cluster.node.migration.record import Source
-from azimuth.cluster.node.migration.scope import Scope
+from azimuth.cluster.migration.command_filter import CommandFilter
+from azimuth.cluster.migration.errors import CannotFollow
+from azimuth.cluster.migration.process.links import ANY_TYPE, SourceLinks
+from azimuth.cluster.migration.record import Source
+from azimuth.cluster.migration.scope import Scope
 from azimuth.cluster.rdb.parser import Parser, Refused
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_REFUSAL
-from azimuth.cluster.runtime.migration.links import ANY_TYPE, SourceLinks
 from azimuth.cluster.types import SLOT_COUNT
 from tests.native.scripted_front import ScriptedFront
 from tests.support import modules

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import hiredis
 import pytest
 
-from azimuth.cluster.front.commands import determinism
-from azimuth.cluster.front.commands.key_guard import guarded
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import Disposition
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.rules import determinism
+from azimuth.cluster.front.rules.key_guard import guarded
 from tests.engine.random_writes import EXPIRE_FIELDS, GROUPS, KEYS, SETUP, expand
 from tests.engine.replica_pair import ReplicaPair, let_a_millisecond_expire, replica_pair, value_of
 from tests.engine.rewriting_front import LIBRARY, WAYS, Front

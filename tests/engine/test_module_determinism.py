@@ -6,8 +6,8 @@ import random
 import hiredis
 import pytest
 
-from azimuth.cluster.front.commands import determinism, module_rewrites
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.rules import determinism, module_rewrites
 from tests.engine.module_writes import LOAD_MODULES, random_command
 from tests.engine.replica_pair import replica_pair
 from tests.engine.rewriting_front import WAYS, Front, raw_reply

@@ -8,8 +8,8 @@ import struct
 import hiredis
 import pytest
 
-from azimuth.cluster.front.commands import module_rewrites
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.rules import module_rewrites
 from azimuth.cluster.rdb.encoding import RdbError
 from azimuth.cluster.rdb.parser import Parser, Refused
 from azimuth.cluster.rdb.payload import convert_payload

@@ -9,9 +9,9 @@ import redis
 
 from azimuth.cluster.rdb import exact_copy
 from azimuth.cluster.rdb.exact_copy import RESTORE_STAGED, STAGE, ExactReader
-from azimuth.cluster.shard.slot_moves import staged_payloads
-from azimuth.cluster.shard.slot_moves.effects import outside_pieces
-from azimuth.cluster.shard.slot_moves.pieces import engine_commands
+from azimuth.cluster.slot_moves import staged_payloads
+from azimuth.cluster.slot_moves.effects import outside_pieces
+from azimuth.cluster.slot_moves.pieces import engine_commands
 from tests.support import modules
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import valkey_binary

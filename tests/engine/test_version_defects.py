@@ -3,10 +3,11 @@
 import hiredis
 import pytest
 
-from azimuth.cluster.front.commands import config, determinism
+from azimuth.cluster.front.commands import config
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.rules import determinism
 from azimuth.cluster.node.parameters import Parameters
-from azimuth.cluster.runtime.valkey.parameters import complete
+from azimuth.cluster.system.valkey.parameters import complete
 from tests.engine.replica_pair import let_a_millisecond_expire, value_of
 from tests.engine.rewriting_front import WAYS, Front
 from tests.support.stock_engine import stock_engine, valkey_binary

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.front.engine.lane import UNREAD_PIECES_MAX, ClientLane
-from azimuth.cluster.front.engine.memory_meter import DISCARDED, FlowControl, MemoryMeter
+from azimuth.cluster.front.clients.memory_meter import DISCARDED, FlowControl, MemoryMeter
+from azimuth.cluster.front.lanes.lane import UNREAD_PIECES_MAX, ClientLane
 from azimuth.cluster.front.protocol.resp import encode_bulk
 
 ELEMENT = encode_bulk(bytes(50_000))

@@ -4,7 +4,7 @@ import pytest
 
 from azimuth.cluster.live.chaos import KINDS, NO_NETNS, draw_chaos
 from azimuth.cluster.live.harness.cluster import fault_tools_for
-from azimuth.cluster.sim.scenario.schema import ACTIONS
+from azimuth.cluster.scenario.schema import ACTIONS
 
 
 def test_same_seed_gives_the_same_scenario_and_another_seed_differs() -> None:

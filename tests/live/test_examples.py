@@ -16,7 +16,7 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.live.example import ADDRESS, ExampleResult, constants, names, opened, run_example
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.binary import find_engine
 from tests.support.programs import AZIMUTH
 from tests.support.selection import needs_tool
 from tests.support.waiting import wait_until

@@ -3,9 +3,9 @@
 import pytest
 
 from azimuth.cluster.live.scenario_run import LiveRun
-from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.workloads.history import Result, is_write
-from tests.sim.result.runs import scenario, step
+from azimuth.cluster.scenario.checkers import check_history
+from azimuth.cluster.scenario.workloads.history import Result, is_write
+from tests.scenario.result.runs import scenario, step
 
 pytestmark = pytest.mark.e2e
 

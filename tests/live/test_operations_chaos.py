@@ -11,8 +11,8 @@ import pytest
 from azimuth.cluster.live.operations_chaos.goals import ClusterState, NoEvidence
 from azimuth.cluster.live.operations_chaos.plan import Command, Plan
 from azimuth.cluster.live.operations_chaos.run import OperationsRun, Operator, RuleBroken, operations_scenario
-from azimuth.cluster.sim.result.verdict import Verdict
-from azimuth.cluster.sim.scenario.schema import Options, Step, Target, Trigger
+from azimuth.cluster.scenario.result.verdict import Verdict
+from azimuth.cluster.scenario.schema import Options, Step, Target, Trigger
 from tests.support.programs import AZIMUTH
 
 TOPOLOGY = operations_scenario(1, 1000, 1).cluster.topology()

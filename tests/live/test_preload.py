@@ -7,7 +7,7 @@ import redis
 
 from azimuth.cluster.live.clients.raw_client import OPEN
 from azimuth.cluster.live.preload import KINDS, LARGE_EVERY, PREFIX, PreloadedKeys
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.binary import find_engine
 from tests.support.programs import free_port
 from tests.support.stock_engine import stock_engine
 

@@ -13,10 +13,10 @@ from azimuth.cluster.live.harness.result import Record
 from azimuth.cluster.live.harness.timeouts import timeouts_for
 from azimuth.cluster.live.report.page import body, write_report
 from azimuth.cluster.live.report.summary import summary
-from azimuth.cluster.sim.scenario.effects import outcome_of
-from azimuth.cluster.sim.scenario.parser import parse_scenario
+from azimuth.cluster.scenario.effects import outcome_of
+from azimuth.cluster.scenario.parser import parse_scenario
 from tests.live.report.samples import HEIGHTS
-from tests.sim.result.runs import simulate, step
+from tests.scenario.result.runs import simulate, step
 
 TEXT = """
 title = "t"

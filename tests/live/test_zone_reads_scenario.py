@@ -19,15 +19,15 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from azimuth.cli.testing.scenario import find, load
-from azimuth.cluster.front.engine.native_zone import READ_LEASE_US
+from azimuth.cluster.front.native.zone import READ_LEASE_US
 from azimuth.cluster.live.app.application import identity_of
 from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.live.harness.result import Record
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.live.scenario_run import LiveRun
 from azimuth.cluster.router.host import ReadFrom
+from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from tests.e2e.router_metrics import samples
 from tests.support.waiting import DEADLINE_S, wait_until
 

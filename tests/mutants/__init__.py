@@ -7,7 +7,7 @@ Each module of this folder holds the mutants of one area in a tuple `MUTANTS`, a
     MUTANTS = (
         Mutant(
             why="a transient error is cached as a denial",
-            file="cluster/front/engine/users.py",
+            file="cluster/access/engine_users.py",
             old="if is_transient(reply):",
             new="if False:",
             test="tests/front/test_users.py::test_busy_is_not_cached",

@@ -2,8 +2,8 @@
 
 from tests.mutants import Mutant
 
-ARCHIVE, NODE = "cluster/shard/archive/", "cluster/node/archive/"
-SIM, UNIT = "tests/sim/test_archive.py::", "tests/shard/archive/"
+ARCHIVE, NODE = "cluster/archive/", "cluster/archive/"
+SIM, UNIT = "tests/sim/test_archive.py::", "tests/archive/"
 MOVING = SIM + "test_a_moving_slot_has_one_owner_at_every_time_although_clocks_differ"
 
 MUTANTS = (

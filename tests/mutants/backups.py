@@ -2,13 +2,12 @@
 
 from tests.mutants import Mutant
 
-SNAPSHOTS = "cluster/control/snapshots/"
+SNAPSHOTS = "cluster/backups/commands/"
 COPIES = (
     "tests/node/test_histories.py::test_one_copy_archives_all_shards_and_no_time_mixes_the_copies_unnoticed"
 )
 SEQUENCES = (
-    "tests/control/snapshots/test_backup_sequences.py::"
-    "test_whatever_was_reported_as_saved_restores_with_the_newest_key"
+    "tests/backups/test_backup_sequences.py::test_whatever_was_reported_as_saved_restores_with_the_newest_key"
 )
 
 MUTANTS = (
@@ -56,35 +55,35 @@ MUTANTS = (
     ),
     Mutant(
         why="the last archived time of a lost history expires",
-        file="cluster/shard/archive/pruning.py",
+        file="cluster/archive/pruning.py",
         old="if name not in needed]",
         new="]",
         test=SEQUENCES,
     ),
     Mutant(
         why="a primary goes on archiving after a copy of its cluster has taken over",
-        file="cluster/shard/archive/writer_records.py",
+        file="cluster/archive/writer_records.py",
         old="return not self._exists(self._number + 1) and self._exists(self._number)",
         new="return True",
         test=COPIES,
     ),
     Mutant(
         why="a copy of a cluster takes the archive over through a shard that the owner has not written yet",
-        file="cluster/node/archive/takeover.py",
+        file="cluster/archive/takeover.py",
         old="if last.owner_id and not (",
         new="if False and not (",
         test=COPIES,
     ),
     Mutant(
         why="a restore mixes the shards of two copies of a cluster",
-        file="cluster/shard/archive/layout.py",
+        file="cluster/archive/layout.py",
         old="        if not copy_id:",
         new="        if True:",
         test=COPIES,
     ),
     Mutant(
         why="a copy of a cluster that has compacted its log continues the history of another copy",
-        file="cluster/node/archive/session.py",
+        file="cluster/archive/session.py",
         old="return end.conflict_id not in (0, *self._node.copy_ids.known)",
         new="return False",
         test="tests/node/test_histories.py::test_second_copy_of_a_cluster_archives_only_after_the_first_has_stopped",

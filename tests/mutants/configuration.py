@@ -126,7 +126,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a daily snapshot uses the key in an outdated file",
-        file="cluster/control/snapshots/daily.py",
+        file="cluster/backups/commands/daily.py",
         old="else provider",
         new='else ""',
         test=COPY,

@@ -8,28 +8,28 @@ _SAME_DATA = f"{_TESTS}::test_commands_that_depend_on_the_process_give_the_repli
 MUTANTS = (
     Mutant(
         why="SORT … STORE is logged as a command, and each replica orders ties by its own hash seed",
-        file="cluster/front/commands/lua/rewrites/sort.lua",
+        file="cluster/front/rules/lua/rewrites/sort.lua",
         old="(seen.field or seen.by and seen.alpha)",
         new="seen.field",
         test=f"{_SAME_DATA}[direct]",
     ),
     Mutant(
         why="a hash command is logged with a field that is expired but not yet removed",
-        file="cluster/front/commands/lua/rewrites/live_fields.lua",
+        file="cluster/front/rules/lua/rewrites/live_fields.lua",
         old="redis.pcall('hexists', words[2], words[at]) == 1",
         new="true",
         test=f"{_SAME_DATA}[direct]",
     ),
     Mutant(
         why="a replica copies hash fields that the primary's COPY has left out",
-        file="cluster/front/commands/lua/rewrites/copy.lua",
+        file="cluster/front/rules/lua/rewrites/copy.lua",
         old="if #fields == redis.call('hlen', from) then",
         new="if true then",
         test=f"{_TESTS}::test_random_writes_leave_the_replica_equal_to_the_primary[valkey-0]",
     ),
     Mutant(
         why="calls in scripts are not rewritten",
-        file="cluster/front/commands/key_guard.py",
+        file="cluster/front/rules/key_guard.py",
         old="checks.append(determinism.CHECK_IN_SCRIPT)",
         new="pass",
         test=f"{_SAME_DATA}[script]",

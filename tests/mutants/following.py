@@ -2,7 +2,7 @@
 
 from tests.mutants import Mutant
 
-PACKAGE = "cluster/node/migration/"
+PACKAGE = "cluster/migration/"
 NODE = "tests/node/migration/test_following.py::"
 STREAM = "tests/node/migration/test_stream.py::"
 SIM = "tests/sim/test_following.py::test_cluster_equals_its_sources_at_every_position"

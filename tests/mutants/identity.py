@@ -8,7 +8,7 @@ LOGINS = "tests/router/test_logins.py::"
 MUTANTS = (
     Mutant(
         why="a node accepts a connection that is meant for another node of its cluster",
-        file="cluster/front/engine/identity.py",
+        file="cluster/front/forwarding/identity.py",
         old='OTHER_NODE if any(differs) else ""',
         new='""',
         test=BALANCED,
@@ -51,7 +51,7 @@ MUTANTS = (
     ),
     Mutant(
         why="the refusal of a node that is behind makes a login invalid",
-        file="cluster/router/logins.py",
+        file="cluster/access/router/logins.py",
         old="if may_be_behind and self._next is not None:",
         new="if False:",
         test=LOGINS + "test_other_shard_accepts_logins_but_refuses_none_while_the_first_is_down",

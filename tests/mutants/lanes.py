@@ -5,11 +5,11 @@ from tests.mutants import Mutant
 MUTANTS = (
     Mutant(
         why="a script after a refused batch gets no start offset",
-        file="cluster/front/engine/lane.py",
+        file="cluster/front/lanes/lane.py",
         old="self._roles_out = 0\n"
         "        self._has_script = self._has_transaction = self._ends_apart = False\n",
         new="self._roles_out = 0\n",
-        test="tests/front/engine/test_refused_batch.py",
+        test="tests/front/lanes/test_refused_batch.py",
     ),
     Mutant(
         why="a command that is dispatched again is answered despite CLIENT REPLY SKIP",

@@ -3,8 +3,8 @@
 from tests.mutants import ROUTER_TESTS, Mutant
 
 TESTS = "tests/router/test_tickets.py::"
-SERVICE, COMMANDS = "cluster/node/tickets/service.py", "cluster/node/tickets/commands.py"
-REVOCATIONS = "cluster/node/tickets/revocations.py"
+SERVICE, COMMANDS = "cluster/access/tickets/service.py", "cluster/access/tickets/commands.py"
+REVOCATIONS = "cluster/access/tickets/revocations.py"
 
 MUTANTS = (
     Mutant(

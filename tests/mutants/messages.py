@@ -6,7 +6,7 @@ from tests.mutants import SUBSCRIBER_TESTS, Mutant
 
 LANE, REPLAY = "cluster/node/messages/committed_lane.py", "cluster/node/messages/replay.py"
 SERVICE, CONFIRMATIONS = "cluster/node/messages/service.py", "cluster/node/messages/confirmations.py"
-SUBSCRIPTIONS, SUBSCRIBER = "cluster/front/engine/pubsub.py", "cluster/front/session/subscriber.py"
+SUBSCRIPTIONS, SUBSCRIBER = "cluster/front/session/pubsub.py", "cluster/front/session/subscriber.py"
 CROSS_SHARD = "cluster/node/cross_shard.py"
 TESTS = "tests/router/test_subscribers.py::"
 PLAIN_RUN = SUBSCRIBER_TESTS + "test_subscribers_of_a_plain_cluster"

@@ -4,7 +4,7 @@ from tests.mutants import Mutant
 
 DIGEST = "cluster/runtime/valkey/module_digest.py"
 COMPARE = "cluster/runtime/consistency/compare.py"
-RULES = "cluster/front/engine/acl_rules.py"
+RULES = "cluster/access/acl_rules.py"
 DIGEST_TESTS = "tests/engine/test_module_digest.py"
 SEES_DIFFERENCE = f"{DIGEST_TESTS}::test_digest_and_check_see_a_difference_that_the_engine_does_not"
 TABLE_TESTS = "tests/front/protocol/test_module_commands.py"
@@ -49,14 +49,14 @@ MUTANTS = (
     ),
     Mutant(
         why="an update that fails halfway changes the primary only",
-        file="cluster/front/commands/lua/rewrites/json_log_failure.lua",
+        file="cluster/front/rules/lua/rewrites/json_log_failure.lua",
         old="if type(document) == 'string' and",
         new="if false and",
         test=f"{DETERMINISM_TESTS}::test_update_that_fails_halfway_reaches_the_replica",
     ),
     Mutant(
         why="JSON.MGET returns documents that the user may not read",
-        file="cluster/front/commands/lua/rewrites/json_mget.lua",
+        file="cluster/front/rules/lua/rewrites/json_mget.lua",
         old="if #words < 4 then return run(unpack(words)) end",
         new="if true then return run(unpack(words)) end",
         test=RIGHTS,

@@ -4,7 +4,7 @@ from tests.mutants import Mutant
 
 SHARDING, RETURNED = "cluster/native/c/sharding.c", "cluster/router/returned_commands.py"
 REDIRECTS = "cluster/router/redirects.py"
-MULTIPLEX, MULTIPLEXING = "cluster/native/c/multiplex.c", "cluster/front/engine/multiplexing.py"
+MULTIPLEX, MULTIPLEXING = "cluster/native/c/multiplex.c", "cluster/front/forwarding/multiplexing.py"
 ROUTING_TESTS = "tests/router/test_native_routing.py::"
 SHARED_TESTS = "tests/router/test_shared_connections.py::"
 DECISION_TEST = ROUTING_TESTS + "test_returned_command_runs_again_only_if_that_keeps_the_order_of_its_slots"

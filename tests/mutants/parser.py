@@ -34,9 +34,9 @@ MUTANTS = (
     ),
     Mutant(
         why="a committed write is reported as undone together with an oversized transaction",
-        file="cluster/front/engine/lane.py",
+        file="cluster/front/lanes/lane.py",
         old="self._gate is not None and begin >= offset",
         new="self._gate is not None",
-        test="tests/front/engine/test_lane.py::test_a_lane_knows_the_offset_before_its_oldest_undelivered_reply",
+        test="tests/front/lanes/test_lane.py::test_a_lane_knows_the_offset_before_its_oldest_undelivered_reply",
     ),
 )

@@ -2,10 +2,10 @@
 
 from tests.mutants import Mutant
 
-FAN_OUT, SHARD = "cluster/node/search/fan_out.py", "cluster/node/search/shard_queries.py"
-SERVICE, HOST = "cluster/node/search/service.py", "cluster/node/search/host.py"
-HITS, CHECK = "cluster/front/search/hits.py", "cluster/front/search/lua/check_index.lua"
-PERMISSIONS = "cluster/front/search/permissions.py"
+FAN_OUT, SHARD = "cluster/search/fan_out.py", "cluster/search/shard_queries.py"
+SERVICE, HOST = "cluster/search/service.py", "cluster/search/host.py"
+HITS, CHECK = "cluster/search/queries/hits.py", "cluster/search/queries/lua/check_index.lua"
+PERMISSIONS = "cluster/search/queries/permissions.py"
 ASKING, DEFINING = "tests/search/test_fan_out.py::", "tests/search/test_definitions.py::"
 FILTERING = "tests/search/test_slot_filter.py::"
 ON_NODES, FAULTS = "tests/e2e/test_search.py::", "tests/e2e/test_search_faults.py::"
@@ -55,7 +55,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a filtered query misses rows whose positions have changed",
-        file="cluster/front/search/slot_filter.py",
+        file="cluster/search/queries/slot_filter.py",
         old="if len(found) == len(page.positions) or",
         new="if found or",
         test=FILTERING + "test_page_is_complete_although_its_positions_change_after_every_round",
@@ -143,7 +143,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a user reads another user's cursor",
-        file="cluster/front/search/cursors.py",
+        file="cluster/search/queries/cursors.py",
         old="if cursor is None or cursor.user != user:",
         new="if cursor is None:",
         test="tests/search/test_cursors.py::test_cursor_belongs_to_its_user_and_needs_the_right_to_read",

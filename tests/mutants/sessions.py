@@ -36,7 +36,7 @@ MUTANTS = (
     ),
     Mutant(
         why="BUSY is cached as a denied permission",
-        file="cluster/front/engine/users.py",
+        file="cluster/access/engine_users.py",
         old="    if is_transient(reply):\n        del rights[command]",
         new="    if False:\n        del rights[command]",
         test=TESTS + "test_busy_is_not_cached_as_a_denied_permission",
@@ -57,21 +57,21 @@ MUTANTS = (
     ),
     Mutant(
         why="a node runs a change of the cluster before it has the primary's users",
-        file="cluster/node/authority.py",
+        file="cluster/access/authority.py",
         old=" and self._context.users.access.version >= version",
         new="",
         test="tests/node/test_authority.py::test_change_that_waits_for_a_primary_is_checked_with_the_newest_users",
     ),
     Mutant(
         why="CONFIG SET is acknowledged before its commit",
-        file="cluster/node/authority.py",
+        file="cluster/access/authority.py",
         old="if not changes.changes:",
         new="if True:",
         test="tests/node/test_authority.py::test_acknowledged_config_set_survives_an_immediate_crash",
     ),
     Mutant(
         why="a restarted node admits clients before it has caught up",
-        file="cluster/node/users.py",
+        file="cluster/access/authentication.py",
         old="return self.has_caught_up or ",
         new="return True or ",
         test="tests/node/test_authority.py::test_node_that_restarts_alone_admits_nobody_until_it_has_caught_up",

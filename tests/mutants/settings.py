@@ -57,7 +57,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a user keeps its old rules in an engine that refuses the new ones",
-        file="cluster/front/engine/users.py",
+        file="cluster/access/engine_users.py",
         old="self._revoke(engine_name(name), partial(answered, None))",
         new="pass",
         test=NODE + "test_user_whose_new_rules_the_engine_rejects_loses_the_old_ones_and_is_reported",

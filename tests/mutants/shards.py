@@ -26,7 +26,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a shard records a slot that it has never received",
-        file="cluster/shard/slot_moves/context.py",
+        file="cluster/slot_moves/context.py",
         old="self.shard_map.ownership.without(self.unclaimed)",
         new="self.shard_map.ownership",
         test="tests/node/test_first_slots.py",
@@ -54,21 +54,21 @@ MUTANTS = (
     ),
     Mutant(
         why="a closed shard gets slots",
-        file="cluster/shard/slot_moves/manager.py",
+        file="cluster/slot_moves/manager.py",
         old="if to in self.record.closed:",
         new="if False:",
         test="tests/node/test_shard_changes.py",
     ),
     Mutant(
         why="the target of a move forgets which shards are closed",
-        file="cluster/shard/slot_moves/target.py",
+        file="cluster/slot_moves/target.py",
         old="record.closed | offer.closed",
         new="record.closed",
         test="tests/node/test_shard_changes.py",
     ),
     Mutant(
         why="a move continues after a shard was closed",
-        file="cluster/shard/slot_moves/source.py",
+        file="cluster/slot_moves/source.py",
         old="self._ledger.record.closed != self._closed",
         new="False",
         test="tests/node/test_shard_changes.py",
@@ -82,7 +82,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a shard waits for ever for the end of a move whose source was removed",
-        file="cluster/shard/slot_moves/target.py",
+        file="cluster/slot_moves/target.py",
         old="self._host.is_removed(source) and",
         new="False and",
         test="tests/operations/test_removals.py",

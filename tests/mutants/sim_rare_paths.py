@@ -29,7 +29,7 @@ MUTANTS = (
     ),
     Mutant(
         why="the rest of a short write overwrites its beginning",
-        file="cluster/runtime/system/directory.py",
+        file="cluster/system/directory.py",
         old="self.write_durable(position + count, data[count:])",
         new="self.write_durable(position, data[count:])",
         test="tests/runtime/storage/test_wal_thread.py::test_short_writes_are_completed",

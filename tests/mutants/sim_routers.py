@@ -10,7 +10,7 @@ ORDER = ROUTER_TESTS + "test_pipeline_is_committed_in_its_order"
 MUTANTS = (
     Mutant(
         why="a node serves a router's connection that is meant for another node",
-        file="cluster/front/engine/identity.py",
+        file="cluster/front/forwarding/identity.py",
         old='OTHER_NODE if any(differs) else ""',
         new='""',
         test=ROUTER_TESTS + "test_connection_that_reaches_another_node_carries_no_command[python]",
@@ -95,7 +95,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a link that is kept does not get a later change of its client's record",
-        file="cluster/front/engine/record_copy.py",
+        file="cluster/front/forwarding/record_copy.py",
         old="if self._record is not self._client.record and self._failure is None:",
         new="if False:",
         test=ROUTER_TESTS + "test_every_link_follows_the_state_of_its_connection[sharded]",

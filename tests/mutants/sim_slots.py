@@ -14,7 +14,7 @@ MUTANTS = (
     ),
     Mutant(
         why="the target serves before the source has committed that it gives the slot away",
-        file="cluster/shard/slot_moves/context.py",
+        file="cluster/slot_moves/context.py",
         old="        return self.change(ownership=given, leftovers=self.record.leftovers | slots)",
         new=(
             "        self.host.broadcast(SlotUpdate(given.encode()))\n"
@@ -24,7 +24,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a replica shows a slot that has come before its engine has the keys",
-        file="cluster/shard/slot_moves/manager.py",
+        file="cluster/slot_moves/manager.py",
         # A received slot is also held while its keys are hidden, so the change removes both guards.
         old="            held |= self._behind[0]\n        held |= self.host.hidden_owned_slots",
         new="            held |= frozenset()",
@@ -33,7 +33,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a slot is copied while older commands for it are still on their way to the engine",
-        file="cluster/shard/slot_moves/source.py",
+        file="cluster/slot_moves/source.py",
         old="settling = host.settle(self.slots, on_settled)",
         new="settling = host.settle(self.slots, on_settled); settled.append(True)",
         test=regression(36),
@@ -41,7 +41,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a key whose effect does not name it stays behind when its slot moves",
-        file="cluster/shard/slot_moves/writes.py",
+        file="cluster/slot_moves/writes.py",
         old="effect[1:] if keys is None",
         new="[] if keys is None",
         test=regression(36),
@@ -49,28 +49,28 @@ MUTANTS = (
     ),
     Mutant(
         why="clients go on writing to a slot that is being copied away",
-        file="cluster/shard/slot_moves/manager.py",
+        file="cluster/slot_moves/manager.py",
         old="            held |= self.export.slots",
         new="            held |= frozenset()",
         test=regression(35),
     ),
     Mutant(
         why="the source gives a slot away before the target has committed all of its keys",
-        file="cluster/shard/slot_moves/requests.py",
+        file="cluster/slot_moves/requests.py",
         old="        while self._unanswered:\n            yield None\n",
         new="        while 1 in self._unanswered:\n            yield None\n",
         test=regression(36),
     ),
     Mutant(
         why="what a move that was given up has left behind is not deleted",
-        file="cluster/shard/slot_moves/manager.py",
+        file="cluster/slot_moves/manager.py",
         old="found := keys_in(slots,",
         new="found := keys_in(frozenset(),",
         test=regression(37),
     ),
     Mutant(
         why="a slot is taken again before the leftovers of the last time are gone",
-        file="cluster/shard/slot_moves/target.py",
+        file="cluster/slot_moves/target.py",
         old="        elif record.incoming is None and not record.leftovers & offer.slots:",
         new="        elif record.incoming is None:",
         test=regression(37),

@@ -2,21 +2,21 @@
 
 from tests.mutants import Mutant
 
-STORES = "tests/control/snapshots/test_known_stores.py"
-KEYS = "tests/control/snapshots/test_key_rotation.py"
-CLAIMS = "tests/control/snapshots/test_claims.py"
+STORES = "tests/backups/test_known_stores.py"
+KEYS = "tests/backups/test_key_rotation.py"
+CLAIMS = "tests/backups/test_claims.py"
 ENDING = "tests/control/local/test_ending.py"
 MUTANTS = (
     Mutant(
         why="a directory store does not check its identity",
-        file="cluster/control/snapshots/store.py",
+        file="cluster/backups/commands/store.py",
         old="if self._identity and not has_identity(self._root, self._identity):",
         new="if False:",
         test=STORES + "::test_unmounted_store_is_neither_listed_nor_written_until_it_is_back",
     ),
     Mutant(
         why="the archive's worker ignores the remembered identity",
-        file="cluster/control/archive/worker.py",
+        file="cluster/archive/commands/worker.py",
         old="repository.expect(identity)",
         new="pass",
         test=STORES + "::test_archive_and_daily_snapshot_do_not_make_a_missing_store",
@@ -30,7 +30,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a rotation replaces a link to the key file",
-        file="cluster/runtime/security/master_keys.py",
+        file="cluster/system/security/master_keys.py",
         old="save_atomically(self._target",
         new="save_atomically(self._path",
         test=KEYS + "::test_rotation_follows_a_link_to_the_key_file",
@@ -44,21 +44,21 @@ MUTANTS = (
     ),
     Mutant(
         why="a snapshot succeeds although its claim was revoked",
-        file="cluster/control/snapshots/catalog.py",
+        file="cluster/backups/commands/catalog.py",
         old="claim_key(name, attempt) not in keys_of(store, name)",
         new="False",
         test=CLAIMS + "::test_snapshot_fails_if_its_claim_was_revoked_during_a_pause",
     ),
     Mutant(
         why="a deletion ignores live claims",
-        file="cluster/control/snapshots/catalog.py",
+        file="cluster/backups/commands/catalog.py",
         old='raise ConfigError(f"snapshot {name} {claim.describe()}")',
         new="pass",
         test=CLAIMS + "::test_running_snapshot_is_not_deleted",
     ),
     Mutant(
         why="writes continue during the final snapshot",
-        file="cluster/node/migration/manager.py",
+        file="cluster/migration/manager.py",
         old="  refusal = self._other_refusal",
         new='  refusal = ""',
         test=ENDING + "::test_no_write_or_slot_move_follows_the_final_snapshot_even_after_a_restart",

@@ -72,9 +72,9 @@ AREAS = {
             *_regressions(disk, sealing, startup),
             "tests/native/test_log_bytes.py",
             "tests/runtime/storage",
-            "tests/runtime/security/test_master_keys.py",
+            "tests/system/security/test_master_keys.py",
             "tests/sim/kernel",
-            "tests/control/snapshots/salvage",
+            "tests/backups/salvage",
         ),
     ),
     "gate": Area(
@@ -99,7 +99,7 @@ AREAS = {
         ),
     ),
     "slot-moves": Area(
-        ("cluster/shard/slot_moves/*.py",),
+        ("cluster/slot_moves/*.py",),
         (
             "tests/node/test_slot_move_faults.py",
             "tests/node/test_slot_moves.py",

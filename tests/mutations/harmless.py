@@ -40,7 +40,7 @@ HARMLESS: dict[tuple[str, str, str, str], str] = {
     ): _ADVANCES_SOON,
     ("cluster/shard/gate.py", "submit", "self.advance(self.committed)", "pass"): _ADVANCES_SOON,
     (
-        "cluster/shard/slot_moves/manager.py",
+        "cluster/slot_moves/manager.py",
         "on_committed",
         "self._catch_up()",
         "pass",

@@ -29,7 +29,7 @@ NEEDS = (
     ("cluster/raft/bootstrap.py", lambda run: run.first_start),
     ("cluster/raft/native_handoff.py", lambda run: run.uses_native_path),
     ("cluster/shard/ledger.py", lambda run: not run.uses_native_path),
-    ("cluster/shard/slot_moves/*.py", _moves_slots),
+    ("cluster/slot_moves/*.py", _moves_slots),
     ("cluster/shard/uncommitted.py", lambda run: run.read_mode == "lease" and not run.uses_native_path),
     ("cluster/wal/encrypted_files.py", lambda run: run.encrypted),
     *((pattern, lambda run: run.commands) for pattern in ("cluster/operations/*.py", *MEMBERSHIP_FILES)),

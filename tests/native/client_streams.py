@@ -7,8 +7,8 @@ replies depend neither on other clients nor on timing.
 import hashlib
 import random
 
+from azimuth.cluster.scenario.workloads.users import PASSWORD, READER, WRITER
 from azimuth.cluster.sim.model.scripts import NUMBERED, NUMBERED_DIGEST
-from azimuth.cluster.sim.workloads.users import PASSWORD, READER, WRITER
 
 # In these commands, K and L are keys of one slot, X is a key of another slot, Q is a list, and N is a number.
 READS = (

@@ -1,6 +1,6 @@
 """A C core that acts as a Raft follower, and the frames that its leader sends."""
 
-from azimuth.cluster.front.engine.native_log import (
+from azimuth.cluster.front.native.log import (
     EffectStream,
     HandedOffLink,
     PeerState,

@@ -2,8 +2,8 @@
 
 from collections import defaultdict
 
-from azimuth.cluster.front.engine.native_commands import native_commands
-from azimuth.cluster.front.engine.native_core import Policy
+from azimuth.cluster.front.native.commands import native_commands
+from azimuth.cluster.front.native.core import Policy
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.types import SLOT_COUNT

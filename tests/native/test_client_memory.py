@@ -6,8 +6,8 @@ import re
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, WINDOW_BYTES_MAX
-from azimuth.cluster.front.engine.native_core import LostReplies, MemoryLimits, UpstreamKind
+from azimuth.cluster.front.clients.memory_meter import EXTRA_READS_MAX, WINDOW_BYTES_MAX
+from azimuth.cluster.front.native.core import LostReplies, MemoryLimits, UpstreamKind
 from azimuth.cluster.front.protocol.resp import encode_bulk
 from tests.native.scripted_front import encode, role
 

@@ -5,8 +5,8 @@ from dataclasses import fields
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.connection_record import ConnectionRecord
+from azimuth.cluster.front.clients.client_record import ClientRecord
+from azimuth.cluster.front.clients.connection_record import ConnectionRecord
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 

@@ -9,7 +9,11 @@ from pathlib import Path
 import pytest
 
 CLUSTER = Path(__file__).parents[2] / "cluster"
-PACKAGES = ("front", "node", "raft", "router", "shard", "wal")  # whose rules C has too
+# The packages whose rules C has too.
+PACKAGES = (
+    *("front", "node", "raft", "router", "shard", "wal"),
+    *("access", "archive", "migration", "search", "slot_moves"),
+)
 # The constants of C that have another name in Python, or that are in another package.
 TWINS = {
     "COMPLETION_HEAD_BYTES": "shard.ledger:_HEAD.size",
@@ -36,12 +40,12 @@ TWINS = {
 }
 # The constants of Python that only share their name with one of C.
 UNRELATED = {
-    "front.search.cursors:CURSOR_BYTES_MAX",
-    "node.migration.applier:LARGE_BATCH_BYTES",
+    "search.queries.cursors:CURSOR_BYTES_MAX",
+    "migration.applier:LARGE_BATCH_BYTES",
     "node.publication_queue:WAITING_BYTES_MAX",
     "node.script_replication:BATCH_BYTES_MAX",
     "router.merged_replies:DIGEST_BYTES",
-    "shard.slot_moves.source:HOLD_US",
+    "slot_moves.source:HOLD_US",
 }
 
 

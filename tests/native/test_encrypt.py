@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_log import (
+from azimuth.cluster.front.native.log import (
     EffectStream,
     PeerState,
     WalState,
 )
 from azimuth.cluster.raft.messages import AppendEntries, HardState
-from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
-from azimuth.cluster.runtime.system.process_setup import BOOTTIME
+from azimuth.cluster.runtime.process_setup import BOOTTIME
+from azimuth.cluster.system.directory import RealDirectory, RealFile
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.format import RECORD_HEADER_BYTES, Record, segment_name
 from azimuth.cluster.wal.storage import DurableLog

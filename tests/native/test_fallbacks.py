@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.front.commands.info import Answered, Replication, as_node
-from azimuth.cluster.front.engine.fallbacks import FallbackReason
+from azimuth.cluster.front.native.fallbacks import FallbackReason
 from azimuth.cluster.front.protocol.resp import encode_bulk
 from azimuth.cluster.node.clients.fallback_reasons import BY_HANDOFF
 from tests.native.native_world import NativePlainWorld, NativeWorld, fallbacks, pipeline, replies

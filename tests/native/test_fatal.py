@@ -26,7 +26,7 @@ LEADER = """
 log = ffi.new("Log *", {"leads": True, "last": 5, "stable": 5, "peers_count": 2, "lease_us": 100})
 """
 REPLY_AT_THE_GATE = r"""
-from azimuth.cluster.front.engine.native_core import NativeCommand
+from azimuth.cluster.front.native.core import NativeCommand
 from tests.native.stepped_core import SteppedCore
 core = SteppedCore()
 core.learn(NativeCommand("dbsize", 1, key_specs=()))

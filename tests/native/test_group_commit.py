@@ -3,8 +3,8 @@
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import Flag, NativeCommand
-from azimuth.cluster.front.engine.native_log import EffectStream, PeerState
+from azimuth.cluster.front.native.core import Flag, NativeCommand
+from azimuth.cluster.front.native.log import EffectStream, PeerState
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.raft.messages import AppendResponse
 from azimuth.cluster.types import Index

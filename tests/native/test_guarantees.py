@@ -5,9 +5,9 @@ import hiredis
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.scenario.workloads.users import ACCESS, PASSWORD, READER, WRITER
 from azimuth.cluster.sim.model.lane import ModelLane
 from azimuth.cluster.sim.model.scripts import NUMBERED, NUMBERED_DIGEST
-from azimuth.cluster.sim.workloads.users import ACCESS, PASSWORD, READER, WRITER
 from tests.native.client_streams import encode
 from tests.node.sharded_world import FIRST, SECOND_SHARD, STRAY, move
 from tests.support.node_world import World, text_code

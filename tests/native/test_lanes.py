@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import ClientState, LostReplies, NativeScript
+from azimuth.cluster.front.native.core import ClientState, LostReplies, NativeScript
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import MARK_PREFIX

@@ -5,9 +5,9 @@ import random
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.memory_meter import WRITE_COPIES
-from azimuth.cluster.front.engine.native_core import MemoryLimits, Policy
-from azimuth.cluster.front.engine.native_path import NATIVE_COMMAND_BYTES_MAX
+from azimuth.cluster.front.clients.memory_meter import WRITE_COPIES
+from azimuth.cluster.front.native.core import MemoryLimits, Policy
+from azimuth.cluster.front.native.path import NATIVE_COMMAND_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import ParserLimits, encode_command
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 from tests.native.scripted_front import OK, QUEUED, ScriptedFront, encode, role

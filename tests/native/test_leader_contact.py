@@ -7,10 +7,10 @@ from contextlib import closing
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import LostReplies
-from azimuth.cluster.front.engine.native_log import EffectStream, PeerState
+from azimuth.cluster.front.native.core import LostReplies
+from azimuth.cluster.front.native.log import EffectStream, PeerState
 from azimuth.cluster.raft.messages import AppendResponse, RequestVote
-from azimuth.cluster.runtime.system.process_setup import now_us
+from azimuth.cluster.runtime.process_setup import now_us
 from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.types import Index, Term
 from tests.native.follower_core import FOLLOWER, LINK, TERM, WAL, append, framed

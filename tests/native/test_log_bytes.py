@@ -7,8 +7,8 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import NewerFormat
-from azimuth.cluster.front.engine.native_core import Flag, NativeCommand, Policy
-from azimuth.cluster.front.engine.native_log import (
+from azimuth.cluster.front.native.core import Flag, NativeCommand, Policy
+from azimuth.cluster.front.native.log import (
     EffectStream,
     PeerState,
 )

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.arrival_order import OUTAGE_US, Release
+from azimuth.cluster.front.lanes.arrival_order import OUTAGE_US, Release
 from tests.native.scripted_front import OK, encode, role
 
 pytestmark = [

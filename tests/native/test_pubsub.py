@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.upstreams import Upstream
+from azimuth.cluster.front.forwarding.upstreams import Upstream
 from azimuth.cluster.front.session.order_release import OrderRelease
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.shard.routing.slots import key_slot

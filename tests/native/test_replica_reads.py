@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.identity import NodeIdentity
+from azimuth.cluster.front.forwarding.identity import NodeIdentity
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.native.native_world import NativeWorld, fallbacks, pipeline, replies

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import CachedReply, LostReplies
-from azimuth.cluster.sim.workloads.users import ACCESS, PASSWORD, READER, WRITER
+from azimuth.cluster.front.native.core import CachedReply, LostReplies
+from azimuth.cluster.scenario.workloads.users import ACCESS, PASSWORD, READER, WRITER
 from tests.native.native_world import NativePlainWorld, NativeWorld, fallbacks, pipeline, replies
 from tests.native.scripted_front import OK, QUEUED, ScriptedFront, encode, role
 

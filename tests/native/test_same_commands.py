@@ -6,12 +6,12 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.commands import determinism
-from azimuth.cluster.front.engine import cursors
-from azimuth.cluster.front.engine.native_commands import native_commands
-from azimuth.cluster.front.engine.native_core import Kind, LostReplies, Rule
+from azimuth.cluster.front.commands import cursors
+from azimuth.cluster.front.native.commands import native_commands
+from azimuth.cluster.front.native.core import Kind, LostReplies, Rule
 from azimuth.cluster.front.protocol.command_table import Disposition
 from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.rules import determinism
 from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_check
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT

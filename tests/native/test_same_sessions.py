@@ -12,8 +12,8 @@ import re
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.scenario.workloads.users import ACCESS
 from azimuth.cluster.sim.model.scripts import NUMBERED
-from azimuth.cluster.sim.workloads.users import ACCESS
 from tests.native.client_streams import BROKEN, ON_PRIMARY, ON_REPLICA, ClientStream
 from tests.support.node_world import Client, World
 from tests.support.seeds import seeds

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.client_record import ClientRecord
+from azimuth.cluster.front.clients.client_record import ClientRecord
 from azimuth.cluster.front.session.timeouts import LOGIN_S
-from azimuth.cluster.shard.acl import Access, User
-from azimuth.cluster.sim.workloads.users import (
+from azimuth.cluster.scenario.workloads.users import (
     ACCESS,
     PASSWORD,
     READER,

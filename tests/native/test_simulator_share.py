@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.scenario.workloads.base import Request
 from azimuth.cluster.sim.faults.swarm import draw_base_config, draw_client_config
 from azimuth.cluster.sim.kernel.config import WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.workloads.base import Request
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 

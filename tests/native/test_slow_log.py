@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import NativeCommand, Policy
+from azimuth.cluster.front.native.core import NativeCommand, Policy
 from azimuth.cluster.types import SLOT_COUNT
 from tests.native.stepped_core import SteppedCore
 

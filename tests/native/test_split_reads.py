@@ -5,7 +5,7 @@ import random
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import Flag, LostReplies, NativeCommand
+from azimuth.cluster.front.native.core import Flag, LostReplies, NativeCommand
 from azimuth.cluster.front.protocol.resp import encode_command
 from tests.front import fuzz
 from tests.native.stepped_core import SteppedCore

@@ -19,13 +19,13 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.control.certificates import ensure_certificates
-from azimuth.cluster.front.engine.native_core import ClientEvent, Core, Flag, LostReplies, NativeCommand
-from azimuth.cluster.runtime.security.tls import Identity
-from azimuth.cluster.runtime.security.tls_layer import Tls
+from azimuth.cluster.front.native.core import ClientEvent, Core, Flag, LostReplies, NativeCommand
+from azimuth.cluster.runtime.net.tls_layer import Tls
+from azimuth.cluster.system.security.tls import Identity
 from azimuth.cluster.types import SLOT_COUNT
-from tests.runtime.security.planned_nodes import planned
 from tests.support.seeds import first_quick
 from tests.support.waiting import DEADLINE_S, wait_until
+from tests.system.security.planned_nodes import planned
 
 pytestmark = [
     pytest.mark.skipif(native.core is None, reason="the native path is not built"),

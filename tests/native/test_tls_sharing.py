@@ -17,13 +17,13 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.control import certificates
-from azimuth.cluster.front.engine.client_record import RecordFields
-from azimuth.cluster.front.engine.native_admission import KnownHost, RecordChange
-from azimuth.cluster.front.engine.native_core import CachedReply, NativeRoute
+from azimuth.cluster.front.clients.client_record import RecordFields
+from azimuth.cluster.front.native.admission import KnownHost, RecordChange
+from azimuth.cluster.front.native.core import CachedReply, NativeRoute
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command
-from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
-from tests.runtime.security.planned_nodes import planned
+from azimuth.cluster.runtime.net.tls_layer import Tls, TlsLayer
 from tests.support.waiting import wait_until
+from tests.system.security.planned_nodes import planned
 
 pytestmark = pytest.mark.skipif(
     native.core is None or not native.core.HAS_OPENSSL, reason="the core or Python's OpenSSL is missing"

@@ -9,12 +9,12 @@ import random
 import pytest
 
 from azimuth.cluster.native import core
+from azimuth.cluster.scenario.workloads.history import Result
+from azimuth.cluster.scenario.workloads.kinds import KINDS
 from azimuth.cluster.sim.faults.swarm import draw_client_config
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.workloads.history import Result
-from azimuth.cluster.sim.workloads.kinds import KINDS
 from tests.native.rebuild import json_of
 from tests.support.seeds import seeds
 

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import CachedReply, LostReplies
+from azimuth.cluster.front.native.core import CachedReply, LostReplies
 from tests.native.scripted_front import OK, QUEUED, ScriptedFront, encode, role
 
 pytestmark = [

@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine import cursors
-from azimuth.cluster.front.engine.native_commands import native_commands
-from azimuth.cluster.front.engine.native_core import Policy
+from azimuth.cluster.front.commands import cursors
+from azimuth.cluster.front.native.commands import native_commands
+from azimuth.cluster.front.native.core import Policy
 from tests.front.protocol.engine_table import read_table
 from tests.native.stepped_core import SteppedCore
 from tests.native.translation import MARK, OTHER_MARK, SERVED_SLOT, run_in_c, run_in_python

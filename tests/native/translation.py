@@ -1,11 +1,11 @@
 """Translates one command for the engine, in C and in Python."""
 
 from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.commands.determinism import as_script
-from azimuth.cluster.front.engine import cursors
-from azimuth.cluster.front.engine.native_core import LostReplies
+from azimuth.cluster.front.commands import cursors
+from azimuth.cluster.front.native.core import LostReplies
 from azimuth.cluster.front.protocol.command_table import Disposition
 from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.rules.determinism import as_script
 from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_check
 from azimuth.cluster.shard.routing.slots import key_slot
 

@@ -4,11 +4,11 @@ from functools import partial
 from types import SimpleNamespace
 
 import azimuth.cluster.sim.archive.run  # noqa: F401  # registers the script of time marks with the model engine
+from azimuth.cluster.archive.layout import ClusterInfo
+from azimuth.cluster.archive.metadata import FixedKey
+from azimuth.cluster.archive.session import ArchiveSetup
+from azimuth.cluster.archive.writer import ArchivePolicy, ShardWriter
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.node.archive.session import ArchiveSetup
-from azimuth.cluster.shard.archive.layout import ClusterInfo
-from azimuth.cluster.shard.archive.metadata import FixedKey
-from azimuth.cluster.shard.archive.writer import ArchivePolicy, ShardWriter
 from tests.node.forming_world import SECOND
 
 POLICY = ArchivePolicy(flush_us=SECOND // 2, idle_flush_ms_max=0, retry_us=1, retry_us_max=1)

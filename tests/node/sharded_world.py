@@ -53,7 +53,7 @@ def commit(world: World, at: str, step: ShardStep, shard: str, expected: bytes =
 
 @pytest.fixture
 def undeclared_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Teach the model engine STRAY, a script that writes an undeclared key. front/commands/key_guard.py is
+    """Teach the model engine STRAY, a script that writes an undeclared key. front/rules/key_guard.py is
     disabled, to simulate the cases of docs/reference/differences.md that it misses."""
 
     def stray_script(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> object:

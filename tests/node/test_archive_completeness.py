@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.node.archive.completeness import CompletenessLog
-from azimuth.cluster.node.migration.completeness import restored_record
+from azimuth.cluster.archive.completeness import CompletenessLog
+from azimuth.cluster.migration.completeness import restored_record
 from azimuth.cluster.raft.messages import Entry, EntryKind
 
 MARK = restored_record("restore", "unfinished")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.access.acl import Access, User
 from tests.support.node_world import Client, Member, World, text_code
 
 pytestmark = pytest.mark.nightly

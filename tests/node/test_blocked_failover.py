@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.front.engine.forwarding import parse_introduction
-from azimuth.cluster.front.engine.lane_queue import CONNECTING_MAX
+from azimuth.cluster.front.forwarding.protocol import parse_introduction
+from azimuth.cluster.front.lanes.lane_queue import CONNECTING_MAX
 from azimuth.cluster.node.clients.unblock_queue import BATCH_CLIENTS_MAX
 from azimuth.cluster.node.settlement.service import SettlementService
 from tests.support.node_world import Client, FrontLane, Member, World, text_code
@@ -104,7 +104,7 @@ def test_blocking_commands_wait_their_turn_for_a_slow_leader(monkeypatch: pytest
         lane._to.host.after(3 * SECOND // 2, lambda: lane._arrive(data))
 
     monkeypatch.setattr(FrontLane, "write", write)
-    monkeypatch.setattr("azimuth.cluster.front.engine.lane_queue.CONNECT_TIMEOUT_US", 5 * SECOND)
+    monkeypatch.setattr("azimuth.cluster.front.lanes.lane_queue.CONNECT_TIMEOUT_US", 5 * SECOND)
     clients = block(world, [follower], shares_key=False)  # pops of one key also wait for each other
     assert sum(client.session.engine_links for client in clients) == CONNECTING_MAX
     world.run(4 * SECOND)

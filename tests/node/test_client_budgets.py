@@ -5,6 +5,7 @@ from dataclasses import replace
 import hiredis
 import pytest
 
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.clients.memory_budget import (
     REPORTS_PER_HEADROOM_CHECK,
@@ -12,10 +13,9 @@ from azimuth.cluster.front.clients.memory_budget import (
     Connections,
     Headroom,
 )
-from azimuth.cluster.front.engine.memory_meter import EXTRA_READS_MAX, GROWTH_BYTES_MIN
+from azimuth.cluster.front.clients.memory_meter import EXTRA_READS_MAX, GROWTH_BYTES_MIN
 from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.front.session.read_window import INFLIGHT_MAX, next_window
-from azimuth.cluster.shard.acl import Access, User
 from tests.support.client_budgets import BUDGET, VALUE, SlowReader, prepare, request_values
 from tests.support.node_world import Member, World, text
 

@@ -7,15 +7,15 @@ from typing import NoReturn
 
 import pytest
 
+from azimuth.cluster.access import authentication as users
 from azimuth.cluster.errors import Err
 from azimuth.cluster.forwarder.resumption import RESENDS_MAX
+from azimuth.cluster.front.clients.client_errors import EVENT, ClientErrors, declared_sharing
 from azimuth.cluster.front.commands import config, info
-from azimuth.cluster.front.engine import pubsub
-from azimuth.cluster.front.engine.client_errors import EVENT, ClientErrors, declared_sharing
-from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.lanes.lane import ClientLane
+from azimuth.cluster.front.session import pubsub
 from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.timeouts import Timeouts
-from azimuth.cluster.node import users
 from azimuth.cluster.node.clients import unblock
 from azimuth.cluster.node.clients.client_ids import ClientIds
 from azimuth.cluster.node.psync.client import PsyncClient

@@ -1,6 +1,6 @@
 """The ids of an archive's owner that a node takes from gossip."""
 
-from azimuth.cluster.node.archive.copy_ids import CopyIds
+from azimuth.cluster.archive.copy_ids import CopyIds
 
 
 def test_words_that_cannot_be_ids_are_ignored():

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from azimuth.cluster.front.engine.users import EngineUsers
-from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE, restored_record
+from azimuth.cluster.access.engine_users import EngineUsers
+from azimuth.cluster.migration.completeness import UNFINISHED_RESTORE, restored_record
 from azimuth.cluster.shard import expiry_cleanup, expiry_pacing
 from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.support.node_world import Client, World, text, text_code

@@ -6,9 +6,9 @@ from dataclasses import replace
 import msgpack
 import pytest
 
+from azimuth.cluster.migration import record as migration
 from azimuth.cluster.node.contradictions import DIVERGED, REPORTED_US
 from azimuth.cluster.node.features import Handshake
-from azimuth.cluster.node.migration import record as migration
 from azimuth.cluster.raft import AppendEntries, Entry, EntryKind
 from azimuth.cluster.shard import continuity
 from azimuth.cluster.shard.envelope import Envelope

@@ -5,15 +5,15 @@ from copy import deepcopy
 import pytest
 
 import azimuth.cluster.sim.archive.run  # noqa: F401  # registers the script of time marks with the model engine
-from azimuth.cluster.node.archive.takeover import OTHER_COPY
+from azimuth.cluster.archive.catalog import Catalog
+from azimuth.cluster.archive.histories import history_changes
+from azimuth.cluster.archive.plan import MIXED_COPIES, plan_restore, restorable_ranges
+from azimuth.cluster.archive.replay import ReplayReader
+from azimuth.cluster.archive.takeover import OTHER_COPY
+from azimuth.cluster.archive.writer import ShardWriter
+from azimuth.cluster.archive.writer_records import list_conflicts
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY
-from azimuth.cluster.shard.archive.catalog import Catalog
-from azimuth.cluster.shard.archive.histories import history_changes
-from azimuth.cluster.shard.archive.plan import MIXED_COPIES, plan_restore, restorable_ranges
-from azimuth.cluster.shard.archive.replay import ReplayReader
-from azimuth.cluster.shard.archive.writer import ShardWriter
-from azimuth.cluster.shard.archive.writer_records import list_conflicts
 from azimuth.cluster.shard.log_reader import LogPositionGone, LogReader
 from azimuth.cluster.sim.archive.store import MemoryStore
 from tests.node.archiving import archive_to, write

@@ -3,8 +3,8 @@
 import msgpack
 import pytest
 
+from azimuth.cluster.access.confirmation import Confirmation
 from azimuth.cluster.node import legacy
-from azimuth.cluster.node.confirmation import Confirmation
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import Envelope

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.work_budget import COMMAND_WORK
-from azimuth.cluster.front.engine.work_budget import TURN_WORK as TURN_WORK_OF_ALL
+from azimuth.cluster.front.clients.work_budget import COMMAND_WORK
+from azimuth.cluster.front.clients.work_budget import TURN_WORK as TURN_WORK_OF_ALL
 from azimuth.cluster.front.session.pipeline import TURN_WORK
 from tests.support.node_world import World, text, text_code
 

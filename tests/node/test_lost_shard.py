@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node import admin, bootstrap
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.raft.messages import BootstrapPhase, EntryKind
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.sim.machine.stored_state import SimHistory

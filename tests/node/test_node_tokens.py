@@ -4,9 +4,9 @@ import random
 
 import pytest
 
+from azimuth.cluster.access.node_tokens import NodeTokens, legacy_token
 from azimuth.cluster.forwarder.handshake import Greeting, LeaderFront
-from azimuth.cluster.front.engine.identity import Check, NodeIdentity
-from azimuth.cluster.front.engine.node_tokens import NodeTokens, legacy_token
+from azimuth.cluster.front.forwarding.identity import Check, NodeIdentity
 from azimuth.cluster.node import legacy
 from azimuth.cluster.types import NodeId
 from tests.support.node_world import Client, Member, World

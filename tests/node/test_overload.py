@@ -5,10 +5,10 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.node.clients.manager import PARKED_BYTES_MAX
 from azimuth.cluster.node.node import UNWRITTEN_BYTES_MAX
 from azimuth.cluster.raft.messages import Entry, HardState
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.replica import DRAIN_LIMIT_US
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NodeId

@@ -2,8 +2,8 @@
 
 import pytest
 
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.commands.routes import decode_report
-from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards

@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.front.engine.cursors import mark_of
+from azimuth.cluster.front.commands.cursors import mark_of
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, key_of, with_shards
 from tests.support.node_world import text
 

@@ -6,7 +6,7 @@ import hashlib
 import hiredis
 import pytest
 
-from azimuth.cluster.shard.acl import BY_TOKEN, Access, User
+from azimuth.cluster.access.acl import BY_TOKEN, Access, User
 from azimuth.cluster.sim.model import connection_commands
 from azimuth.cluster.sim.model.engine import ModelEngine, ModelLane, _State
 from azimuth.cluster.sim.model.replies import OK, Refused, Reply

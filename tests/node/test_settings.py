@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.node import legacy
 from azimuth.cluster.node.settings import Proposal, SettingsConflict
 from azimuth.cluster.raft.messages import EntryKind
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.gossip import Gossip, ParameterChange
 from tests.support.node_world import Member, World, operator_settings, text_code
 

@@ -9,7 +9,7 @@ from azimuth.cluster.node.shard_changes import ShardStep, check_introduction, ta
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import FIRST_VERSION, GONE_VERSION, Members, members_of
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves.source import Phase
+from azimuth.cluster.slot_moves.source import Phase
 from tests.node.sharded_world import (
     FIRST,
     SECOND,

@@ -3,9 +3,9 @@
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves import copier, source, verifier
-from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MovePiece, MoveRequest
-from azimuth.cluster.shard.slot_moves.source import Phase
+from azimuth.cluster.slot_moves import copier, source, verifier
+from azimuth.cluster.slot_moves.messages import MoveAnswer, MovePiece, MoveRequest
+from azimuth.cluster.slot_moves.source import Phase
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
 
 pytestmark = pytest.mark.nightly

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves import copier, reads, requests, source, writes
-from azimuth.cluster.shard.slot_moves.messages import MovePiece
+from azimuth.cluster.slot_moves import copier, reads, requests, source, writes
+from azimuth.cluster.slot_moves.messages import MovePiece
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
 
 pytestmark = pytest.mark.nightly

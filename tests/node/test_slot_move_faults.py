@@ -6,8 +6,8 @@ from itertools import count
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves import copier, manager, requests, source
-from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveOver, MovePiece, MoveRequest
+from azimuth.cluster.slot_moves import copier, manager, requests, source
+from azimuth.cluster.slot_moves.messages import MoveAnswer, MoveOver, MovePiece, MoveRequest
 from azimuth.cluster.types import ShardId
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, key_of, with_shards
 

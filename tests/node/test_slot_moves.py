@@ -5,17 +5,17 @@ from collections.abc import Iterator, Sequence
 import hiredis
 import pytest
 
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.front.protocol.command_table import CommandTable
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import Members
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves.source import Phase
 from azimuth.cluster.sim.model import connection_commands
 from azimuth.cluster.sim.model import data as model_data
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.engine import ModelEngine, ModelLane
 from azimuth.cluster.sim.model.replies import Refused
+from azimuth.cluster.slot_moves.source import Phase
 from tests.node.sharded_world import (
     FIRST,
     SECOND,
@@ -81,7 +81,7 @@ def test_planned_failover_does_not_wait_for_the_deletion_of_moved_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The deletion takes time in proportion to the number of keys, here 3 s."""
-    monkeypatch.setattr("azimuth.cluster.shard.slot_moves.manager.SCAN_KEYS", 1)
+    monkeypatch.setattr("azimuth.cluster.slot_moves.manager.SCAN_KEYS", 1)
     world = with_shards()
     first = world.primary("0001")
     key, other = key_of(world, FIRST), key_of(world, FIRST, "o")

@@ -3,8 +3,8 @@
 import hiredis
 import pytest
 
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.errors import Err
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.replica_host import Serving
 from tests.native.native_world import NativeWorld
 from tests.support.node_world import Client, Member, World, text_code

@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from azimuth.cluster.node.archive.time_marker import TimeMarker
+from azimuth.cluster.archive.time_marker import TimeMarker
 from azimuth.cluster.sim.model.parser import pack
-from tests.shard.archive.support import ShardLog, mark_bytes
+from tests.archive.support import ShardLog, mark_bytes
 
 
 def test_copy_of_a_mark_inside_a_value_counts_as_a_write() -> None:

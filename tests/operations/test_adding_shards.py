@@ -8,11 +8,12 @@ from unittest.mock import MagicMock
 import pytest
 
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.operations import move_slots, shards
+from azimuth.cluster.operations import shards
 from azimuth.cluster.runtime.pb.admin_pb2 import SlotsReply
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.shard.routing.slot_ownership import Reservation, SlotRecord
 from azimuth.cluster.shard.routing.slots import ranges_of
+from azimuth.cluster.slot_moves.operations import move_slots
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology

@@ -24,10 +24,10 @@ from azimuth.cluster.operations.replicas import change_each, plan_change, undo_e
 from azimuth.cluster.operations.scaling import scale_replicas
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.raft.messages import RecoveryRequest
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.shard.routing.member_change import AGREEMENT, Change, UnhealthyMembers
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.shard.routing.slot_ownership import Reservation, SlotRecord
+from azimuth.cluster.system.config import ClusterConfig
 from tests.support.node_world import Member, World
 from tests.support.statuses import node_status
 

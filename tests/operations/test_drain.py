@@ -6,7 +6,7 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import LaunchError
 from azimuth.cluster.operations.drain import drain
-from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.system.config import ClusterConfig
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 

@@ -7,18 +7,18 @@ from types import SimpleNamespace
 import pytest
 
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.operations import move_slots as moving
 from azimuth.cluster.operations.admin import Admin
-from azimuth.cluster.operations.cancel_moves import MoveCancelled
-from azimuth.cluster.operations.slot_plans import plan_by_size
 from azimuth.cluster.operations.slot_ranges import each_slot
-from azimuth.cluster.operations.slot_sizes import read_sizes
 from azimuth.cluster.operations.unfinished import BY_SIZE, REBALANCE, unfinished_in_settings
 from azimuth.cluster.runtime.pb import admin_pb2 as pb
 from azimuth.cluster.service.records import Job
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
 from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.slot_moves.operations import move_slots as moving
+from azimuth.cluster.slot_moves.operations.cancel_moves import MoveCancelled
+from azimuth.cluster.slot_moves.operations.slot_plans import plan_by_size
+from azimuth.cluster.slot_moves.operations.slot_sizes import read_sizes
 from tests.support.sleep_clock import SleepClock
 from tests.support.topologies import make_topology
 

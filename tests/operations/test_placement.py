@@ -11,8 +11,8 @@ from azimuth.cluster.control.operations.plan_hosts import plan_hosts
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.change_members import newcomer
 from azimuth.cluster.operations.placement import Host, check_new_nodes, choose_host, hosts_by_zone, parse_host
-from azimuth.cluster.runtime.config import check_exposure
 from azimuth.cluster.runtime.main import with_addresses
+from azimuth.cluster.system.config import check_exposure
 
 DNS = {
     "db1.example": ["10.0.1.5"],

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.operations import move_slots
 from azimuth.cluster.operations.slot_ranges import split_ranges, subtract_ranges
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import ranges_of
+from azimuth.cluster.slot_moves.operations import move_slots
 from azimuth.cluster.types import SLOT_COUNT
 from tests.support.sleep_clock import SleepClock
 from tests.support.topologies import make_topology

@@ -14,7 +14,7 @@ from azimuth.cluster.node.shard_changes import ShardStep, take_step
 from azimuth.cluster.operations import shards, waiting
 from azimuth.cluster.runtime.pb.admin_pb2 import ArchiveReply, LayoutReply
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
-from azimuth.cluster.shard.slot_moves import source
+from azimuth.cluster.slot_moves import source
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, stop, with_shards
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
@@ -220,9 +220,7 @@ def test_archive_is_completed_although_the_request_for_the_layout_times_out(monk
     give_all(world, SECOND_SHARD, FIRST)
     world.run(SECOND)
     admin.archives = True
-    monkeypatch.setattr(
-        "azimuth.cluster.operations.complete_archive.complete_archive", complete := MagicMock()
-    )
+    monkeypatch.setattr("azimuth.cluster.archive.operations.complete_archive", complete := MagicMock())
     reply = ArchiveReply(verified=True, checksums_only=checksums_only)
     admin.verify_archive = MagicMock(return_value={"0002-001": reply})
     removed = shards.remove_shard(launcher, SECOND_SHARD, print)
@@ -262,7 +260,7 @@ def test_shard_can_get_slots_again_if_its_archive_cannot_be_completed_or_verifie
     world.run(SECOND)
     admin.archives = True
     monkeypatch.setattr(
-        "azimuth.cluster.operations.complete_archive.complete_archive", MagicMock(side_effect=completion)
+        "azimuth.cluster.archive.operations.complete_archive", MagicMock(side_effect=completion)
     )
     launcher.supervised = list
     replies = [{"0002-001": ArchiveReply(active=True, failure=failure)} for failure in ("", "damaged")]

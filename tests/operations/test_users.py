@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.operations import users
-from azimuth.cluster.shard.acl import Access
+from azimuth.cluster.access import operations as users
+from azimuth.cluster.access.acl import Access
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.rdb.encoding import crc64, encode_length, encode_string, encode_time
-from tests.control.snapshots.stock_server import LIBRARY, Valkey, connect
+from tests.backups.stock_server import LIBRARY, Valkey, connect
 from tests.support.stock_engine import redis8_binary, redis_binary, valkey_binary
 
 AT_MS = 1 << 45

@@ -9,7 +9,7 @@ from azimuth.cluster.rdb import large_values
 from azimuth.cluster.rdb.commands import CommandReader, KeyCommands
 from azimuth.cluster.rdb.encoding import RdbError, encode_time
 from azimuth.cluster.rdb.parser import Aux, Library, ModuleData, Refused
-from tests.control.snapshots.stock_server import LIBRARY
+from tests.backups.stock_server import LIBRARY
 from tests.rdb.samples import (
     AT_MS,
     BINARIES,

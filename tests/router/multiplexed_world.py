@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from azimuth.cluster.front.engine.native_io import Dialed
+from azimuth.cluster.front.native.io import Dialed
 from tests.router.router_world import WorldRouter
 from tests.support.node_world import FrontLane, Member, World
 

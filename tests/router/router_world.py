@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import hiredis
 
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.router.host import RouterSettings
 from azimuth.cluster.router.router import Router
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.types import Log, NullLog
 from tests.support.node_world import Client, FrontLane, World, behind_native_path, inline_path
 

@@ -4,7 +4,7 @@ a new connection to its primary."""
 import pytest
 
 from azimuth.cluster.forwarder.resumption import Resumption
-from azimuth.cluster.front.engine.arrival_order import OTHER_SHARD_US
+from azimuth.cluster.front.lanes.arrival_order import OTHER_SHARD_US
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.session import Session

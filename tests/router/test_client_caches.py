@@ -5,12 +5,12 @@ from unittest.mock import Mock, call
 import hiredis
 import pytest
 
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.forwarder.caches import guard
 from azimuth.cluster.forwarder.caches.read_keys import ReadKeys
 from azimuth.cluster.front.protocol import command_table
 from azimuth.cluster.front.session.lane_selector import COMMANDS_BETWEEN_MOVES
 from azimuth.cluster.node.clients import key_search
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.sim.model import engine
 from azimuth.cluster.sim.model.replies import Refused
 from azimuth.cluster.sim.model.tracking import Tracking

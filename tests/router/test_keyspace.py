@@ -2,8 +2,8 @@
 
 import pytest
 
+from azimuth.cluster.front.commands import cursors
 from azimuth.cluster.front.commands.routes import Layout, NodeReport, encode_report
-from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.router.keyspace import KeyspaceCommand, ScanStep
 from azimuth.cluster.router.routing_table import RoutingTable

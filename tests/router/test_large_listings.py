@@ -1,7 +1,7 @@
 """A router merges the replies to KEYS in several turns of its event loop, and keeps the order of replies."""
 
-from azimuth.cluster.front.engine.memory_meter import FlowControl, MemoryMeter
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.clients.memory_meter import FlowControl, MemoryMeter
+from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk
 from azimuth.cluster.router import merged_replies
 from tests.router.router_world import WorldRouter

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.front.engine.identity import NodeIdentity
+from azimuth.cluster.access.router.logins import Candidate, LoginChecker
+from azimuth.cluster.front.forwarding.identity import NodeIdentity
 from azimuth.cluster.front.protocol.resp import OK
-from azimuth.cluster.router.logins import Candidate, LoginChecker
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards

@@ -8,13 +8,13 @@ import hiredis
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.forwarder.resumption import Resumption
-from azimuth.cluster.front.engine.native_core import ReturnedCommand
+from azimuth.cluster.front.native.core import ReturnedCommand
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder
 from azimuth.cluster.router.redirects import OVERTAKEN
 from azimuth.cluster.router.returned_commands import Answered, to_dispatch
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT
 from tests.native.arrival_cases import read_input

@@ -3,8 +3,8 @@
 import pytest
 
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
-from azimuth.cluster.front.engine.native_commands import native_commands
-from azimuth.cluster.front.engine.native_core import Kind
+from azimuth.cluster.front.native.commands import native_commands
+from azimuth.cluster.front.native.core import Kind
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.known_arities import KNOWN_ARITIES
 from azimuth.cluster.sim.model import engine

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.session.dispatcher import Dispatcher
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from tests.node.sharded_world import FIRST, key_of

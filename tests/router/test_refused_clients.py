@@ -8,7 +8,7 @@ import redis
 from redis._parsers import BaseParser
 
 from azimuth.cluster.errors import Err, NoPermission
-from azimuth.cluster.front.engine.close_reasons import CloseReason, Manner
+from azimuth.cluster.front.clients.close_reasons import CloseReason, Manner
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.follower_view import FollowerView
 from azimuth.cluster.router.cluster_view import RouterView

@@ -5,9 +5,9 @@ from functools import partial
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.commands.client_counts import OWN_FIELD
-from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
-from azimuth.cluster.front.engine.opening import Conditions, Opening
+from azimuth.cluster.front.forwarding.opening import Conditions, Opening
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.protocol import NoReply
 from azimuth.cluster.node import Node

@@ -7,7 +7,7 @@ import hiredis
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.multiplexing import FIRST_LOGIN_S, ROUTER, preface
+from azimuth.cluster.front.forwarding.multiplexing import FIRST_LOGIN_S, ROUTER, preface
 from azimuth.cluster.front.protocol.resp import OK
 from tests.node.plain_world import PlainWorld
 from tests.router.multiplexed_world import MultiplexingRouter, accept_connections

@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.front.engine import message_batches
+from azimuth.cluster.front.forwarding import message_batches
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.messages import replay
 from azimuth.cluster.shard.routing.gossip import Publication

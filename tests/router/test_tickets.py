@@ -5,16 +5,16 @@ import hashlib
 
 import pytest
 
-from azimuth.cluster.front.commands.tickets import LIFETIME_MS, RENEWABLE_MS, renewal_digest
-from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
+from azimuth.cluster.access.acl import BY_TOKEN, change
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
+from azimuth.cluster.access.router import tickets as router_tickets
+from azimuth.cluster.access.tickets import keys as ticket_keys
+from azimuth.cluster.access.tickets.protocol import LIFETIME_MS, RENEWABLE_MS, renewal_digest
+from azimuth.cluster.access.tickets.revocations import SPARED_MAX
+from azimuth.cluster.access.tickets.service import CONNECTIONS_MAX, Tickets, Validity
 from azimuth.cluster.front.session.local_commands import LOGIN_US
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
-from azimuth.cluster.node.tickets import keys as ticket_keys
-from azimuth.cluster.node.tickets.revocations import SPARED_MAX
-from azimuth.cluster.node.tickets.service import CONNECTIONS_MAX, Tickets, Validity
-from azimuth.cluster.router import tickets as router_tickets
-from azimuth.cluster.shard.acl import BY_TOKEN, change
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, move, with_shards
 from tests.router.forwarders import Forwarding, every_forwarder

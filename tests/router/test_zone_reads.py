@@ -8,18 +8,18 @@ import msgpack
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_zone import READ_LEASE_US, Traffic
+from azimuth.cluster.access.acl import Access, User
+from azimuth.cluster.front.native.zone import READ_LEASE_US, Traffic
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.key_uses import KeyUses
 from azimuth.cluster.router.host import ReadFrom
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves.source import Phase
 from azimuth.cluster.sim.model.data import HANDLERS
+from azimuth.cluster.slot_moves.source import Phase
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move
 from tests.router.multiplexed_world import MultiplexingRouter

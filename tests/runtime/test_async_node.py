@@ -24,8 +24,8 @@ from azimuth.cluster.runtime.async_valkey import (
     prepare,
     read_view,
 )
-from azimuth.cluster.runtime.config import ClusterConfig, bus_port, load, render, save, unsafe_placement
 from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.system.config import ClusterConfig, bus_port, load, render, save, unsafe_placement
 from azimuth.cluster.types import Az, NodeId, Offset, Term
 from tests.support.topologies import make_topology
 

@@ -11,10 +11,10 @@ import pytest
 
 from azimuth.cluster.control.operations.systemd_unit import TEMPLATE
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.main import serve
-from azimuth.cluster.runtime.system.directory import RealDirectory
-from azimuth.cluster.runtime.system.process_setup import EXIT_DISK, exit_code_of
+from azimuth.cluster.runtime.process_setup import EXIT_DISK, exit_code_of
+from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.directory import RealDirectory
 from tests.support.topologies import make_topology
 
 pytestmark = pytest.mark.process

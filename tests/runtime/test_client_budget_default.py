@@ -6,10 +6,10 @@ import pytest
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.router.host import RouterSettings
-from azimuth.cluster.runtime.config import Limits
 from azimuth.cluster.runtime.memory.clients import default_node_budget, largest_router_budget
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.memory.node import MB, memory_budget, share_bytes
+from azimuth.cluster.system.config import Limits
 
 IDLE_NODE_BYTES = 100 * MB
 NODES = [SimpleNamespace(id=f"n{n}", host=f"10.0.0.{n}", shard="0001", journal_only=False) for n in range(3)]

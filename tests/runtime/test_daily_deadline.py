@@ -5,8 +5,9 @@ from datetime import date
 
 import pytest
 
-from azimuth.cluster.runtime import child_command, daily_snapshot
-from azimuth.cluster.runtime.config import SnapshotSettings
+from azimuth.cluster.backups.process import daily_snapshot
+from azimuth.cluster.system import child_command
+from azimuth.cluster.system.config import SnapshotSettings
 from azimuth.cluster.types import NullLog
 
 pytestmark = pytest.mark.process

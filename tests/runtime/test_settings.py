@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.access.process.iam import IamKey
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
 from azimuth.cluster.runtime.logs.audit import described
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.security.iam import IamKey
 from azimuth.cluster.runtime.settings import schema
 from azimuth.cluster.runtime.settings.files import FileWatcher
+from azimuth.cluster.system.config import ClusterConfig, SnapshotSettings
 from tests.support.topologies import make_topology
 
 DEFAULT = ClusterConfig(make_topology(shards=1, replicas=2))

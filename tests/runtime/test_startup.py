@@ -11,9 +11,9 @@ import pytest
 from azimuth.cluster.errors import ServiceError
 from azimuth.cluster.runtime import startup
 from azimuth.cluster.runtime.net.resolver import Resolver
-from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provider_of
+from azimuth.cluster.runtime.process_setup import exit_code_of
 from azimuth.cluster.runtime.startup import listen_address, retry_while_unavailable
-from azimuth.cluster.runtime.system.process_setup import exit_code_of
+from azimuth.cluster.system.security.master_keys import KeyUnavailable, provider_of
 from tests.support.logs import EventLog
 from tests.support.outside_services import running_kms
 from tests.support.topologies import make_topology

@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
-from azimuth.cluster.node.search.memory import SearchMemory
+from azimuth.cluster.search.memory import SearchMemory
 from azimuth.cluster.types import NullLog
 
 MB = 1 << 20

@@ -8,10 +8,10 @@ import hiredis
 
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
-from azimuth.cluster.front.search import replies, summaries
-from azimuth.cluster.front.search.aggregation import plan_aggregate
-from azimuth.cluster.front.search.hits import plan_search
-from azimuth.cluster.front.search.plan import RetryWithPlan
+from azimuth.cluster.search.queries import replies, summaries
+from azimuth.cluster.search.queries.aggregation import plan_aggregate
+from azimuth.cluster.search.queries.hits import plan_search
+from azimuth.cluster.search.queries.plan import RetryWithPlan
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.support.modules import JSON, SEARCH
 from tests.support.source_servers import source_server

@@ -11,7 +11,7 @@ from random import Random
 import hiredis
 import pytest
 
-from azimuth.cluster.front.search.replies import as_map
+from azimuth.cluster.search.queries.replies import as_map
 
 WORDS = ["red", "green", "blue", "apple", "pear", "stone", "river"]
 COLOURS = ["Red", "green", "Blue", "éclair"]

@@ -3,11 +3,11 @@
 import pytest
 
 from azimuth.cluster.errors import Err, NoPermission
-from azimuth.cluster.front.search import cursors, replies
-from azimuth.cluster.front.search.cursors import Cursors
-from azimuth.cluster.front.search.options import AGGREGATE_OPTIONS, split_options
-from azimuth.cluster.front.search.permissions import KeyAccess
-from azimuth.cluster.front.search.results import Result
+from azimuth.cluster.search.queries import cursors, replies
+from azimuth.cluster.search.queries.cursors import Cursors
+from azimuth.cluster.search.queries.options import AGGREGATE_OPTIONS, split_options
+from azimuth.cluster.search.queries.permissions import KeyAccess
+from azimuth.cluster.search.queries.results import Result
 
 ROWS = [[b"n", b"%d" % number] for number in range(5)]
 

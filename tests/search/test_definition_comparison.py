@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from azimuth.cluster.front.search.definition_store import command_to_change
-from azimuth.cluster.front.search.definitions import RESCAN_MARK, Change
 from azimuth.cluster.runtime.consistency.compare import Readings
 from azimuth.cluster.runtime.consistency.engine_reads import comparable, is_allowed
 from azimuth.cluster.runtime.consistency.index_definitions import DefinitionComparison, defining_part
+from azimuth.cluster.search.queries.definition_store import command_to_change
+from azimuth.cluster.search.queries.definitions import RESCAN_MARK, Change
 from tests.search.engines import as_words
 from tests.support.modules import needs_modules
 

@@ -4,9 +4,14 @@ safe."""
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.definition_guards import FILTER_TOKENS_MAX
-from azimuth.cluster.front.search.definitions import Definitions, Index, check_definition, find_refused_index
-from azimuth.cluster.front.search.replies import as_map
+from azimuth.cluster.search.queries.definition_guards import FILTER_TOKENS_MAX
+from azimuth.cluster.search.queries.definitions import (
+    Definitions,
+    Index,
+    check_definition,
+    find_refused_index,
+)
+from azimuth.cluster.search.queries.replies import as_map
 from tests.search.engines import as_words, search_engine
 from tests.support.modules import needs_modules
 from tests.support.waiting import wait_until

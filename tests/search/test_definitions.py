@@ -9,8 +9,12 @@ import msgpack
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.definition_store import command_to_change, command_to_read, read_definitions
-from azimuth.cluster.front.search.definitions import (
+from azimuth.cluster.search.queries.definition_store import (
+    command_to_change,
+    command_to_read,
+    read_definitions,
+)
+from azimuth.cluster.search.queries.definitions import (
     Change,
     Definitions,
     check_name,
@@ -18,8 +22,8 @@ from azimuth.cluster.front.search.definitions import (
     deletes_documents,
     prefixes_to_create,
 )
-from azimuth.cluster.front.search.index_state import command_to_check, read_state, without_version
-from azimuth.cluster.front.search.replies import as_map
+from azimuth.cluster.search.queries.index_state import command_to_check, read_state, without_version
+from azimuth.cluster.search.queries.replies import as_map
 from tests.search.engines import Shards, as_words, primary_and_replica
 from tests.search.random_queries import assert_error
 from tests.support.modules import needs_modules

@@ -7,17 +7,21 @@ import pytest
 
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.protocol.resp import OK, encode_bulk
-from azimuth.cluster.front.search.definition_store import command_to_change, command_to_read, read_definitions
-from azimuth.cluster.front.search.definitions import Change
-from azimuth.cluster.front.search.document_deletion import (
+from azimuth.cluster.search.fan_out import Gathered
+from azimuth.cluster.search.queries.definition_store import (
+    command_to_change,
+    command_to_read,
+    read_definitions,
+)
+from azimuth.cluster.search.queries.definitions import Change
+from azimuth.cluster.search.queries.document_deletion import (
     DELETED_AT_ONCE,
     VECTORS_DELETED_AT_ONCE,
     command_to_delete_documents,
 )
-from azimuth.cluster.front.search.index_state import IndexState
-from azimuth.cluster.front.search.replies import as_map
-from azimuth.cluster.node.search.fan_out import Gathered
-from azimuth.cluster.node.search.service import Search
+from azimuth.cluster.search.queries.index_state import IndexState
+from azimuth.cluster.search.queries.replies import as_map
+from azimuth.cluster.search.service import Search
 from tests.search.engines import as_words, primary_and_replica
 from tests.search.random_queries import assert_error
 from tests.support.modules import needs_modules

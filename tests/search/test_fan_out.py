@@ -8,11 +8,11 @@ import pytest
 
 from azimuth.cluster.errors import ClusterDown, NoPermission
 from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk
-from azimuth.cluster.node.search import messages
-from azimuth.cluster.node.search.fan_out import FanOut, Gathered, Request
-from azimuth.cluster.node.search.memory import NO_MEMORY, TOO_LARGE
-from azimuth.cluster.node.search.messages import DefinitionsDiffer, ShardAnswer, ShardDelay, ShardQuery
-from azimuth.cluster.node.search.shard_queries import ShardQueries
+from azimuth.cluster.search import messages
+from azimuth.cluster.search.fan_out import FanOut, Gathered, Request
+from azimuth.cluster.search.memory import NO_MEMORY, TOO_LARGE
+from azimuth.cluster.search.messages import DefinitionsDiffer, ShardAnswer, ShardDelay, ShardQuery
+from azimuth.cluster.search.shard_queries import ShardQueries
 from tests.search.accounts import MB, search_memory
 
 TIMEOUT_US = 4_000_000

@@ -6,12 +6,12 @@ from functools import partial
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.lanes.lane import ClientLane
 from azimuth.cluster.front.protocol.resp import encode_bulk
-from azimuth.cluster.front.search import replies
-from azimuth.cluster.front.search.aggregation import plan_aggregate
-from azimuth.cluster.front.search.hits import plan_search
-from azimuth.cluster.node.search.memory import NO_MEMORY, TOO_LARGE, MeteredReply
+from azimuth.cluster.search.memory import NO_MEMORY, TOO_LARGE, MeteredReply
+from azimuth.cluster.search.queries import replies
+from azimuth.cluster.search.queries.aggregation import plan_aggregate
+from azimuth.cluster.search.queries.hits import plan_search
 from tests.search.accounts import MB, search_memory
 
 ROWS = 1_000

@@ -7,10 +7,10 @@ import hiredis
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search import plan
-from azimuth.cluster.front.search.definitions import prefixes_to_create
-from azimuth.cluster.front.search.hits import plan_search
-from azimuth.cluster.front.search.replies import as_map
+from azimuth.cluster.search.queries import plan
+from azimuth.cluster.search.queries.definitions import prefixes_to_create
+from azimuth.cluster.search.queries.hits import plan_search
+from azimuth.cluster.search.queries.replies import as_map
 from tests.search.engines import Shards, as_words
 from tests.search.random_queries import (
     assert_error,

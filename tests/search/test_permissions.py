@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from azimuth.cluster.errors import NoPermission
-from azimuth.cluster.front.search.permissions import KeyAccess, covers
+from azimuth.cluster.search.queries.permissions import KeyAccess, covers
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 pytestmark = pytest.mark.process

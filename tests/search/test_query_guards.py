@@ -3,10 +3,10 @@
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.aggregation import plan_aggregate
-from azimuth.cluster.front.search.hits import plan_search
-from azimuth.cluster.front.search.query_guards import OPERATORS_MAX
-from azimuth.cluster.front.search.summaries import plan_profile
+from azimuth.cluster.search.queries.aggregation import plan_aggregate
+from azimuth.cluster.search.queries.hits import plan_search
+from azimuth.cluster.search.queries.query_guards import OPERATORS_MAX
+from azimuth.cluster.search.queries.summaries import plan_profile
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary
 

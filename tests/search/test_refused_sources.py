@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.node.migration.errors import CannotFollow
-from azimuth.cluster.node.migration.indexes import Indexes
+from azimuth.cluster.migration.errors import CannotFollow
+from azimuth.cluster.migration.indexes import Indexes
 from azimuth.cluster.rdb.module_data import read_module_data
 from azimuth.cluster.runtime.valkey.index_records import RECORD_TYPES, RefusedIndex, load_index_records
-from azimuth.cluster.runtime.valkey.modules import ModuleFile
+from azimuth.cluster.system.valkey.modules import ModuleFile
 from tests.search.engines import search_engine
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.stock_engine import valkey_binary

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from redis.exceptions import ResponseError
 
-from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, SourceIndexes
-from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
+from azimuth.cluster.backups.commands.restore.indexes import IndexRestore, SourceIndexes
+from azimuth.cluster.backups.commands.restore.key_writer import RestoreFailed
 
 pytestmark = pytest.mark.process
 

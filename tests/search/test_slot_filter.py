@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search import replies, slot_filter
-from azimuth.cluster.front.search.plan import RetryWithPlan
-from azimuth.cluster.node.search.memory import TOO_LARGE
-from azimuth.cluster.node.search.messages import FILTER_DELAY, ShardQuery
-from azimuth.cluster.node.search.shard_queries import ShardQueries
+from azimuth.cluster.search.memory import TOO_LARGE
+from azimuth.cluster.search.messages import FILTER_DELAY, ShardQuery
+from azimuth.cluster.search.queries import replies, slot_filter
+from azimuth.cluster.search.queries.plan import RetryWithPlan
+from azimuth.cluster.search.shard_queries import ShardQueries
 from azimuth.cluster.shard.routing.slots import keys_in
 from tests.search.engines import Shards, as_words
 from tests.search.random_queries import assert_error, check_aggregate, check_search, commands_to_fill, rows_of

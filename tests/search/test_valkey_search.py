@@ -6,14 +6,14 @@ import pytest
 
 from azimuth.cluster.errors import ConfigError, Err
 from azimuth.cluster.front.protocol.resp import OK, encode_array, encode_bulk
-from azimuth.cluster.front.search import valkey_search
-from azimuth.cluster.front.search.definitions import prefixes_to_create
-from azimuth.cluster.front.search.hits import plan_search
-from azimuth.cluster.front.search.index_state import command_to_check, read_state
-from azimuth.cluster.front.search.rescan import COMMANDS_TO_RESCAN
-from azimuth.cluster.node.search.messages import ShardQuery
-from azimuth.cluster.node.search.shard_queries import ShardQueries
 from azimuth.cluster.operations.modules import check_can_add_shard
+from azimuth.cluster.search.messages import ShardQuery
+from azimuth.cluster.search.queries import valkey_search
+from azimuth.cluster.search.queries.definitions import prefixes_to_create
+from azimuth.cluster.search.queries.hits import plan_search
+from azimuth.cluster.search.queries.index_state import command_to_check, read_state
+from azimuth.cluster.search.queries.rescan import COMMANDS_TO_RESCAN
+from azimuth.cluster.search.shard_queries import ShardQueries
 from tests.search.engines import as_words
 from tests.support.stock_engine import stock_engine, valkey_binary
 

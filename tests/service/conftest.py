@@ -9,9 +9,9 @@ import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.service.jobs import Jobs
 from azimuth.cluster.service.service import Service
+from azimuth.cluster.system.config import ClusterConfig
 from tests.service.in_process import client_of, serving
 from tests.support.topologies import make_topology
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from botocore.exceptions import ClientError
 
+from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.control.audit import asker
-from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.service.operations import WORK, Task, Work
 from azimuth.cluster.service.service import Service
 from tests.cli.in_process import azimuth

@@ -7,15 +7,15 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from azimuth.cluster.backups.commands.catalog import list_sets, no_report
+from azimuth.cluster.backups.commands.create import create_set
+from azimuth.cluster.backups.commands.store import DirectoryRepository, StoreAbsent
 from azimuth.cluster.control.local import new_cluster
 from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
-from azimuth.cluster.control.snapshots.catalog import list_sets, no_report
-from azimuth.cluster.control.snapshots.create import create_set
-from azimuth.cluster.control.snapshots.store import DirectoryRepository, StoreAbsent
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service import operations
 from azimuth.cluster.shard.history import HistoryRecord
-from tests.control.snapshots.fake_nodes import NOW, FakeNodes, keep_settings_in_memory, make_launcher
+from tests.backups.fake_nodes import NOW, FakeNodes, keep_settings_in_memory, make_launcher
 from tests.support.statuses import node_status
 
 

@@ -14,9 +14,9 @@ import boto3
 import pytest
 from botocore.exceptions import ClientError
 
+from azimuth.cluster.backups.commands.catalog import list_sets
+from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.snapshots.catalog import list_sets
-from azimuth.cluster.control.snapshots.locations import open_repository
 from tests.service.in_process import CREDENTIALS, client_of
 from tests.service.running import OPEN, db_of, served, until_available, until_gone
 from tests.support.waiting import wait_until

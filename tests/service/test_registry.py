@@ -12,10 +12,10 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.security.iam import key_group
+from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.control.local.launcher import NODE_COMMAND
 from azimuth.cluster.control.local.up import UpOptions, down
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.service.operations import SNAPSHOTS, WORK, Task, Work
 from azimuth.cluster.service.records import ClusterRecord, Records
 from azimuth.cluster.service.registry import running_clusters

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from azimuth.cluster.access.acl import ALL_USERS, OPEN_ACCESS, Access, change, decode
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.shard.acl import ALL_USERS, OPEN_ACCESS, Access, change, decode
 
 HASH = "ab" * 32
 ANN = {"name": "ann", "rules": "~a:*  +@read", "passwords": [HASH]}

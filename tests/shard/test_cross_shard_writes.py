@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from azimuth.cluster.node.migration.record import CHANNEL_PREFIX
+from azimuth.cluster.migration.record import CHANNEL_PREFIX
 from azimuth.cluster.shard.cross_shard_writes import PARSE_BYTES_MAX, CrossShardWrites
 from azimuth.cluster.shard.stream import encode_effects
 from azimuth.cluster.sim.model.parser import pack

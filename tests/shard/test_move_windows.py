@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.shard.slot_moves.reads import WINDOW_ELEMENTS_MAX, WindowLimit
+from azimuth.cluster.slot_moves.reads import WINDOW_ELEMENTS_MAX, WindowLimit
 
 MB = 1 << 20
 SHORT = [([b"RPUSH", b"key", *[b"1"] * 1_000], 50_000)] * 10

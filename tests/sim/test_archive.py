@@ -5,16 +5,16 @@ from dataclasses import replace
 
 import pytest
 
+from azimuth.cluster.archive.plan import plan_restore, restorable_ranges
+from azimuth.cluster.archive.replay import ReplayReader
 from azimuth.cluster.az.topology import SlotRange
-from azimuth.cluster.shard.archive.plan import plan_restore, restorable_ranges
-from azimuth.cluster.shard.archive.replay import ReplayReader
 from azimuth.cluster.sim.archive.run import FOREVER_MS
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.restore import Loading
 from azimuth.cluster.sim.kernel.trace import NodeLog
+from azimuth.cluster.sim.key_slots import tag_slot
 from azimuth.cluster.sim.model.replay import replayed
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.workloads.slots import tag_slot
 from tests.sim.regressions.stage import MS, SECOND, Stage
 from tests.support.seeds import seeds
 

@@ -4,16 +4,16 @@ from dataclasses import replace
 
 import pytest
 
+from azimuth.cluster.scenario.parser import parse_scenario
+from azimuth.cluster.scenario.workloads.history import LOST_WRITE, Violation
 from azimuth.cluster.sim.drills import DRILLS, LINE_TITLES, DrillResult, drill_config, run_drill
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.kernel.environment import BUG
-from azimuth.cluster.sim.scenario.parser import parse_scenario
 from azimuth.cluster.sim.simulation import Broken, Simulation
 from azimuth.cluster.sim.subjects.async_node import AsyncSubject
 from azimuth.cluster.sim.subjects.registry import SUBJECTS
 from azimuth.cluster.sim.sweep import run_config, run_seed
-from azimuth.cluster.sim.workloads.history import LOST_WRITE, Violation
 from azimuth.cluster.types import ShardId
 
 pytestmark = pytest.mark.nightly

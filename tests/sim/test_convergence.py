@@ -2,8 +2,8 @@
 
 import pytest
 
-from azimuth.cluster.sim.workloads.base import command
-from azimuth.cluster.sim.workloads.history import Result
+from azimuth.cluster.scenario.workloads.base import command
+from azimuth.cluster.scenario.workloads.history import Result
 from azimuth.cluster.types import Offset
 from tests.sim.regressions.stage import MS, SHARD, Stage
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.front.engine.lane import ClientLane
-from azimuth.cluster.front.engine.native_path import greeting
+from azimuth.cluster.front.lanes.lane import ClientLane
+from azimuth.cluster.front.native.path import greeting
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.simulation import Simulation

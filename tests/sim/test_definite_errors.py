@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.sim.workloads.history import Result
+from azimuth.cluster.scenario.workloads.history import Result
 from tests.sim.regressions.stage import Stage
 
 pytestmark = pytest.mark.nightly

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.front.engine.forwarding import INTRODUCTION
+from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
 from azimuth.cluster.front.session import closing
 from azimuth.cluster.front.session.outage_wait import OutageWait
 from azimuth.cluster.front.session.subscriber import Subscriber
@@ -14,6 +14,8 @@ from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, Query
 from azimuth.cluster.node.features import PeerFeatures
 from azimuth.cluster.raft.messages import RequestVote
 from azimuth.cluster.router import routing_table
+from azimuth.cluster.scenario.workloads.base import Request
+from azimuth.cluster.scenario.workloads.history import Op
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.archive.checker import RestoreChecker
 from azimuth.cluster.sim.archive.history import Execution, Write
@@ -26,8 +28,6 @@ from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.reference_client import ReferenceClient
 from azimuth.cluster.sim.simulation import Broken, Simulation
 from azimuth.cluster.sim.waiting_client import check_wait
-from azimuth.cluster.sim.workloads.base import Request
-from azimuth.cluster.sim.workloads.history import Op
 from tests.sim.forwarding_stage import connect_through_follower, plain_stage
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 

@@ -12,13 +12,13 @@ import pytest
 from azimuth.cli.testing.scenario import load
 from azimuth.cluster import native
 from azimuth.cluster.raft import RaftConfig
-from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.base import Request
+from azimuth.cluster.scenario.workloads.users import PASSWORD, access_of, temporary_password
+from azimuth.cluster.scenario.workloads.values import ValueSizes
 from azimuth.cluster.sim.faults.timeouts import scaled_timing
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.sweep import run_config, run_seed
-from azimuth.cluster.sim.workloads.base import Request
-from azimuth.cluster.sim.workloads.users import PASSWORD, access_of, temporary_password
-from azimuth.cluster.sim.workloads.values import ValueSizes
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 
 pytestmark = [pytest.mark.nightly, pytest.mark.skipif(native.core is None, reason="some excuses are for C")]

@@ -8,11 +8,12 @@ import pytest
 
 from azimuth.cli.sim.coverage.lines import CLUSTER_DIRECTORY
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.forwarding import INTRODUCTION
+from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
 from azimuth.cluster.front.session import closing
 from azimuth.cluster.front.settlement.protocol import SESSION
-from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.scenario.checkers import check_history
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.history import Op, Result
 from azimuth.cluster.sim.invariants.abandoned_commands import ABANDONED
 from azimuth.cluster.sim.invariants.deadlines import serve_deadline_us
 from azimuth.cluster.sim.invariants.overtaken_commands import OvertakenCommands
@@ -21,9 +22,8 @@ from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.simulation import Broken, Simulation
 from azimuth.cluster.sim.subjects import azimuth as subject
-from azimuth.cluster.sim.workloads.history import Op, Result
 from azimuth.cluster.wal.recovery import Recovery
-from tests.sim.checkers.support import story
+from tests.scenario.checkers.support import story
 from tests.sim.forwarding_stage import connect_through_follower, plain_stage
 from tests.sim.regressions.stage import MS, SECOND, Stage
 

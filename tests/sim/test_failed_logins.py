@@ -3,8 +3,8 @@
 import pytest
 
 from azimuth.cluster.router.poller import Poller
+from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.sim.model.parser import pack
-from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from tests.sim.forwarding_stage import plain_stage
 from tests.sim.regressions.stage import MS, SECOND, Stage
 

@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.node.psync import client as client_module
 from azimuth.cluster.node.psync import server
-from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.scenario.checkers.psync import check_data, check_snapshot, check_stream
 from azimuth.cluster.shard.log_reader import LOG_START, DataReplaced, LogPositionGone
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.sim.checkers.psync import check_data, check_snapshot, check_stream
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.restore import Loading
 from azimuth.cluster.sim.machine.process import Machine

@@ -6,7 +6,7 @@ from dataclasses import replace
 import msgpack
 import pytest
 
-from azimuth.cluster.node.migration.record import Position, Record, Source
+from azimuth.cluster.migration.record import Position, Record, Source
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.migration.checker import check_effects

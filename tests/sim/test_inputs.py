@@ -5,13 +5,13 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.shard.slot_moves import requests
 from azimuth.cluster.sim.dialogue_runner import WRONG_REPLY
 from azimuth.cluster.sim.faults.swarm import DRAWN, draw_base_config, draw_client_config
 from azimuth.cluster.sim.kernel.config import LoweredLimit, PlannedFault, ReferenceLoad, SimConfig
 from azimuth.cluster.sim.limits import LIMITS, lowered
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.slot_moves import requests
 from tests.sim.regressions.stage import MS, SECOND
 
 LOWEST_LIMITS = tuple(LoweredLimit(name, min(values)) for name, values in LIMITS.items())

@@ -5,21 +5,19 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from azimuth.cluster.archive.session import Session
+from azimuth.cluster.archive.writer import ShardWriter
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.node.archive.session import Session
 from azimuth.cluster.operations import drain, failover, replace_node, shards
-from azimuth.cluster.operations.cancel_moves import cancel_moves
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.replicas import change_replicas
 from azimuth.cluster.operations.shards import add_shard, remove_shard
 from azimuth.cluster.raft.membership import encode_membership
 from azimuth.cluster.raft.messages import Entry, EntryKind, Membership
 from azimuth.cluster.runtime.net.codec import decode_message, encode_message
-from azimuth.cluster.shard.archive.writer import ShardWriter
 from azimuth.cluster.shard.routing.members import Members
 from azimuth.cluster.shard.routing.slot_ownership import Awaited
-from azimuth.cluster.shard.slot_moves.context import SlotLedger
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.kernel.config import PlannedCommand, PlannedFault, SimConfig
@@ -31,6 +29,8 @@ from azimuth.cluster.sim.operators.meetings import never_met
 from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
 from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.slot_moves.context import SlotLedger
+from azimuth.cluster.slot_moves.operations.cancel_moves import cancel_moves
 from tests.sim.regressions.stage import SECOND
 
 SMALL = SimConfig(

@@ -6,13 +6,13 @@ import random
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.scenario.workloads.history import Result
+from azimuth.cluster.scenario.workloads.values import size_of
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
 from azimuth.cluster.sim.faults import profiles, value_sizes
 from azimuth.cluster.sim.faults.swarm import draw_base_config
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.workloads.history import Result
-from azimuth.cluster.sim.workloads.values import size_of
 from azimuth.cluster.wal.format import MARK
 from tests.shard.snapshot.harness import new_disk
 from tests.sim.regressions.stage import SECOND, Stage

@@ -10,14 +10,14 @@ from azimuth.cluster import native
 from azimuth.cluster.az.regions import Region, Regions
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import RaftConfig
+from azimuth.cluster.scenario.parser import parse_scenario
+from azimuth.cluster.scenario.result.evaluate import EXPECTATION
+from azimuth.cluster.scenario.workloads.history import Result
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_base_config
 from azimuth.cluster.sim.kernel.config import WorkloadConfig
-from azimuth.cluster.sim.result.evaluate import EXPECTATION
-from azimuth.cluster.sim.scenario.parser import parse_scenario
 from azimuth.cluster.sim.scenario_run import ScenarioSimulation, config_of
 from azimuth.cluster.sim.sweep import run_config, run_seed
-from azimuth.cluster.sim.workloads.history import Result
 from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.nightly

@@ -2,11 +2,11 @@
 
 import pytest
 
+from azimuth.cluster.scenario.workloads.history import Op
 from azimuth.cluster.sim.client import Pending
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.replica_reader import ReplicaReader
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.workloads.history import Op
 from azimuth.cluster.types import ShardId
 
 pytestmark = pytest.mark.nightly

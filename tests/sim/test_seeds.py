@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from azimuth.cli.testing.scenario import load
+from azimuth.cluster.scenario.snapshots import needs_frequent_snapshots
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.scenario_run import run_scenario
-from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
 

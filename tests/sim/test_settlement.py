@@ -10,15 +10,17 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.forwarder import forwarder, handshake
 from azimuth.cluster.forwarder.resumption import Resumption
-from azimuth.cluster.front.engine.close_reasons import CloseReason
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.settlement.protocol import NoReply, Query
 from azimuth.cluster.node.member_features import MemberFeatures
 from azimuth.cluster.node.settlement import recorder, retention
 from azimuth.cluster.node.settlement.record_search import RecordSearch
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.history import Result
+from azimuth.cluster.scenario.workloads.kinds import command
 from azimuth.cluster.shard.ledger import REPLY_LOST
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.timeouts import scaled_timing
 from azimuth.cluster.sim.invariants.settlement import UNSETTLED, SettlementCheck, _ObservedLink
@@ -26,8 +28,6 @@ from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadC
 from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.workloads.history import Result
-from azimuth.cluster.sim.workloads.kinds import command
 from tests.sim.forwarding_stage import connect_through_follower, plain_stage
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim import shrink as module
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.kernel.environment import BUG
@@ -13,7 +14,6 @@ from azimuth.cluster.sim.machine.process import SimProcess, Subject
 from azimuth.cluster.sim.shrink import Shrunk, Step, shrink, sort_of
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
 from azimuth.cluster.sim.sweep import Summary
-from azimuth.cluster.sim.workloads.history import Violation
 
 pytestmark = pytest.mark.nightly
 

@@ -19,11 +19,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.scenario.workloads.history import Op, Result
 from azimuth.cluster.sim.client import Driver
 from azimuth.cluster.sim.faults.basic import Undo
 from azimuth.cluster.sim.machine.process import KILL_POINTS, Machine
 from azimuth.cluster.sim.simulation import Broken
-from azimuth.cluster.sim.workloads.history import Op, Result
 from azimuth.cluster.types import NodeId
 from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage
 from tests.sim.stateful import budget

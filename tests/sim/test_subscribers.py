@@ -7,17 +7,17 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.pubsub import Subscriptions
+from azimuth.cluster.front.session.pubsub import Subscriptions
 from azimuth.cluster.node.clients.availability import Availability
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.messages.confirmations import Confirmations
 from azimuth.cluster.node.messages.service import MessageService
+from azimuth.cluster.scenario.workloads.base import Request
+from azimuth.cluster.scenario.workloads.kinds import LISTEN
 from azimuth.cluster.sim.faults.restore import Loading
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.simulation import Broken, Simulation
-from azimuth.cluster.sim.workloads.base import Request
-from azimuth.cluster.sim.workloads.kinds import LISTEN
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 
 pytestmark = pytest.mark.nightly

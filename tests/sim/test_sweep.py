@@ -6,14 +6,14 @@ from typing import get_args
 import pytest
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.scenario.schema import Subject
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim import sweep
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
-from azimuth.cluster.sim.scenario.schema import Subject
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.subjects.registry import SUBJECTS
 from azimuth.cluster.sim.sweep import SIMULATOR_ERROR, parse_seeds, run_summarized
-from azimuth.cluster.sim.workloads.history import Violation
 
 pytestmark = pytest.mark.nightly
 

@@ -1,4 +1,4 @@
-/* A model of slot moves (cluster/shard/slot_moves/) and of a shard's removal (cluster/node/shard_changes.py).
+/* A model of slot moves (cluster/slot_moves/) and of a shard's removal (cluster/node/shard_changes.py).
  *
  * Three shards pass on one slot with one key, whose value is a counter; 0 means that the key does not exist.
  * Spin tries every order of the steps below, within the bounds that test_slot_moves.py sets. The properties

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from azimuth.cluster.runtime.security.tls import load_certificate
+from azimuth.cluster.system.security.tls import load_certificate
 
 
 def names_in(path: Path) -> set[str]:

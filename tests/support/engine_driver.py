@@ -13,9 +13,9 @@ import uvloop
 
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.sim.model.engine import ModelEngine
+from azimuth.cluster.system.valkey.binary import check_engine, find_engine
 from azimuth.cluster.types import NullLog, Offset
 from tests.support.waiting import DEADLINE_S
 

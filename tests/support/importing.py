@@ -1,6 +1,6 @@
 """An import of one file, for tests that need data in a cluster."""
 
-from azimuth.cluster.control.snapshots.imports.run import import_files
+from azimuth.cluster.backups.commands.imports.run import import_files
 
 
 def import_file(path, launcher, options, report):

@@ -16,7 +16,7 @@ def kill_restore(directory, step, *words):
 
 def _run_until_killed(step):
     from azimuth.cli.main import main
-    from azimuth.cluster.control.snapshots.restore import bulk_load, key_writer
+    from azimuth.cluster.backups.commands.restore import bulk_load, key_writer
 
     owner, name = (key_writer.Target, "_write") if step == "keys" else (bulk_load.Loading, "_await")
     original = getattr(owner, name)

@@ -2,8 +2,8 @@
 
 import redis
 
-from azimuth.cluster.control.migration.report import describe
-from azimuth.cluster.control.migration.target import Target
+from azimuth.cluster.migration.commands.report import describe
+from azimuth.cluster.migration.commands.target import Target
 from tests.support.programs import azimuth_json, run_azimuth
 from tests.support.running_cluster import NO_RETRY
 from tests.support.source_servers import assert_equal_data

@@ -15,7 +15,7 @@ import hiredis
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup, legacy
 from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake

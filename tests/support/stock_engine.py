@@ -14,8 +14,8 @@ from pathlib import Path
 import hiredis
 
 from azimuth.cluster.front.protocol.resp import encode_command
-from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.runtime.valkey.modules import MODULE_SETTINGS
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.modules import MODULE_SETTINGS
 
 STARTED_WITHIN_S = 30.0
 ANSWERED_WITHIN_S = 20.0

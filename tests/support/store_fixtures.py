@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.control.snapshots.locations import open_repository
-from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.backups.commands.locations import open_repository
+from azimuth.cluster.backups.commands.store import SnapshotRepository
 
 
 @pytest.fixture

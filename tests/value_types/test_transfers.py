@@ -12,21 +12,21 @@ from types import SimpleNamespace
 import pytest
 import redis
 
+from azimuth.cluster.backups.commands.catalog import no_report
+from azimuth.cluster.backups.commands.data_files import DataFile
+from azimuth.cluster.backups.commands.restore import large_values, run
+from azimuth.cluster.backups.commands.scratch_engine import loaded
 from azimuth.cluster.control.local.up import UpOptions
-from azimuth.cluster.control.snapshots.catalog import no_report
-from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.restore import large_values, run
-from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.rdb.commands import RESTORE_BYTES_MAX, CommandReader, KeyCommands
-from azimuth.cluster.runtime.config import COMMAND_BYTES_LEAST, Limits
 from azimuth.cluster.runtime.consistency import compare
-from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
-from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
+from azimuth.cluster.system.config import COMMAND_BYTES_LEAST, Limits
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.modules import find_modules
 from azimuth.cluster.value_types.table import VALUE_TYPES
-from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
+from tests.backups.fake_cluster import fake_launcher, use_as_cluster
 from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support import modules
 from tests.support.programs import azimuth_json

@@ -10,7 +10,7 @@ from typing import Final
 
 from azimuth.cli.sim.coverage.lines import CLUSTER_DIRECTORY, source_name
 from azimuth.cli.sim.coverage.python_lines import pure_files
-from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.sim.invariants import settlement
 
 _LEVELS: Final = ("info", "warning", "error")
@@ -19,7 +19,7 @@ _LEVELS: Final = ("info", "warning", "error")
 def find_marks() -> dict[str, str]:
     """Return the name of every mark, in sorted order, with a file that records the mark."""
     found = dict.fromkeys(settlement.COMPOSED_MARKS, "cluster/sim/invariants/settlement.py")
-    found |= {excuse.mark: "cluster/sim/excuses.py" for excuse in Excuse}
+    found |= {excuse.mark: "cluster/scenario/excuses.py" for excuse in Excuse}
     for file in pure_files():
         text = file.read_text(encoding="utf-8")
         if any(f".{level}" in text for level in _LEVELS):

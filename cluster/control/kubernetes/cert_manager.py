@@ -21,7 +21,7 @@ from azimuth.cluster.control.kubernetes.api import KubernetesApi, Resource
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.security.tls import AUTHORITY, load_certificate, load_chain
+from azimuth.cluster.system.security.tls import AUTHORITY, load_certificate, load_chain
 
 KIND: Final = "certificaterequests"
 DURATION: Final = "2160h"  # 90 days, cert-manager's usual lifetime

@@ -13,17 +13,17 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from azimuth.cluster.access import acl
+from azimuth.cluster.access.passwords import hash_passwords
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.certificates import due_certificates, ensure_certificates, unusable_certificates
 from azimuth.cluster.control.kubernetes.api import KubernetesApi, secret_data, secret_files
 from azimuth.cluster.control.kubernetes.cert_manager import request_certificates
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
-from azimuth.cluster.control.passwords import hash_passwords
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.security.tls import AUTHORITY, identity
-from azimuth.cluster.runtime.system.text_files import decode_lines
-from azimuth.cluster.shard import acl
+from azimuth.cluster.system.security.tls import AUTHORITY, identity
+from azimuth.cluster.system.text_files import decode_lines
 
 CA_CERTIFICATE, CA_KEY = f"{AUTHORITY}.crt", f"{AUTHORITY}.key"
 HOSTS_KEY: Final = "hosts.txt"  # in RELEASE-tls: the names that all its node certificates have

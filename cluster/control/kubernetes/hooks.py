@@ -25,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from azimuth.cluster.access.operations import change_access, read_access
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.kubernetes import preflight
 from azimuth.cluster.control.kubernetes.api import KubernetesApi, Resource
@@ -40,17 +41,16 @@ from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.admin import ask
-from azimuth.cluster.operations.cancel_moves import MoveCancelled
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.modules import await_modules
-from azimuth.cluster.operations.move_slots import (
+from azimuth.cluster.operations.shard_steps import UpgradeUnfinished, nodes_without_steps
+from azimuth.cluster.operations.shards import add_shard, remove_shard
+from azimuth.cluster.slot_moves.operations.cancel_moves import MoveCancelled
+from azimuth.cluster.slot_moves.operations.move_slots import (
     MoveProgress,
     rebalance_slots,
 )
-from azimuth.cluster.operations.shard_steps import UpgradeUnfinished, nodes_without_steps
-from azimuth.cluster.operations.shards import add_shard, remove_shard
-from azimuth.cluster.operations.users import change_access, read_access
-from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, render
+from azimuth.cluster.system.config import TLS_NAME, ClusterConfig, render
 from azimuth.cluster.types import ShardId
 
 MOVE_LOG_INTERVAL_S: Final = 10.0

@@ -14,9 +14,9 @@ from azimuth.cluster.operations.modules import check_has_modules, reported_requi
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.upgrade import check_no_step_back
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.runtime.valkey.modules import find_modules, versions_of
-from azimuth.cluster.runtime.valkey.trial import identify_modules
+from azimuth.cluster.system.valkey.binary import check_engine, find_engine
+from azimuth.cluster.system.valkey.modules import find_modules, versions_of
+from azimuth.cluster.system.valkey.trial import identify_modules
 
 
 def check_immutable_values(

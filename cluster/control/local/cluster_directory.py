@@ -37,19 +37,19 @@ from azimuth.cluster.node.data_directory.files import NEW_NAME
 from azimuth.cluster.operations.platform import Notes, Platform, Topologies, unit_name
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.logs.events import AUDIT_NAME, BYTES_MAX, read_events
 from azimuth.cluster.runtime.logs.events import NAME as EVENTS_NAME
 from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of
-from azimuth.cluster.runtime.security.tls import ADMIN, AUTHORITY, caller
-from azimuth.cluster.runtime.system.directory import (
+from azimuth.cluster.runtime.process_setup import LOG_NAME
+from azimuth.cluster.system.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
+from azimuth.cluster.system.directory import (
     GENTLY_BYTES,
     give_back,
     is_ours_alone,
     make_directories,
     save_atomically,
 )
-from azimuth.cluster.runtime.system.markers import (
+from azimuth.cluster.system.markers import (
     CREATED,
     FORMED,
     FOUNDERS,
@@ -57,7 +57,7 @@ from azimuth.cluster.runtime.system.markers import (
     mark_shared,
     shared_marker,
 )
-from azimuth.cluster.runtime.system.process_setup import LOG_NAME
+from azimuth.cluster.system.security.tls import ADMIN, AUTHORITY, caller
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 CONFIG_NAME = "cluster.toml"

@@ -13,6 +13,11 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from azimuth.cluster.archive.operations import (
+    ArchiveIncomplete,
+    complete_and_verify,
+    complete_archive,
+)
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.stopped_settings import config_with
@@ -20,16 +25,11 @@ from azimuth.cluster.control.local.up import down
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.node.setting_names import WRITE_STOP
 from azimuth.cluster.operations.admin import Admin
-from azimuth.cluster.operations.complete_archive import (
-    ArchiveIncomplete,
-    complete_and_verify,
-    complete_archive,
-)
 from azimuth.cluster.operations.layout import current_topology
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.settings import effective_values
 from azimuth.cluster.operations.stop_writes import await_primaries, resume_writes, stop_writes
-from azimuth.cluster.runtime.config import SnapshotSettings
+from azimuth.cluster.system.config import SnapshotSettings
 from azimuth.cluster.types import NodeId
 
 # Takes and verifies a final snapshot. It gets the time at which the writes were stopped, in Unix ms.
@@ -138,12 +138,12 @@ def _backup_settings(launcher: Launcher) -> SnapshotSettings:
 def _verify_archive(launcher: Launcher, on_progress: Progress, time_ms: int) -> None:
     """Rehearse the restore of `time_ms`. Raises AzimuthError."""
     # These are slow to import.
-    from azimuth.cluster.control.archive.choose import choose_plan
-    from azimuth.cluster.control.archive.replayer import Replayer
-    from azimuth.cluster.control.archive.store import RepositoryStore
-    from azimuth.cluster.control.snapshots.known_stores import open_for_reading
-    from azimuth.cluster.runtime.valkey.binary import find_engine
-    from azimuth.cluster.runtime.valkey.modules import find_modules
+    from azimuth.cluster.archive.commands.choose import choose_plan
+    from azimuth.cluster.archive.commands.replayer import Replayer
+    from azimuth.cluster.archive.commands.store import RepositoryStore
+    from azimuth.cluster.backups.commands.known_stores import open_for_reading
+    from azimuth.cluster.system.valkey.binary import find_engine
+    from azimuth.cluster.system.valkey.modules import find_modules
 
     def report(what: str, done: int, total: int) -> None:
         on_progress(f"verifying the log archive: {what}")

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import psutil
 
+from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.control.local.cluster_directory import (
     CONFIG_NAME,
     LOCK_NAME,
@@ -54,16 +55,15 @@ from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime import fork_server
-from azimuth.cluster.runtime.config import check_survives_a_zone
 from azimuth.cluster.runtime.delayed_start import describe_delay
-from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.settings.schema import values_of
-from azimuth.cluster.runtime.system.directory import make_directories
-from azimuth.cluster.runtime.system.markers import MARKERS_NAME
-from azimuth.cluster.runtime.system.socket_directory import remove_socket_directories
-from azimuth.cluster.runtime.valkey.modules import versions_of
 from azimuth.cluster.shard.modules import Versions
 from azimuth.cluster.shard.settings import Values
+from azimuth.cluster.system.config import check_survives_a_zone
+from azimuth.cluster.system.directory import make_directories
+from azimuth.cluster.system.markers import MARKERS_NAME
+from azimuth.cluster.system.socket_directory import remove_socket_directories
+from azimuth.cluster.system.valkey.modules import versions_of
 from azimuth.cluster.types import Az, NodeId
 
 ENDED_AT_ONCE = "ended at once"  # stands in for the start time of a process that exited immediately

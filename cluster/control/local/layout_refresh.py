@@ -18,14 +18,14 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.topology_refresh import refresh_topology, using_real_topology
 from azimuth.cluster.operations.unfinished import ROTATION
-from azimuth.cluster.runtime.security.master_keys import (
+from azimuth.cluster.system.security.master_keys import (
     FileProvider,
     KeyUnavailable,
     is_command,
     key_file,
     provider_of,
 )
-from azimuth.cluster.runtime.security.tls import caller
+from azimuth.cluster.system.security.tls import caller
 from azimuth.cluster.types import NodeId
 
 

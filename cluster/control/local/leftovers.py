@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from azimuth.cluster.control.certificates import generated_files
-from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig
-from azimuth.cluster.runtime.security.master_keys import default_path, key_file
 from azimuth.cluster.runtime.settings.stores import normalized
+from azimuth.cluster.system.config import SNAPSHOTS_NAME, ClusterConfig
+from azimuth.cluster.system.security.master_keys import default_path, key_file
 
 _BACKUPS: Final = "a backup outlives its cluster"
 _MASTER_KEY: Final = "backups, copies or other clusters may need it; delete it when none does"

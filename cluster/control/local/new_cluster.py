@@ -12,7 +12,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations.node_status import NodeStatus
-from azimuth.cluster.runtime.system.markers import FORMED, is_marked
+from azimuth.cluster.system.markers import FORMED, is_marked
 from azimuth.cluster.types import NodeId
 
 STATUS_TIMEOUT_S: Final = 2.0

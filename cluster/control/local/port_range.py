@@ -8,7 +8,7 @@ import os
 
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, PORT_MAX
 from azimuth.cluster.errors import ConfigError, one_line
-from azimuth.cluster.runtime.config import BUS_PORT_OFFSET
+from azimuth.cluster.system.config import BUS_PORT_OFFSET
 
 VARIABLE = "AZIMUTH_PORTS"
 # Linux assigns ports from here up to outgoing connections; other systems start higher

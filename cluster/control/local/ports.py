@@ -14,7 +14,7 @@ import psutil
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.system.config import ClusterConfig
 from azimuth.cluster.types import NodeId
 
 RELEASED_WITHIN_S = 75.0  # TIME_WAIT lasts 60 s on Linux

@@ -36,7 +36,7 @@ The result has the form of `azimuth status --json`:
   problem, and otherwise `ok`. It is never `ok` unless the listed shards own all slots, the data are
   complete, and the cluster could lose a zone and start again. `reason` explains the verdict.
 
-A cluster that follows another server has the field `replication` (migration/report.py).
+A cluster that follows another server has the field `replication` (migration/commands/report.py).
 A cluster with regions has further fields, which region_status.py describes.
 """
 
@@ -50,10 +50,10 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import ProcessRef, is_stopped
 from azimuth.cluster.control.local.region_status import with_regions
-from azimuth.cluster.control.migration.report import migration_for_status
 from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.errors import ConfigError, counted
-from azimuth.cluster.node.migration.completeness import UNFINISHED_RESTORE
+from azimuth.cluster.migration.commands.report import migration_for_status
+from azimuth.cluster.migration.completeness import UNFINISHED_RESTORE
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.bootstrap import why_majority_lost
 from azimuth.cluster.operations.cluster_status import primary_of
@@ -64,10 +64,10 @@ from azimuth.cluster.operations.progress import CopyProgress
 from azimuth.cluster.operations.settings import effective_topology
 from azimuth.cluster.operations.shard_members import ShardMembers, reported_members
 from azimuth.cluster.operations.slot_ranges import complement_ranges
-from azimuth.cluster.runtime.config import check_exposure, check_survives_a_zone
 from azimuth.cluster.runtime.delayed_start import describe_delay
 from azimuth.cluster.runtime.pb.admin_pb2 import RunningMove
 from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.system.config import check_exposure, check_survives_a_zone
 from azimuth.cluster.types import NodeId
 
 OFFSET_ANSWER_S = 0.02

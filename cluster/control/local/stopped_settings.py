@@ -9,20 +9,20 @@ import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
+from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.control.local.cluster_directory import ClusterDirectory
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.node.setting_names import AUTO
 from azimuth.cluster.operations.settings import Edit
-from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.security import iam_keys
-from azimuth.cluster.runtime.security.node_keys import open_keys, read_wrapped
 from azimuth.cluster.runtime.settings import schema
 from azimuth.cluster.runtime.settings.schema import with_values
 from azimuth.cluster.runtime.storage.data_directory import has_log
-from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
 from azimuth.cluster.shard.settings import Changes, LocalSettings, SettingsRecord, Values, decode_local
 from azimuth.cluster.shard.snapshot.store import SETTINGS_NAME, save_settings
+from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.directory import RealDirectory, RealFile
+from azimuth.cluster.system.security.node_keys import open_keys, read_wrapped
 from azimuth.cluster.wal.encrypted_files import MARK, EncryptedDirectory, EncryptedFile
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import File

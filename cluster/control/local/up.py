@@ -29,7 +29,8 @@ from azimuth.cluster.operations.platform import SERVE_S, ShardLost
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.stop_writes import resume_writes
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.runtime.config import (
+from azimuth.cluster.runtime.settings.schema import is_in_config
+from azimuth.cluster.system.config import (
     KEYS,
     TLS_NAME,
     ClusterConfig,
@@ -40,8 +41,8 @@ from azimuth.cluster.runtime.config import (
     flag_values,
     unsafe_placement,
 )
-from azimuth.cluster.runtime.config_options import Key
-from azimuth.cluster.runtime.security.master_keys import (
+from azimuth.cluster.system.config_options import Key
+from azimuth.cluster.system.security.master_keys import (
     FileProvider,
     KeyUnavailable,
     absolute_provider,
@@ -49,10 +50,9 @@ from azimuth.cluster.runtime.security.master_keys import (
     key_file,
     provider_of,
 )
-from azimuth.cluster.runtime.settings.schema import is_in_config
-from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.runtime.valkey.modules import find_modules, locate_modules
-from azimuth.cluster.runtime.valkey.trial import try_engine
+from azimuth.cluster.system.valkey.binary import check_engine, find_engine
+from azimuth.cluster.system.valkey.modules import find_modules, locate_modules
+from azimuth.cluster.system.valkey.trial import try_engine
 from azimuth.cluster.types import Az, NodeId
 from azimuth.cluster.wal.encryption import KEY_BYTES
 
@@ -71,7 +71,7 @@ Seed = Callable[[], None]  # writes data into the directories of new nodes befor
 class UpOptions:
     """The options of `azimuth up`. None means that an option was not given.
 
-    A flag that is declared in runtime/config.py needs no field here. It has a field, of the same name, only
+    A flag that is declared in system/config.py needs no field here. It has a field, of the same name, only
     if code reads or sets it before the configuration exists.
     """
 
@@ -164,7 +164,7 @@ def make(
             seed()
         started, _ = _start_all(launcher, on_progress, timeout_s=SERVE_S if seed is None else SEEDED_SERVE_S)
     if config.snapshots.store:
-        from azimuth.cluster.control.snapshots.known_stores import remember_local_store  # slow to import
+        from azimuth.cluster.backups.commands.known_stores import remember_local_store  # slow to import
 
         remember_local_store(launcher, config, warnings.append)
     return UpResult(True, started, time.monotonic() - begin, warnings, {})

@@ -22,7 +22,7 @@ from azimuth.cluster.control.aws import NotSent, aws_client
 from azimuth.cluster.control.monitoring.log_forwarding import LinesNotSent
 from azimuth.cluster.control.monitoring.logs import Line, shortened
 from azimuth.cluster.errors import ConfigError, one_line
-from azimuth.cluster.runtime.aws_errors import is_transient
+from azimuth.cluster.system.aws_errors import is_transient
 
 EVENTS_MAX, EVENTS_BYTES_MAX, EVENT_BYTES = 10_000, 1_000_000, 26  # the limits of one request
 MESSAGE_BYTES_MAX: Final = (256 << 10) - EVENT_BYTES  # Amazon now allows 1 MB; compatible servers may not

@@ -30,8 +30,8 @@ from azimuth.cluster.errors import AzimuthError, LaunchError
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.progress import Progress
-from azimuth.cluster.runtime.system.text_files import read_text
 from azimuth.cluster.strict_toml import Table, read_toml
+from azimuth.cluster.system.text_files import read_text
 
 PRICES: Final = Path(__file__).with_name("prices.toml")
 PRICES_BYTES_MAX: Final = 1 << 20
@@ -201,8 +201,8 @@ def usage_between(launcher: Launcher, before: _Reading, after: _Reading) -> Usag
 
 def snapshot_bytes(launcher: Launcher) -> int:
     """Return the total size of the snapshots in the cluster's store, or 0 if the store cannot be read."""
-    from azimuth.cluster.control.snapshots.catalog import list_sets
-    from azimuth.cluster.control.snapshots.locations import open_repository
+    from azimuth.cluster.backups.commands.catalog import list_sets
+    from azimuth.cluster.backups.commands.locations import open_repository
 
     try:
         store = open_repository(effective_config(launcher).snapshots.store_in(launcher.directory))

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from azimuth.cluster.archive.commands.events import archive_message, event_time
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.archive.events import archive_message, event_time
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.runtime.logs.events import read_events
 from azimuth.cluster.types import NodeId

@@ -13,25 +13,29 @@ from pathlib import Path
 from typing import NamedTuple
 
 from azimuth import __version__
-from azimuth.cluster.control.archive.keys import check_needs_no_key, read_key, rewrap_key, unwrap_archive_key
-from azimuth.cluster.control.archive.store import RepositoryStore
-from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.stopped_settings import config_with
-from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
-from azimuth.cluster.control.operations.plan_hosts import pack_all
-from azimuth.cluster.control.snapshots.catalog import SnapshotSet, keys_of, list_sets, load_set
-from azimuth.cluster.control.snapshots.claims import revoke_abandoned
-from azimuth.cluster.control.snapshots.data_files import WrappedKey, master_key_of
-from azimuth.cluster.control.snapshots.known_stores import open_for_writing
-from azimuth.cluster.control.snapshots.locations import open_repository
-from azimuth.cluster.control.snapshots.rewrap import (
+from azimuth.cluster.archive.catalog import list_cluster_ids
+from azimuth.cluster.archive.commands.keys import check_needs_no_key, read_key, rewrap_key, unwrap_archive_key
+from azimuth.cluster.archive.commands.store import RepositoryStore
+from azimuth.cluster.archive.layout import ARCHIVE_PREFIX
+from azimuth.cluster.archive.objects import ArchiveKeyMissing
+from azimuth.cluster.archive.writer_records import list_conflicts
+from azimuth.cluster.backups.commands.catalog import SnapshotSet, keys_of, list_sets, load_set
+from azimuth.cluster.backups.commands.claims import revoke_abandoned
+from azimuth.cluster.backups.commands.data_files import WrappedKey, master_key_of
+from azimuth.cluster.backups.commands.known_stores import open_for_writing
+from azimuth.cluster.backups.commands.locations import open_repository
+from azimuth.cluster.backups.commands.rewrap import (
     SnapshotKey,
     Unwrap,
     check_wrapped_key,
     rewrap_set,
     unwrap_set_key,
 )
-from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.backups.commands.store import SnapshotRepository
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.stopped_settings import config_with
+from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
+from azimuth.cluster.control.operations.plan_hosts import pack_all
 from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
 from azimuth.cluster.node.setting_names import DAILY_LINEAGE
 from azimuth.cluster.node.shard_changes import still_being_added
@@ -42,18 +46,14 @@ from azimuth.cluster.operations.settings import effective_values
 from azimuth.cluster.operations.topology_refresh import check_no_node_was_added
 from azimuth.cluster.operations.unfinished import ROTATION
 from azimuth.cluster.operations.upgrade import Upgraded, restart_each
-from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
-from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provider_of, why_outdated
-from azimuth.cluster.runtime.security.node_keys import read_wrapped
 from azimuth.cluster.runtime.settings.stores import identity_at, is_inside, normalized, remembered_stores
-from azimuth.cluster.runtime.system.directory import expanded
-from azimuth.cluster.runtime.system.store_identity import has_identity
-from azimuth.cluster.shard.archive.catalog import list_cluster_ids
-from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX
-from azimuth.cluster.shard.archive.objects import ArchiveKeyMissing
-from azimuth.cluster.shard.archive.writer_records import list_conflicts
 from azimuth.cluster.shard.settings import Values
+from azimuth.cluster.system.config import ClusterConfig, SnapshotSettings
+from azimuth.cluster.system.directory import expanded
+from azimuth.cluster.system.security.master_keys import KeyUnavailable, provider_of, why_outdated
+from azimuth.cluster.system.security.node_keys import read_wrapped
+from azimuth.cluster.system.store_identity import has_identity
 from azimuth.cluster.types import NodeId
 
 

@@ -13,8 +13,8 @@ from typing import Final
 
 import azimuth
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.valkey.modules import parse_module
+from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.valkey.modules import parse_module
 from azimuth.cluster.types import NodeId
 
 DATA: Final = "/var/lib/azimuth"

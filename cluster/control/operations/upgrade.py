@@ -14,9 +14,9 @@ from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.upgrade import Upgraded, check_can_restart, check_can_upgrade, upgrade_nodes
-from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.runtime.valkey.modules import find_modules, locate_modules, versions_of
-from azimuth.cluster.runtime.valkey.trial import try_engine
+from azimuth.cluster.system.valkey.binary import check_engine, find_engine
+from azimuth.cluster.system.valkey.modules import find_modules, locate_modules, versions_of
+from azimuth.cluster.system.valkey.trial import try_engine
 
 
 def upgrade(

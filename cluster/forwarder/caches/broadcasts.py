@@ -13,11 +13,11 @@ from typing import Final
 
 from azimuth.cluster.forwarder.forwarder import Forwarder
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane
+from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.commands.changed_keys import encode_query, parse_changes
 from azimuth.cluster.front.commands.tracking_redirect import invalidation_of
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.forwarded import Forwarded, RequestKind
-from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, RequestKind
+from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.session.host import ChangeSource
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.types import ShardId

@@ -9,11 +9,11 @@ from azimuth.cluster.forwarder.caches.broadcasts import Broadcasts
 from azimuth.cluster.forwarder.caches.option import LostTracking
 from azimuth.cluster.forwarder.caches.read_keys import ReadKeys
 from azimuth.cluster.forwarder.forwarder import Forwarder
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.timers import Scheduler
+from azimuth.cluster.front.clients.timers import Scheduler
 from azimuth.cluster.front.session.host import ChangeSource
 from azimuth.cluster.front.session.session import Session
 

@@ -37,8 +37,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.memory_meter import (
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.memory_meter import (
     CLIENT_MEMORY_BYTES_MAX,
     EXTRA_READS_MAX,
     GROWTH_BYTES_MIN,
@@ -47,8 +47,8 @@ from azimuth.cluster.front.engine.memory_meter import (
     counted_bytes_min,
     spare_bytes,
 )
-from azimuth.cluster.front.engine.native_core import Core, MemoryLimits
-from azimuth.cluster.front.engine.timers import Scheduler
+from azimuth.cluster.front.clients.timers import Scheduler
+from azimuth.cluster.front.native.core import Core, MemoryLimits
 from azimuth.cluster.front.session.memory_usage import MemoryUsage, memory_usage
 from azimuth.cluster.front.session.pipeline import Stall
 from azimuth.cluster.front.session.session import Session

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.clients.client_state import Client
 
 HOLDS_SHARED_STATE = True
 

@@ -8,8 +8,8 @@ primary: a write that overlaps with it skips expired keys, and the same write on
 from dataclasses import dataclass
 from functools import partial
 
-from azimuth.cluster.front.engine.reply_rewriting import is_busy
-from azimuth.cluster.front.engine.users import EngineUsers
+from azimuth.cluster.access.engine_users import EngineUsers
+from azimuth.cluster.front.lanes.reply_rewriting import is_busy
 
 
 @dataclass(slots=True)

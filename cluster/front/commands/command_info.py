@@ -8,7 +8,7 @@ from functools import lru_cache, partial
 from typing import Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_elements
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_elements
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.key_spec import KeySpec
 from azimuth.cluster.front.protocol.resp import (

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_pairs
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_pairs
 from azimuth.cluster.front.protocol.command_table import as_error_text
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
 

@@ -25,7 +25,7 @@ from functools import partial
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from azimuth.cluster.front.engine.reply_rewriting import change_pairs, change_text
+from azimuth.cluster.front.lanes.reply_rewriting import change_pairs, change_text
 from azimuth.cluster.front.protocol.command_table import Disposition, permanent_refusal, policy
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_integer, encode_map
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command
 

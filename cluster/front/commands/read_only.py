@@ -1,6 +1,6 @@
 """Runs commands that may or may not write on a primary that refuses writes, as a replica's engine would.
 
-Such a primary follows another server (node/migration/). Its engine is writable, so a script is sent in its
+Such a primary follows another server (migration/). Its engine is writable, so a script is sent in its
 read-only form, in which the engine refuses the script's writes.
 """
 
@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.errors import ReadOnly
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
 
 # They change no key in the form in which the node sends them.
 ALLOWED: Final = frozenset({"eval", "evalsha", "fcall", "pfcount", "publish"})

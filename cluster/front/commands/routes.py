@@ -47,13 +47,15 @@ class NodeReport(NamedTuple):
     commit_index: int
     layout: Layout | None  # None if the router already has it
     # A node of release 0.4.0 does not send the following fields.
-    checks_identity: bool = False  # it knows AZIMUTH.EXPECT (front/engine/identity.py)
+    checks_identity: bool = False  # it knows AZIMUTH.EXPECT (front/forwarding/identity.py)
     command_bytes_max: int | None = None
     client_memory_bytes_max: int | None = None
-    accepts_tickets: bool = False  # it has users, and knows tickets.py, which release 0.5.0 does not
+    accepts_tickets: bool = (
+        False  # it has users, and knows access/tickets/protocol.py, which release 0.5.0 does not
+    )
     idle_timeout_s: int = 0  # the parameter `timeout`. A node that does not send it applies it to the links.
     revocations_version: int = 0  # changes when all tickets of a user may have been revoked
-    accepts_opening: bool = False  # it knows AZIMUTH.OPEN (front/engine/opening.py)
+    accepts_opening: bool = False  # it knows AZIMUTH.OPEN (front/forwarding/opening.py)
     zone: str = ""
     zones: Sequence[str] = ()  # of all members
     reads_several_slots: bool = False  # its native path runs a bound connection's MGET for several slots now
@@ -64,7 +66,7 @@ class NodeReport(NamedTuple):
     login_lease_us: int = 0
     settles_database_writes: bool = False  # FLUSHALL, FLUSHDB and SWAPDB may have a number
     awaits_slots: bool = False  # its layout gives its shard slots that it does not serve yet
-    cursor_mark: int = 0  # of its engine (front/engine/cursors.py)
+    cursor_mark: int = 0  # of its engine (front/commands/cursors.py)
 
 
 def layout_of(shard_map: ShardMap) -> Layout:

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
+from azimuth.cluster.front.clients.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from azimuth.cluster.types import Subscribers
 
 POOL_BYTES_MAX: Final = 32 << 20

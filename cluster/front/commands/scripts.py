@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.commands.key_guard import TEXT_BYTES_MAX, guarded, slots_text
 from azimuth.cluster.front.commands.script_cache import EVALUATED_MAX, LOADED_MAX, digest_of
-from azimuth.cluster.front.engine.native_core import NativeScript
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_elements, change_pairs, change_text
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_elements, change_pairs, change_text
+from azimuth.cluster.front.native.core import NativeScript
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk, encode_command, strict_integer
+from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded, slots_text
 
 KNOWN_MAX: Final = LOADED_MAX + EVALUATED_MAX  # so that one command can refer to the whole script cache
 _KEPT_MAX: Final = 256  # cached edited texts, for clients that send EVAL each time

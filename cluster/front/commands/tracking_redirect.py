@@ -13,7 +13,7 @@ because that node may keep the client connected.
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.lanes.lane import ClientLane
 from azimuth.cluster.front.protocol.options import each_option
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command
 

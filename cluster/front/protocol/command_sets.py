@@ -15,7 +15,7 @@ HAS_SIDE_EFFECTS = frozenset({"client|unblock", "config|set", "function|kill", "
 OF_ALL_NODES = frozenset({"client|kill", "client|list"})
 IN_SLOTS = frozenset({"cluster|countkeysinslot", "cluster|getkeysinslot"})
 WAITS = frozenset({"wait", "waitaof"})  # these block until replicas have the client's writes
-# See front/commands/tickets.py.
+# See access/tickets/protocol.py.
 FOR_TICKETS = frozenset({"azimuth.confirm", "azimuth.login", "azimuth.renew", "azimuth.resume"})
 # These wait until nothing else is in flight. WAIT covers every earlier write of its connection, HELLO and
 # RESET change the format of later replies, CLIENT REPLY turns replies on or off, and AUTH changes the user.
@@ -30,7 +30,7 @@ NEED_OWN_LANE = REMEMBERED | {"client|getredir", "client|trackinginfo"}
 # See front/commands/routes.py and replica_read.py.
 FOR_ROUTERS = frozenset({"azimuth.commands", "azimuth.read", "azimuth.routes"})
 SETTLEMENT = frozenset({"azimuth.session", "azimuth.settle"})  # see front/settlement/
-RESUMES = "azimuth.subscribe"  # see front/engine/message_batches.py; the engine checks the channels
+RESUMES = "azimuth.subscribe"  # see front/forwarding/message_batches.py; the engine checks the channels
 CHANGES = "azimuth.changes"  # see front/commands/changed_keys.py; it needs CLIENT TRACKING … BCAST
 IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset", RESUMES})  # allowed besides the pub/sub commands
 # Every user may run these, because they show no data but the caller's own. The engine's ACL does not know

@@ -33,7 +33,7 @@ _BEGIN, _END = b"--[[azimuth]] ", b" --[[/azimuth]] "
 # the caller's line.
 HERE: Final = b", function(f, ...) return f(...) end"
 _WRAPPED: Final = re.compile(rb"azimuth_(?:info|register)\(([\w.\s]+)(?:%b)?\)" % re.escape(HERE))
-# The names that front/commands/key_guard.py adds. Its edits are applied first.
+# The names that front/rules/key_guard.py adds. Its edits are applied first.
 GUARD_NAMES: Final = re.compile(rb"azimuth_(?:keys|calls)")
 _GUARDED: Final = re.compile(
     rb"azimuth_calls\((.*?register_function)\)|azimuth_keys\((.*?)%b(?:, 1)?\)" % re.escape(HERE), re.DOTALL

@@ -4,7 +4,7 @@ Options may come in any order, several times and in any letter case. A value is 
 engine compares options as C strings, so it ignores a zero byte and everything after it.
 
 Left out: validation, because the engine refuses an invalid command before it changes anything.
-commands/lua/options.lua is the same parser for scripts.
+front/rules/lua/options.lua is the same parser for scripts.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,8 +1,8 @@
 """One client's connection: a `Session` and its parts.
 
 Each part owns its state, and uses only the parts above it in this table. Of the session it sees only the
-`Client` interface (front/engine/client_state.py). The client's identity and counters belong to no part, but
-are in its record (front/engine/connection_record.py).
+`Client` interface (front/clients/client_state.py). The client's identity and counters belong to no part, but
+are in its record (front/clients/connection_record.py).
 
 | part | owns |
 |---|---|
@@ -16,7 +16,7 @@ are in its record (front/engine/connection_record.py).
 | `Watch` | the watched keys |
 | `Tracking` | CLIENT TRACKING, CLIENT CACHING and the relay of REDIRECT |
 | `Subscriber` | the subscriptions and their pending confirmations |
-| `LaneSelector` | the dedicated lane, and its copy of the client's record (front/engine/client_record.py) |
+| `LaneSelector` | the dedicated lane, and its copy of the client's record (front/clients/client_record.py) |
 | `StateChange` | a pending or failed SELECT, AUTH or the like |
 | `Listings` | the count of the served keys, while a slot move has left others in the engine |
 | `Sender`, `Preflight` | single commands for the engine or the leader, and the checks that precede them |

@@ -13,7 +13,7 @@ connection only when it wants no more replies, so its commands are abandoned wit
 
 from typing import Final
 
-from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.session.command_queue import CommandQueue
 from azimuth.cluster.front.session.host import SessionHost
 from azimuth.cluster.front.session.output import Output

@@ -8,11 +8,11 @@ node. So the router lists the clients first, and then sends the command to the s
 from collections.abc import Callable
 from typing import Final
 
+from azimuth.cluster.access.engine_users import OnReply
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.forwarded import RequestKind
-from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite
-from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.front.forwarding.forwarded import RequestKind
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
 from azimuth.cluster.front.protocol.resp import encode_command, encode_integer, strict_integer
 
 HOLDS_SHARED_STATE = False

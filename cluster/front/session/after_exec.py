@@ -10,8 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from azimuth.cluster.front.engine.lane import Receiver
-from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.access.engine_users import OnReply
+from azimuth.cluster.front.lanes.lane import Receiver
 
 
 class DeferredCommand(NamedTuple):

@@ -8,7 +8,7 @@ refused login. A token expires, so its login is never cached.
 from collections.abc import Sequence
 from typing import Final
 
-from azimuth.cluster.front.engine.client_record import ClientRecord, RecordFields
+from azimuth.cluster.front.clients.client_record import ClientRecord, RecordFields
 
 SWITCHING_COMMANDS: Final = frozenset({"auth", "azimuth.open", "hello", "select"})  # they may change the lane
 CACHED_COMMANDS: Final = SWITCHING_COMMANDS | {"client|setinfo", "client|setname", "ping"}

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_text
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_text
 from azimuth.cluster.front.protocol.resp import (
     OK,
     encode_bulk,

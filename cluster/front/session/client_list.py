@@ -8,10 +8,10 @@ buffers and file descriptors, show a constant. A forwarded client has several co
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.clients.work_budget import Turns
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.protocol.command_table import as_error_text
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.front.session.client_links import links_by_client
@@ -23,7 +23,7 @@ _FLAGS: Final = b"OSMPxbtRBdcuAUreTIN"
 # No client is a master or a primary
 _TYPES: Final = ("normal", "pubsub", "master", "primary", "replica", "slave")
 _CAPABILITIES: Final = b"r"
-FILTER_WORK: Final = 4  # per client (front/engine/work_budget.py)
+FILTER_WORK: Final = 4  # per client (front/clients/work_budget.py)
 RECORD_WORK: Final = 30  # to read the record of a client without a session
 LINE_WORK: Final = 50
 # How the numbers of a client's connections are combined. Other fields come from the first connection.

@@ -1,4 +1,4 @@
-"""One client's part of the order of arrival (front/engine/arrival_order.py), if there is no native path.
+"""One client's part of the order of arrival (front/lanes/arrival_order.py), if there is no native path.
 
 A position counts the bytes of the client's input since it connected.
 """
@@ -9,11 +9,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from azimuth.cluster.front.engine.accesses import Accesses, accesses_of
-from azimuth.cluster.front.engine.arrival_order import WINDOW_BYTES, Arrival, ArrivalOrder, Release
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.lanes.accesses import Accesses, accesses_of
+from azimuth.cluster.front.lanes.arrival_order import WINDOW_BYTES, Arrival, ArrivalOrder, Release
+from azimuth.cluster.front.lanes.lane import ClientLane
 from azimuth.cluster.front.protocol.resp import Command, CommandParser, CommandTooLarge, ProtocolError
 from azimuth.cluster.front.session.host import SessionHost
 from azimuth.cluster.front.session.order_release import OrderRelease

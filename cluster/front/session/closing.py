@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import Final
 
 from azimuth.cluster.errors import ClientRefused
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason, Manner
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason, Manner
 from azimuth.cluster.front.session.host import SessionHost
 from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.native_link import NativeLink

@@ -2,7 +2,7 @@
 
 A write of data is authorized by the primary that executes it. The commands here are accepted by any node,
 and their effect spreads from there. So a node that has missed a change of users must not run them
-(node/authority.py). After the confirmation, a command is dispatched again and its permission is checked as
+(access/authority.py). After the confirmation, a command is dispatched again and its permission is checked as
 usual.
 """
 
@@ -11,9 +11,9 @@ from enum import IntEnum
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.access.engine_users import OnReply
 from azimuth.cluster.errors import ClusterDown, Loading
-from azimuth.cluster.front.engine.client_errors import ErrorOwner, call_for
-from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.front.clients.client_errors import ErrorOwner, call_for
 from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.host import SessionHost, engine_of

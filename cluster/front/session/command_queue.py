@@ -4,9 +4,9 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from azimuth.cluster.front.engine.arrival_order import Release
-from azimuth.cluster.front.engine.connection_record import ConnectionRecord
-from azimuth.cluster.front.engine.memory_meter import FlowControl
+from azimuth.cluster.front.clients.connection_record import ConnectionRecord
+from azimuth.cluster.front.clients.memory_meter import FlowControl
+from azimuth.cluster.front.lanes.arrival_order import Release
 from azimuth.cluster.front.protocol.resp import (
     ARGUMENT_OVERHEAD_BYTES,
     Command,

@@ -16,6 +16,7 @@ connection's state fails with a transient error, the commands after it do not ru
 
 from typing import assert_never
 
+from azimuth.cluster.access.engine_users import OnReply
 from azimuth.cluster.errors import (
     Busy,
     ClientRefused,
@@ -29,17 +30,16 @@ from azimuth.cluster.errors import (
     ReplyError,
     TryAgain,
 )
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.forwarded import may_have_number
-from azimuth.cluster.front.engine.forwarding import INTRODUCTION
-from azimuth.cluster.front.engine.identity import CONFIRMED, EXPECT, Check, WrongNode
-from azimuth.cluster.front.engine.lane import ReplyTo
-from azimuth.cluster.front.engine.opening import OPEN, parse_opening
-from azimuth.cluster.front.engine.reply_rewriting import Rewritten
-from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.front.forwarding.forwarded import may_have_number
+from azimuth.cluster.front.forwarding.identity import CONFIRMED, EXPECT, Check, WrongNode
+from azimuth.cluster.front.forwarding.opening import OPEN, parse_opening
+from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
+from azimuth.cluster.front.lanes.lane import ReplyTo
+from azimuth.cluster.front.lanes.reply_rewriting import Rewritten
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CHANGING, PUBSUB, CommandSpec, Disposition
 from azimuth.cluster.front.protocol.resp import OK, Command, CommandTooLarge

@@ -1,4 +1,4 @@
-"""Applies the refusals and effect limits of commands/rule_table.py to a client's command.
+"""Applies the refusals and effect limits of front/rules/rule_table.py to a client's command.
 
 Left out: the effects of scripts and transactions, which are known only afterwards (shard/batcher.py).
 """
@@ -6,11 +6,11 @@ Left out: the effects of scripts and transactions, which are known only afterwar
 from typing import Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.commands import rule_table
-from azimuth.cluster.front.commands.effect_guards import EFFECT_BYTES_MAX, too_large_error
-from azimuth.cluster.front.commands.rule import CommandRule, EffectLimit, EntryPoint, Refusal
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_command, strict_integer
+from azimuth.cluster.front.rules import rule_table
+from azimuth.cluster.front.rules.effect_guards import EFFECT_BYTES_MAX, too_large_error
+from azimuth.cluster.front.rules.rule import CommandRule, EffectLimit, EntryPoint, Refusal
 from azimuth.cluster.lua_files import load_lua
 
 _RULES: Final = {

@@ -13,6 +13,10 @@ from typing import Any, Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.clients.client_errors import ClientErrors
+from azimuth.cluster.front.clients.client_record import ClientRecord
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.commands.config import Parameters
 from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.front.commands.info import Answered, Replication
@@ -20,24 +24,20 @@ from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.commands.sentinel import SentinelView
 from azimuth.cluster.front.commands.tracking_redirect import Listener
-from azimuth.cluster.front.engine.arrival_order import ArrivalOrder
-from azimuth.cluster.front.engine.client_errors import ClientErrors
-from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.foreign_keys import HiddenSlots
-from azimuth.cluster.front.engine.identity import NodeIdentity
-from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
-from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.message_batches import BatchSource
-from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.forwarding.identity import NodeIdentity
+from azimuth.cluster.front.forwarding.message_batches import BatchSource
+from azimuth.cluster.front.lanes.arrival_order import ArrivalOrder
+from azimuth.cluster.front.lanes.lane import Blocking, ClientLane, Receiver
+from azimuth.cluster.front.lanes.lane_queue import LaneQueue
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.outage_wait import Outages
 from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.front.settlement.protocol import Query
+from azimuth.cluster.slot_moves.foreign_keys import HiddenSlots
 from azimuth.cluster.types import NullLog, Slot
 
 
@@ -47,7 +47,7 @@ class Route(Enum):
 
     PRIMARY = "primary"
     REPLICA = "replica"
-    LEADER = "leader"  # another node, which leads a plain cluster (front/engine/forwarding.py)
+    LEADER = "leader"  # another node, which leads a plain cluster (front/forwarding/protocol.py)
     WAIT = "wait"
 
 
@@ -68,7 +68,7 @@ class Transport(Protocol):
 
 
 class Users(Protocol):
-    """The host's check of logins and permissions (node/users.py, router/users.py)."""
+    """The host's check of logins and permissions (access/authentication.py, router/users.py)."""
 
     def log_in(self, name: str, password: bytes) -> bool:
         """Return whether the cluster admits this user with this password."""
@@ -76,7 +76,7 @@ class Users(Protocol):
 
     def by_token(self, name: str) -> bool:
         """Return whether the user logs in with a temporary token instead of a password
-        (runtime/security/iam.py)."""
+        (access/process/iam.py)."""
         ...
 
     def first_user(self) -> str:
@@ -275,7 +275,7 @@ class EngineHost(SessionHost, Protocol):
     @property
     def info(self) -> Statistics: ...
 
-    engine_mark: int  # see front/engine/cursors.py; 0: cursors are not marked
+    engine_mark: int  # see front/commands/cursors.py; 0: cursors are not marked
 
     @property
     def topology(self) -> Topology: ...
@@ -391,7 +391,7 @@ def engine_of(host: SessionHost) -> EngineHost:
 
 
 class SearchService(Protocol):
-    """The node's service that answers search commands across shards (node/search/service.py)."""
+    """The node's service that answers search commands across shards (search/service.py)."""
 
     @property
     def spans_shards(self) -> bool: ...
@@ -405,7 +405,7 @@ class SearchService(Protocol):
 
 
 class Authority(Protocol):
-    """The node's service that authorizes and commits changes of the cluster (node/authority.py)."""
+    """The node's service that authorizes and commits changes of the cluster (access/authority.py)."""
 
     @property
     def knows_users(self) -> bool: ...

@@ -11,12 +11,12 @@ from dataclasses import replace
 from typing import Final
 
 from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.forwarding import OtherNode
-from azimuth.cluster.front.engine.lane import Blocking, ClientLane, ReplyTo
-from azimuth.cluster.front.engine.record_copy import Agreement, RecordCopy
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite
+from azimuth.cluster.front.clients.client_record import ClientRecord
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.forwarding.protocol import OtherNode
+from azimuth.cluster.front.forwarding.record_copy import Agreement, RecordCopy
+from azimuth.cluster.front.lanes.lane import Blocking, ClientLane, ReplyTo
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command
 from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
@@ -138,7 +138,7 @@ class LaneSelector:
     @property
     def is_connecting(self) -> bool:
         """Whether the dedicated lane is still being set up. While it is, it counts against the limit on
-        simultaneous connection attempts (front/engine/lane_queue.py)."""
+        simultaneous connection attempts (front/lanes/lane_queue.py)."""
         if self._client.closed:
             return False
         if self._pipeline.stall is None:

@@ -1,4 +1,4 @@
-"""KEYS, SCAN, DBSIZE and RANDOMKEY while the engine holds foreign keys (front/engine/foreign_keys.py).
+"""KEYS, SCAN, DBSIZE and RANDOMKEY while the engine holds foreign keys (slot_moves/foreign_keys.py).
 
 The engine still executes each command, and so checks its permission, and the node corrects the reply. The
 engine does not count keys by slot. So before DBSIZE and RANDOMKEY, the node scans it in steps, during which
@@ -11,12 +11,11 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.access.engine_users import OnReply
 from azimuth.cluster.errors import Busy
+from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.commands.slot_scan import scan_command
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.foreign_keys import LISTINGS, parse_reply, without_keys_of
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite
-from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
 from azimuth.cluster.front.protocol.command_sets import IN_SLOTS
 from azimuth.cluster.front.protocol.resp import (
     Command,
@@ -28,6 +27,7 @@ from azimuth.cluster.front.protocol.resp import (
 from azimuth.cluster.front.session.host import SessionHost
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.slot_moves.foreign_keys import LISTINGS, parse_reply, without_keys_of
 from azimuth.cluster.types import Slot
 
 RECENT_PAGES: Final = 8  # SCAN repeats keys after its table has shrunk, but only those near the cursor

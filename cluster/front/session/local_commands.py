@@ -8,6 +8,8 @@ protocol or raises a ReplyError.
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from azimuth.cluster.access.acl import Access, User
+from azimuth.cluster.access.engine_users import DEFAULT, known_users
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err, Loading, NoAuth, ReplyError
 from azimuth.cluster.front.commands.cluster import answer as answer_cluster
@@ -15,8 +17,7 @@ from azimuth.cluster.front.commands.replica_read import UNAVAILABLE
 from azimuth.cluster.front.commands.routes import NodeReport, encode_commands, encode_report
 from azimuth.cluster.front.commands.sentinel import answer as answer_sentinel
 from azimuth.cluster.front.commands.wait import replica_error
-from azimuth.cluster.front.engine.forwarding import INTRODUCTION
-from azimuth.cluster.front.engine.users import DEFAULT, known_users
+from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
 from azimuth.cluster.front.protocol.command_table import (
     CommandSpec,
     CommandTable,
@@ -40,7 +41,6 @@ from azimuth.cluster.front.session.client_command import (
 from azimuth.cluster.front.session.client_list import ClientsView
 from azimuth.cluster.front.session.host import ReplicaOffsets, SharedServerState, Users
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.types import NodeId
 

@@ -3,7 +3,7 @@ client controls must be counted here."""
 
 from typing import NamedTuple
 
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, WRITE_COPIES
+from azimuth.cluster.front.clients.memory_meter import GROWTH_BYTES_MIN, WRITE_COPIES
 from azimuth.cluster.front.session.session import Session
 
 

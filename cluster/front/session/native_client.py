@@ -9,11 +9,11 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.engine.arrival_order import Release
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.native_core import LostReplies, NativeRoute
-from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, NativePath, lost_replies
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.lanes.arrival_order import Release
+from azimuth.cluster.front.native.core import LostReplies, NativeRoute
+from azimuth.cluster.front.native.path import CONNECTION_CLOSING, NativePath, lost_replies
 from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.order_release import OrderRelease
 from azimuth.cluster.front.session.output import SendProgress, SocketTransport

@@ -1,13 +1,13 @@
-"""A client's link to the native path (front/engine/native_path.py), which handles data commands in C.
+"""A client's link to the native path (front/native/path.py), which handles data commands in C.
 
 The native path owns the socket, and the session receives only the input that needs Python (native_client.py).
 """
 
-from azimuth.cluster.front.engine.client_record import RecordFields
-from azimuth.cluster.front.engine.connection_record import ConnectionRecord
-from azimuth.cluster.front.engine.native_admission import RecordChange
-from azimuth.cluster.front.engine.native_core import ClientMemory, ClientStatus
-from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.clients.client_record import RecordFields
+from azimuth.cluster.front.clients.connection_record import ConnectionRecord
+from azimuth.cluster.front.native.admission import RecordChange
+from azimuth.cluster.front.native.core import ClientMemory, ClientStatus
+from azimuth.cluster.front.native.path import NativePath
 
 
 class NativeLink:

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.lane import Blocking, ClientLane
-from azimuth.cluster.front.engine.native_core import ClientState
+from azimuth.cluster.front.lanes.lane import Blocking, ClientLane
+from azimuth.cluster.front.native.core import ClientState
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.effect_limits import limit_effects
 from azimuth.cluster.front.session.session import Session

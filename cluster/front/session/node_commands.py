@@ -9,16 +9,16 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from azimuth.cluster.access.tickets.protocol import LOGIN, RESUME, ticket_in
 from azimuth.cluster.errors import Err, Loading, NoAuth, NoPermission, ReadOnly, ReplyError
+from azimuth.cluster.front.clients.client_record import ClientRecord
+from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.commands.changed_keys import parse_since
-from azimuth.cluster.front.commands.tickets import LOGIN, RESUME, ticket_in
 from azimuth.cluster.front.commands.wait import replica_error, wanted
-from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.forwarding import ACCEPTS_RETURNS
-from azimuth.cluster.front.engine.identity import CONFIRMED
-from azimuth.cluster.front.engine.opening import Conditions, Opening, with_ticket
-from azimuth.cluster.front.engine.reply_rewriting import is_busy
+from azimuth.cluster.front.forwarding.identity import CONFIRMED
+from azimuth.cluster.front.forwarding.opening import Conditions, Opening, with_ticket
+from azimuth.cluster.front.forwarding.protocol import ACCEPTS_RETURNS
+from azimuth.cluster.front.lanes.reply_rewriting import is_busy
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_bulk, encode_command

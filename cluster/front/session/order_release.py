@@ -1,6 +1,6 @@
 """Decides when the commands that a session has received no longer delay those of other clients.
 
-front/engine/arrival_order.py has the rule. The marks are in C (native_client.py), or without the native path
+front/lanes/arrival_order.py has the rule. The marks are in C (native_client.py), or without the native path
 in `ClientOrder`.
 """
 
@@ -8,10 +8,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from azimuth.cluster.front.engine.arrival_order import Release
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.lanes.arrival_order import Release
+from azimuth.cluster.front.lanes.lane import ClientLane
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.subscriber import Subscriber
 

@@ -11,7 +11,7 @@ sending when its wait ends may have any number of commands left, so it does not 
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from azimuth.cluster.front.engine.connection_record import ConnectionRecord
+from azimuth.cluster.front.clients.connection_record import ConnectionRecord
 from azimuth.cluster.types import ShardId, Slot
 
 GAP_US_MAX: Final = 250_000  # between two pieces of one pipeline

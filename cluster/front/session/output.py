@@ -3,8 +3,8 @@
 from abc import ABC, abstractmethod
 from typing import Final, NamedTuple
 
-from azimuth.cluster.front.engine.connection_record import ConnectionRecord
-from azimuth.cluster.front.engine.memory_meter import MemoryMeter
+from azimuth.cluster.front.clients.connection_record import ConnectionRecord
+from azimuth.cluster.front.clients.memory_meter import MemoryMeter
 from azimuth.cluster.front.session.host import Transport
 
 PUSHED_BYTES_MAX: Final = 8 << 20  # limit on push messages for a client that does not read

@@ -11,15 +11,15 @@ from enum import Enum
 from functools import partial
 from typing import Final, Protocol
 
+from azimuth.cluster.access.engine_users import OnReply
 from azimuth.cluster.errors import ClientRefused, ClusterDown, Loading, ReplyError
-from azimuth.cluster.front.engine.arrival_order import Release
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.lane import ClientLane
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, WRITE_COPIES
-from azimuth.cluster.front.engine.users import OnReply
-from azimuth.cluster.front.engine.work_budget import work_of
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.clients.memory_meter import GROWTH_BYTES_MIN, WRITE_COPIES
+from azimuth.cluster.front.clients.work_budget import work_of
+from azimuth.cluster.front.lanes.arrival_order import Release
+from azimuth.cluster.front.lanes.lane import ClientLane
 from azimuth.cluster.front.protocol.resp import Command, CommandTooLarge, ProtocolError
 from azimuth.cluster.front.session.abandonment import Abandonment
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX, CommandQueue
@@ -34,7 +34,7 @@ from azimuth.cluster.shard.ledger import CommandId
 from azimuth.cluster.types import ShardId, Slot
 
 WINDOW_WORK: Final = 2_000  # work charged for parsing one part of a command with many arguments
-TURN_WORK: Final = 2_000  # per client and turn: 125 small commands (front/engine/work_budget.py)
+TURN_WORK: Final = 2_000  # per client and turn: 125 small commands (front/clients/work_budget.py)
 
 
 class Stall(Enum):
@@ -429,7 +429,7 @@ class Pipeline:
             self.stall, self.commands.waiting_bytes = None, 0
             self.update_reading()
 
-    # -- the order of arrival (front/engine/arrival_order.py) ---------------------------------------------
+    # -- the order of arrival (front/lanes/arrival_order.py) ---------------------------------------------
 
     def maybe_hold_for_order(self, command: Command, lane: ClientLane | None) -> bool:
         """Hold `command` if it could overtake another client's command, and return whether it was held.

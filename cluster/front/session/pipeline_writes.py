@@ -15,7 +15,7 @@ A forwarder's own connection gets the original errors, because only that forward
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.protocol.resp import reply_end
 
 _LOADING: Final = b"-LOADING "

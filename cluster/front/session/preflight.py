@@ -7,11 +7,11 @@ result for that command.
 from collections.abc import Sequence
 from functools import partial
 
+from azimuth.cluster.access.engine_users import OnReply
 from azimuth.cluster.errors import Busy
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.lane import ReplyTo
-from azimuth.cluster.front.engine.reply_rewriting import is_busy
-from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.lanes.lane import ReplyTo
+from azimuth.cluster.front.lanes.reply_rewriting import is_busy
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.effect_limits import pop_refusal, pop_size_check
 from azimuth.cluster.front.session.host import Route, SessionHost

@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Container
 
-from azimuth.cluster.front.engine.native_admission import SessionlessClient, SessionlessFilter
-from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.native.admission import SessionlessClient, SessionlessFilter
+from azimuth.cluster.front.native.path import NativePath
 
 
 class RecordedClient:

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
 
-from azimuth.cluster.front.engine.lane import ClientLane, Receiver
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
-from azimuth.cluster.front.engine.native_path import lost_replies
+from azimuth.cluster.front.clients.memory_meter import GROWTH_BYTES_MIN
+from azimuth.cluster.front.lanes.lane import ClientLane, Receiver
+from azimuth.cluster.front.native.path import lost_replies
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.output import Output
 from azimuth.cluster.front.session.pipeline_writes import PipelineWrites

@@ -11,11 +11,11 @@ from collections.abc import Generator
 from typing import Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.commands import rule_table
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite
-from azimuth.cluster.front.engine.work_budget import TURN_WORK, Turns
+from azimuth.cluster.front.clients.work_budget import TURN_WORK, Turns
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.rules import rule_table
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.rdb.encoding import RdbError, quoted
 from azimuth.cluster.rdb.payload import conversion, payload_module_type

@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.access.engine_users import EngineUsers, OnReply
 from azimuth.cluster.front.commands.script_cache import EVALUATED_MAX, LOADED_MAX, ScriptCache
 from azimuth.cluster.front.commands.scripts import Scripts
-from azimuth.cluster.front.engine.users import EngineUsers, OnReply
 from azimuth.cluster.front.session.state_commands import is_transient
 
 BATCH_SCRIPTS_MAX: Final = 32  # editing a script takes time on the event loop

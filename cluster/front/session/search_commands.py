@@ -10,14 +10,14 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.errors import Err, ReadOnly
-from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command
-from azimuth.cluster.front.search.definitions import deletes_documents
 from azimuth.cluster.front.session.host import Route, SearchService, SessionHost, engine_of
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.reply_queue import Effect
 from azimuth.cluster.front.session.transaction import Transaction
+from azimuth.cluster.search.queries.definitions import deletes_documents
 
 FLUSHES: Final = frozenset({"flushall", "flushdb"})  # they also drop the engine's indexes
 

@@ -2,25 +2,26 @@
 
 from functools import partial
 
+from azimuth.cluster.access.engine_users import OnReply
 from azimuth.cluster.errors import Err, ReadOnly
-from azimuth.cluster.front.commands import module_rewrites, read_only
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.commands import read_only
+from azimuth.cluster.front.commands.cursors import CURSOR_AT
 from azimuth.cluster.front.commands.disk_full import check_disk_space
 from azimuth.cluster.front.commands.script_cache import ScriptCache
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
 from azimuth.cluster.front.commands.slot_scan import SlotScan
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.cursors import CURSOR_AT
-from azimuth.cluster.front.engine.forwarded import Forwarded, RequestKind, kind_of
-from azimuth.cluster.front.engine.forwarding import returned_reply
-from azimuth.cluster.front.engine.lane import ClientLane, LoneRead, Receiver, ReplyTo, ShowsNoData
-from azimuth.cluster.front.engine.lane_completions import Completion
-from azimuth.cluster.front.engine.native_path import SCRIPTED
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite, Rewritten
-from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, RequestKind, kind_of
+from azimuth.cluster.front.forwarding.protocol import returned_reply
+from azimuth.cluster.front.lanes.lane import ClientLane, LoneRead, Receiver, ReplyTo, ShowsNoData
+from azimuth.cluster.front.lanes.lane_completions import Completion
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, Rewritten
+from azimuth.cluster.front.native.path import SCRIPTED
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
+from azimuth.cluster.front.rules import module_rewrites
 from azimuth.cluster.front.session import slow_log
 from azimuth.cluster.front.session.across_shards import ListedCommand, needs_listing
 from azimuth.cluster.front.session.blocking_timeout import BlockingTimeout
@@ -191,7 +192,7 @@ class Sender:
             return receiver
         return engine_of(self._host).cross_shard.script_receiver(receiver, self._client)
 
-    # -- forwarding to the leader (front/engine/forwarding.py) --------------------------------------------
+    # -- forwarding to the leader (front/forwarding/protocol.py) --------------------------------------------
 
     def _forward(self, command: Command, spec: CommandSpec) -> bool:
         """Forward a command to the leader, and return whether it was sent.

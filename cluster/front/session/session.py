@@ -4,7 +4,7 @@ The session creates the parts and receives the events that concern several of th
 and the loss of lanes. When the lanes are lost (step-down, engine crash), each command in flight gets an
 error: INDOUBT if it may have written, TRYAGAIN for a read.
 
-A bug in a `contained` method closes only this connection (front/engine/client_errors.py).
+A bug in a `contained` method closes only this connection (front/clients/client_errors.py).
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -13,19 +13,18 @@ from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.errors import ClientRefused
+from azimuth.cluster.front.clients.client_errors import call_for, contained
+from azimuth.cluster.front.clients.client_record import ClientRecord
+from azimuth.cluster.front.clients.close_reasons import LOST_TOO_OFTEN, CloseReason
+from azimuth.cluster.front.clients.connection_record import ConnectionRecord
+from azimuth.cluster.front.clients.memory_meter import GROWTH_BYTES_MIN, FlowControl, MemoryMeter
 from azimuth.cluster.front.commands.tracking_redirect import Relay
-from azimuth.cluster.front.engine.arrival_order import Release
-from azimuth.cluster.front.engine.client_errors import call_for, contained
-from azimuth.cluster.front.engine.client_record import ClientRecord
-from azimuth.cluster.front.engine.close_reasons import LOST_TOO_OFTEN, CloseReason
-from azimuth.cluster.front.engine.connection_record import ConnectionRecord
-from azimuth.cluster.front.engine.forwarding import OtherNode, returned_reply
-from azimuth.cluster.front.engine.lane import Blocking, ClientLane
-from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, FlowControl, MemoryMeter
-from azimuth.cluster.front.engine.native_admission import RecordChange
-from azimuth.cluster.front.engine.native_core import CachedReply
-from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, greeting
-from azimuth.cluster.front.engine.pubsub import Subscriptions
+from azimuth.cluster.front.forwarding.protocol import OtherNode, returned_reply
+from azimuth.cluster.front.lanes.arrival_order import Release
+from azimuth.cluster.front.lanes.lane import Blocking, ClientLane
+from azimuth.cluster.front.native.admission import RecordChange
+from azimuth.cluster.front.native.core import CachedReply
+from azimuth.cluster.front.native.path import CONNECTION_CLOSING, greeting
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX, Command
 from azimuth.cluster.front.session.blocking_timeout import BlockingTimeout
@@ -41,6 +40,7 @@ from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.output import Output, SocketTransport
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.pipeline_writes import PipelineWrites
+from azimuth.cluster.front.session.pubsub import Subscriptions
 from azimuth.cluster.front.session.reply_queue import Effect, ReplyQueue, lost_reply
 from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import StateChange
@@ -106,7 +106,7 @@ class Session:
             record.since_us = record.received_us = host.now_us()
         self.closed = False
         self.login_ends_us = 0  # when a token login expires; 0: never
-        self.may_poll = False  # without a login, it may read the routes (node/tickets/)
+        self.may_poll = False  # without a login, it may read the routes (access/tickets/)
         self.is_psync_client = False  # it has sent PSYNC or SYNC
         self.capabilities = ""  # CLIENT CAPA
         self.no_evict = False  # only reported: the memory budget applies to every client

@@ -14,17 +14,17 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.client_record import RecordFields
-from azimuth.cluster.front.engine.native_admission import (
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.client_record import RecordFields
+from azimuth.cluster.front.clients.work_budget import Turns
+from azimuth.cluster.front.native.admission import (
     KnownHost,
     NewLogin,
     SessionlessClient,
     SessionlessFilter,
     SessionlessTotals,
 )
-from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.native_client import SessionOwner, ThreadClient
 from azimuth.cluster.front.session.session import Session

@@ -12,11 +12,10 @@ from typing import Any, Final, Protocol, runtime_checkable
 import hiredis
 
 from azimuth.cluster.front.commands.config import LOG_LENGTHS
-from azimuth.cluster.front.commands.determinism import as_typed
 from azimuth.cluster.front.commands.scripts import without_slots
-from azimuth.cluster.front.engine.lane import SLOW_US, client_of
-from azimuth.cluster.front.engine.native_core import SlowCommand
-from azimuth.cluster.front.engine.native_path import SCRIPTED
+from azimuth.cluster.front.lanes.lane import SLOW_US, client_of
+from azimuth.cluster.front.native.core import SlowCommand
+from azimuth.cluster.front.native.path import SCRIPTED
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition, policy
 from azimuth.cluster.front.protocol.resp import (
     encode_array,
@@ -26,6 +25,7 @@ from azimuth.cluster.front.protocol.resp import (
     parse_all,
     strict_integer,
 )
+from azimuth.cluster.front.rules.determinism import as_typed
 
 LOGS: Final = frozenset(
     f"{log}|{what}" for log in ("commandlog", "slowlog") for what in ("get", "len", "reset")

@@ -1,15 +1,15 @@
-"""A client's subscribe and unsubscribe commands. They run on a separate connection (front/engine/pubsub.py),
+"""A client's subscribe and unsubscribe commands. They run on a separate connection (front/session/pubsub.py),
 and never together with other commands, so that their confirmations keep their place among other replies.
 
 Confirmations may wait for a commit, so consecutive commands are pipelined. Celery, for example, does not
 await its confirmations, and would miss a result if earlier UNSUBSCRIBE commands delayed its SUBSCRIBE.
 
 A command whose connection is lost is sent again, and then also gets the messages that the new primary has
-published in the meantime (front/engine/message_batches.py). If it cannot be executed in the end, the client
+published in the meantime (front/forwarding/message_batches.py). If it cannot be executed in the end, the client
 gets an error and is disconnected (state_commands.py), because most clients subscribe again only on a new
 connection.
 
-After AZIMUTH.SUBSCRIBE, the client is a forwarder. It gets whole batches (front/engine/message_batches.py),
+After AZIMUTH.SUBSCRIBE, the client is a forwarder. It gets whole batches (front/forwarding/message_batches.py),
 and its connection ends when this node stops serving as the primary.
 """
 
@@ -20,27 +20,27 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from azimuth.cluster.access.engine_users import OnReply
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import ClientRefused, Err, ReplyError, TryAgain
+from azimuth.cluster.front.clients.client_errors import call_for
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.commands.tracking_redirect import CHANNEL, as_message
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.message_batches import (
+from azimuth.cluster.front.forwarding.message_batches import (
     Batch,
     BatchLane,
     BatchReceiver,
     Resumption,
     parse_resumption,
 )
-from azimuth.cluster.front.engine.pubsub import Subscriptions
-from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol.channel_patterns import matches
 from azimuth.cluster.front.protocol.command_table import CommandSpec, unknown_command
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.output import Output
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
+from azimuth.cluster.front.session.pubsub import Subscriptions
 from azimuth.cluster.front.session.reply_queue import Effect
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Slot

@@ -14,11 +14,11 @@ from typing import Final
 
 import hiredis
 
+from azimuth.cluster.access.engine_users import OnReply
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.commands.tracking_redirect import INVALIDATE_ALL, Listener, Relay, redirect_at
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.lane import ReplyTo
-from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.front.lanes.lane import ReplyTo
 from azimuth.cluster.front.protocol.command_sets import SCRIPTS
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.options import each_option

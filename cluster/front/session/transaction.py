@@ -2,7 +2,7 @@
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in
-from azimuth.cluster.front.engine.forwarded import RequestKind, kind_of
+from azimuth.cluster.front.forwarding.forwarded import RequestKind, kind_of
 from azimuth.cluster.front.protocol.command_sets import (
     CHANGES_ANY,
     HAS_SIDE_EFFECTS,

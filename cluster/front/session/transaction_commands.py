@@ -13,22 +13,22 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.access.engine_users import OnReply
 from azimuth.cluster.errors import ClusterDown, CrossSlot, Err, ExecAbort, NoPermission, ReplyError
+from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.commands.disk_full import check_disk_space
 from azimuth.cluster.front.commands.slot_scan import SlotScan
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.forwarded import Forwarded, RequestKind
-from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver, ReplyTo
-from azimuth.cluster.front.engine.lane_completions import Completion
-from azimuth.cluster.front.engine.reply_rewriting import (
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, RequestKind
+from azimuth.cluster.front.lanes.lane import ClientLane, Queued, Receiver, ReplyTo
+from azimuth.cluster.front.lanes.lane_completions import Completion
+from azimuth.cluster.front.lanes.reply_rewriting import (
     ABORTED,
     Rewrite,
     Rewritten,
     is_busy,
     rewrite_elements,
 )
-from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_sets import ALL_SCRIPTS
 from azimuth.cluster.front.protocol.command_table import CHANGING, PUBSUB, CommandSpec, Disposition

@@ -3,19 +3,12 @@
 from collections.abc import Iterable
 from functools import partial
 
-from azimuth.cluster.front.commands import (
-    client_counts,
-    command_info,
-    config,
-    determinism,
-    info,
-    module_rewrites,
-)
+from azimuth.cluster.front.commands import client_counts, command_info, config, cursors, info
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, libraries_as_written
-from azimuth.cluster.front.engine import cursors
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_text
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_text
 from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
+from azimuth.cluster.front.rules import determinism, module_rewrites
 from azimuth.cluster.front.session import restore, slow_log
 from azimuth.cluster.front.session.host import EngineHost, SessionHost, SharedServerState
 from azimuth.cluster.shard.publications import COPY

@@ -6,7 +6,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.forwarded import Request
+from azimuth.cluster.front.forwarding.forwarded import Request
 from azimuth.cluster.front.protocol.resp import (
     encode_array,
     encode_bulk,

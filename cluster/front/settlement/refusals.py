@@ -8,7 +8,7 @@ cluster/native/c/delivery.c is the C counterpart.
 from typing import Final
 
 from azimuth.cluster.errors import ClusterDown, ReadOnly
-from azimuth.cluster.front.engine.native_path import lost_replies
+from azimuth.cluster.front.native.path import lost_replies
 
 HOLDS_SHARED_STATE = False
 

@@ -40,13 +40,13 @@ from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.runtime.config import bus_port
-from azimuth.cluster.runtime.security.tls import Identity
+from azimuth.cluster.scenario.result.verdict import Check, Verdict
+from azimuth.cluster.scenario.schema import APP, Target
+from azimuth.cluster.scenario.workloads.history import Violation
+from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.sim.kernel.environment import BUG
-from azimuth.cluster.sim.result.verdict import Check, Verdict
-from azimuth.cluster.sim.scenario.schema import APP, Target
-from azimuth.cluster.sim.workloads.history import Violation
-from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
+from azimuth.cluster.system.config import bus_port
+from azimuth.cluster.system.security.tls import Identity
 from azimuth.cluster.types import ShardId
 
 TIMEOUT_S: Final = 60.0

@@ -14,8 +14,8 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.live.preload import PREFIX
+from azimuth.cluster.scenario.schema import WORKLOADS
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.sim.scenario.schema import WORKLOADS
 from azimuth.cluster.types import ShardId
 
 NOT_DATA: Final = frozenset(

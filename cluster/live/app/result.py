@@ -16,10 +16,10 @@ from azimuth.cluster.live.app.commands import Risk
 from azimuth.cluster.live.app.program import ProgramExit
 from azimuth.cluster.live.app.traffic import BUCKET_US, Event, Traffic, Wait
 from azimuth.cluster.live.faults.silence import RECENT_S
-from azimuth.cluster.sim.checkers import check_history
-from azimuth.cluster.sim.result.observations import AppFigures, Observations
-from azimuth.cluster.sim.result.verdict import Check, Verdict
-from azimuth.cluster.sim.scenario.effects import REPAIRS, StepDone
+from azimuth.cluster.scenario.checkers import check_history
+from azimuth.cluster.scenario.effects import REPAIRS, StepDone
+from azimuth.cluster.scenario.result.observations import AppFigures, Observations
+from azimuth.cluster.scenario.result.verdict import Check, Verdict
 from azimuth.cluster.types import NodeId, ShardId
 
 FAULT_US_LEAST: Final = 1_000_000  # a shorter fault, such as a planned failover, still has effects this long

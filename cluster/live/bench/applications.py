@@ -12,7 +12,7 @@ from azimuth.cluster.live.bench.results import Result
 from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.live.bench.throughput import NOT_AWAITED, ops_per_s
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.binary import find_engine
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,12 +1,12 @@
 """The cost of the log archive: the same writes with and without it."""
 
+from azimuth.cluster.archive.operations import ArchiveIncomplete, complete_archive
 from azimuth.cluster.live.bench.azimuth import our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.load import Load
 from azimuth.cluster.live.bench.results import Result
 from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.live.bench.throughput import ops_per_s
-from azimuth.cluster.operations.complete_archive import ArchiveIncomplete, complete_archive
 
 
 def measure_archiving(run: Run) -> list[Result]:

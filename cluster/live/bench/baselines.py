@@ -31,7 +31,7 @@ import redis
 from azimuth.cluster.az.topology import even_slot_ranges
 from azimuth.cluster.control.local.processes import end_children, uninterrupted
 from azimuth.cluster.live.bench.targets import Side, wait_until
-from azimuth.cluster.runtime.valkey.modules import ModuleFile
+from azimuth.cluster.system.valkey.modules import ModuleFile
 from azimuth.cluster.types import SLOT_COUNT
 
 DURABLE = "Valkey, 3 nodes, appendfsync always, WAITAOF 1 1"

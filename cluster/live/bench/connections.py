@@ -21,8 +21,8 @@ from azimuth.cluster.live.bench.workloads import (
     joined,
     key_name,
 )
-from azimuth.cluster.runtime.security.pem import client_context
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.system.security.pem import client_context
 
 OPERATIONS_PREPARED = 4096  # by all connections together
 PIPELINED_OPERATIONS_MAX = 65_536  # likewise, if each operation counts for its whole pipeline

@@ -12,7 +12,7 @@ from statistics import median
 import psutil
 
 from azimuth import __version__
-from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.system.valkey.binary import check_engine, find_engine
 
 SYNCS = 30
 CPU_INFO = Path("/proc/cpuinfo")

@@ -23,8 +23,8 @@ from azimuth.cluster.live.bench.sustained import memory_bytes
 from azimuth.cluster.live.bench.targets import Side
 from azimuth.cluster.live.bench.throughput import ops_per_s, p99_ms
 from azimuth.cluster.live.bench.workloads import encode
-from azimuth.cluster.runtime.system.process_setup import raise_descriptors
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.process_setup import raise_descriptors
+from azimuth.cluster.system.valkey.binary import find_engine
 
 WRITERS = 1_000
 LARGE_VALUE_BYTES = 100_000

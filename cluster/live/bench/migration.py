@@ -13,9 +13,6 @@ from typing import Final
 
 import redis
 
-from azimuth.cluster.control.migration.progress import CatchUpWaiter, wait_until_caught_up
-from azimuth.cluster.control.migration.start import plan_start, start
-from azimuth.cluster.control.migration.target import Target
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.live.bench.azimuth import our_cluster
@@ -23,8 +20,11 @@ from azimuth.cluster.live.bench.baselines import client, plain_valkey
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.results import Result
 from azimuth.cluster.live.bench.run import Run
-from azimuth.cluster.runtime.migration.config import Address, SourceConfig
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.migration.commands.progress import CatchUpWaiter, wait_until_caught_up
+from azimuth.cluster.migration.commands.start import plan_start, start
+from azimuth.cluster.migration.commands.target import Target
+from azimuth.cluster.migration.process.config import Address, SourceConfig
+from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.types import NodeId
 
 GOAL_PER_S: Final = 20_000

@@ -24,9 +24,9 @@ from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.live.bench.throughput import ops_per_s
 from azimuth.cluster.live.bench.workloads import encode
 from azimuth.cluster.live.fixture_cluster import wait_for_client
-from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.runtime.valkey.modules import find_modules
-from azimuth.cluster.runtime.valkey.trial import identify_modules
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.modules import find_modules
+from azimuth.cluster.system.valkey.trial import identify_modules
 
 # By benchmark: what it needs, and the names under which such a module reports itself
 NEEDS: Final = {"json-set": ("JSON", {"ReJSON", "json"}), "knn": ("search", {"search"})}

@@ -28,7 +28,7 @@ from azimuth.cluster.live.bench.results import Result, compared
 from azimuth.cluster.live.bench.routing import NO_TWEMPROXY, secure_router
 from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.live.bench.targets import Side
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.binary import find_engine
 
 GETS_PER_S = 500
 SUBSCRIBERS = 10

@@ -18,9 +18,9 @@ from statistics import median
 import hiredis
 
 from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.backups.commands.data_files import DataFile
+from azimuth.cluster.backups.commands.scratch_engine import loaded
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.load import Figures, Load
@@ -31,8 +31,8 @@ from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.operations.cluster_status import describe_states
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot, decode
+from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.types import NodeId, Offset
 
 VALUE_BYTES = 1000

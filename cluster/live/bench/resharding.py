@@ -29,8 +29,8 @@ from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.live.bench.targets import WAIT_TIMEOUT_S, wait_until
 from azimuth.cluster.live.bench.workloads import Request, encode, joined
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.types import SLOT_COUNT
 
 MOVED: Final = range(SLOT_COUNT // 2)

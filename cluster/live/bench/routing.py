@@ -10,6 +10,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.errors import counted
 from azimuth.cluster.live.bench.azimuth import OurCluster, PausedCluster, our_cluster
 from azimuth.cluster.live.bench.baselines import has_twemproxy, twemproxy
@@ -20,8 +21,7 @@ from azimuth.cluster.live.bench.targets import Contender
 from azimuth.cluster.live.bench.throughput import ops_per_s
 from azimuth.cluster.live.bench.workloads import MGET_KEYS, WORKLOADS
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.users import change_access
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.binary import find_engine
 
 DIRECT = "Azimuth without a router"
 NO_TWEMPROXY = "twemproxy is not installed (Debian: nutcracker), so there is no goal"

@@ -22,7 +22,7 @@ from azimuth.cluster.live.bench.results import Comparison, Result
 from azimuth.cluster.live.bench.run import WARMUP_SHARE, Run, with_compiled_loop
 from azimuth.cluster.live.bench.targets import Contender, Side
 from azimuth.cluster.live.bench.throughput import ops_per_s, p99_ms
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.binary import find_engine
 
 COPIES: Final = 3  # of the data, on both sides
 SAMPLE_S: Final = 1.0

@@ -10,7 +10,7 @@ from azimuth.cluster.live.bench.load import Figures, Load
 from azimuth.cluster.live.bench.results import Result, compared
 from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.live.bench.targets import Contender
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.binary import find_engine
 
 NOT_AWAITED = "Valkey, 3 nodes, appendfsync always, replicas not awaited"
 ETCD_PUTS_PER_S = 300  # a rough rate, used to size a round

@@ -32,7 +32,7 @@ from azimuth.cluster.live.harness.setup import with_announced_ports
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.router.host import ReadFrom
-from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.system.config import ClusterConfig
 from azimuth.cluster.types import NodeId
 
 ZONE = DEFAULT_AZS[-1]  # of the routers; the primary starts in the first zone

@@ -34,9 +34,9 @@ from typing import Any
 import msgpack
 
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.sim.workloads.base import Request
-from azimuth.cluster.sim.workloads.history import Op, Result
-from azimuth.cluster.sim.workloads.pipelines import PIPELINE
+from azimuth.cluster.scenario.workloads.base import Request
+from azimuth.cluster.scenario.workloads.history import Op, Result
+from azimuth.cluster.scenario.workloads.pipelines import PIPELINE
 from azimuth.cluster.types import ShardId
 
 BEGIN = 0

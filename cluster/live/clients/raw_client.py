@@ -17,7 +17,7 @@ has definitely failed only if each command before `EXEC` was queued or refused.
 The client also works with a stock Valkey Cluster, where the error codes mean the same: `processCommand`
 returns each of them before the command is executed, and inside `MULTI` it makes `EXEC` fail.
 
-A pipeline (`cluster/sim/workloads/pipelines.py`) is sent once, often in several pieces, and its answer holds
+A pipeline (`cluster/scenario/workloads/pipelines.py`) is sent once, often in several pieces, and its answer holds
 every reply that arrived.
 
 Left out: reads from replicas, and a slot map (the client learns each shard's primary from `MOVED`).
@@ -36,13 +36,13 @@ import hiredis
 
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.clients.oplog import now_us
+from azimuth.cluster.scenario.workloads.base import DEFINITE, REDIRECTS_MAX, RETRY_US, Request
+from azimuth.cluster.scenario.workloads.history import Result
+from azimuth.cluster.scenario.workloads.kinds import LISTEN, LISTEN_S, MESSAGES
+from azimuth.cluster.scenario.workloads.pipelines import PIPELINE, needs_reconnect, result_of
+from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.sim.faults.splitting import split_at_random
 from azimuth.cluster.sim.model.parser import pack
-from azimuth.cluster.sim.workloads.base import DEFINITE, REDIRECTS_MAX, RETRY_US, Request
-from azimuth.cluster.sim.workloads.history import Result
-from azimuth.cluster.sim.workloads.kinds import LISTEN, LISTEN_S, MESSAGES
-from azimuth.cluster.sim.workloads.pipelines import PIPELINE, needs_reconnect, result_of
-from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.types import ShardId
 
 # Definite errors from the engine itself: too few replicas, an unwritable disk, no memory, a busy script.

@@ -25,11 +25,11 @@ from redis.cluster import RedisCluster
 from azimuth.cluster.live.clients.demo_check import Outcome
 from azimuth.cluster.live.clients.raw_client import DEFINITE_LIVE, OPEN, Answer, Security
 from azimuth.cluster.live.clients.redis_py import classify, connect
-from azimuth.cluster.sim.workloads.base import REDIRECTS_MAX, Request
-from azimuth.cluster.sim.workloads.history import Result
-from azimuth.cluster.sim.workloads.kinds import LISTEN, LISTEN_S, MESSAGES
-from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
-from azimuth.cluster.sim.workloads.values import expand, size_of
+from azimuth.cluster.scenario.workloads.base import REDIRECTS_MAX, Request
+from azimuth.cluster.scenario.workloads.history import Result
+from azimuth.cluster.scenario.workloads.kinds import LISTEN, LISTEN_S, MESSAGES
+from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
+from azimuth.cluster.scenario.workloads.values import expand, size_of
 
 # Commands whose parsed replies redis-py needs to connect. All other replies are left unconverted.
 CALLBACKS_KEPT = ("COMMAND", "CLUSTER", "HELLO", "CLIENT", "INFO")

@@ -14,7 +14,7 @@ stdin.
 | `op_timeout_ms` | the timeout of an operation; default 3000 |
 | `mode` | `work` (default) or `final` |
 | `final_timeout_s` | how long `final` keeps retrying; default 60 |
-| `setup` | the fields of `Setup` (cluster/sim/workloads/base.py); optional |
+| `setup` | the fields of `Setup` (cluster/scenario/workloads/base.py); optional |
 | `authority` | the path of the CA certificate, in a cluster with TLS |
 | `config` | the path of cluster.toml, if clients must use the nodes' own ports, not the announced ones |
 
@@ -57,12 +57,12 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.clients.oplog import OpLog
 from azimuth.cluster.live.clients.raw_client import Address, Answer, Caller, RawClient, Security
 from azimuth.cluster.live.clients.stock_client import StockClient
-from azimuth.cluster.runtime.config import load
-from azimuth.cluster.sim.workloads.base import Request, Setup, Workload
-from azimuth.cluster.sim.workloads.history import Op, Result
-from azimuth.cluster.sim.workloads.kinds import KINDS, find_tags, make_workload
-from azimuth.cluster.sim.workloads.pipelines import PIPELINE, Pipeline
-from azimuth.cluster.sim.workloads.values import ValueSizes
+from azimuth.cluster.scenario.workloads.base import Request, Setup, Workload
+from azimuth.cluster.scenario.workloads.history import Op, Result
+from azimuth.cluster.scenario.workloads.kinds import KINDS, find_tags, make_workload
+from azimuth.cluster.scenario.workloads.pipelines import PIPELINE, Pipeline
+from azimuth.cluster.scenario.workloads.values import ValueSizes
+from azimuth.cluster.system.config import load
 from azimuth.cluster.types import ShardId, Slot
 
 REPORT_S = 0.25

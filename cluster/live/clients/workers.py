@@ -15,7 +15,7 @@ from azimuth.cluster.live.clients.client_processes import STOP_TIMEOUT_S, Client
 from azimuth.cluster.live.clients.worker import EXIT_UNREAD
 from azimuth.cluster.live.harness.cluster import LiveCluster, shard_ranges
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.sim.scenario.schema import Scenario, WorkloadKind
+from azimuth.cluster.scenario.schema import Scenario, WorkloadKind
 from azimuth.cluster.types import ShardId
 
 WORKERS = 4

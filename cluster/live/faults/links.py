@@ -39,7 +39,7 @@ from typing import IO, Any, Protocol
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.faults.proxy import Address, Listener
-from azimuth.cluster.runtime.config import ClusterConfig, save
+from azimuth.cluster.system.config import ClusterConfig, save
 from azimuth.cluster.types import NodeId
 
 PROXY_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.proxy")

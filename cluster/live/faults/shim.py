@@ -529,7 +529,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments += ["--data", str(data)]
     from azimuth.cluster import native
     from azimuth.cluster.runtime.main import main as run_node
-    from azimuth.cluster.runtime.system.process_setup import EXIT_DISK, EXIT_USAGE, Stderr
+    from azimuth.cluster.runtime.process_setup import EXIT_DISK, EXIT_USAGE, Stderr
 
     stderr = Stderr()
     try:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final
 
-from azimuth.cluster.sim.scenario.schema import Action
+from azimuth.cluster.scenario.schema import Action
 from azimuth.cluster.types import NodeId
 
 RECENT_S: Final = 3.0  # a kind of write that the program has not sent for this long is not awaited

@@ -58,7 +58,11 @@ from azimuth.cluster.operations.modules import await_modules
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.runtime.config import (
+from azimuth.cluster.scenario.effects import REPAIRS
+from azimuth.cluster.scenario.schema import ACTIONS, CHANGES_NODES, Action, Scenario, Step
+from azimuth.cluster.scenario.snapshots import needs_frequent_snapshots
+from azimuth.cluster.shard.routing.slots import parse_slot_range, slots_in
+from azimuth.cluster.system.config import (
     RETURN_AFTER_S,
     SEGMENT_BYTES_MIN,
     TLS_NAME,
@@ -67,12 +71,8 @@ from azimuth.cluster.runtime.config import (
     bus_port,
     load,
 )
-from azimuth.cluster.runtime.security.tls import AUTHORITY
-from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.shard.routing.slots import parse_slot_range, slots_in
-from azimuth.cluster.sim.scenario.effects import REPAIRS
-from azimuth.cluster.sim.scenario.schema import ACTIONS, CHANGES_NODES, Action, Scenario, Step
-from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
+from azimuth.cluster.system.security.tls import AUTHORITY
+from azimuth.cluster.system.valkey.binary import check_engine, find_engine
 from azimuth.cluster.types import NodeId, ShardId
 
 Undo = Callable[[], None]

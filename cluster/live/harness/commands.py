@@ -1,4 +1,4 @@
-"""Runs the operations of a scenario (cluster/sim/scenario/operations.py) on real nodes, each in a thread."""
+"""Runs the operations of a scenario (cluster/scenario/operations.py) on real nodes, each in a thread."""
 
 import threading
 import traceback

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-from azimuth.cluster.front.engine import client_errors
+from azimuth.cluster.front.clients import client_errors
 
 BUG_EVENTS: Final = {"bug": "crashed", client_errors.EVENT: "closed a connection because of a bug"}
 EXIT_EVENTS: Final = frozenset({"bug", "disk_failed", "log_lost", "newer_format", "node_stopped"})

@@ -1,6 +1,6 @@
 """The record of a run as JSON: what `scenario run` prints and the report shows.
 
-The verdict and the figures come from `cluster/sim/result/`. This module adds the timeline and the description
+The verdict and the figures come from `cluster/scenario/result/`. This module adds the timeline and the description
 of the cluster. The **recovery time** runs from the end of the last fault until every shard served and every
 node had caught up. `acked`, `failed` and `in_doubt` include the operations of the clients' startup and of the
 probe clients; the timeline and the throughput do not.
@@ -15,15 +15,15 @@ from typing import Any, Final
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.live.harness.timeouts import Timeouts
-from azimuth.cluster.sim.checkers.common.findings import bounded
-from azimuth.cluster.sim.result import figures
-from azimuth.cluster.sim.result.evaluate import EXPECTATION, NOT_VERIFIED, evaluate
-from azimuth.cluster.sim.result.figures import percentile
-from azimuth.cluster.sim.result.observations import Observations
-from azimuth.cluster.sim.result.proof import proof_lines
-from azimuth.cluster.sim.result.verdict import RunResult
-from azimuth.cluster.sim.scenario.steps import is_minority
-from azimuth.cluster.sim.workloads.history import LOST_WRITE, Op, Result, Violation, is_read, is_write
+from azimuth.cluster.scenario.checkers.common.findings import bounded
+from azimuth.cluster.scenario.result import figures
+from azimuth.cluster.scenario.result.evaluate import EXPECTATION, NOT_VERIFIED, evaluate
+from azimuth.cluster.scenario.result.figures import percentile
+from azimuth.cluster.scenario.result.observations import Observations
+from azimuth.cluster.scenario.result.proof import proof_lines
+from azimuth.cluster.scenario.result.verdict import RunResult
+from azimuth.cluster.scenario.steps import is_minority
+from azimuth.cluster.scenario.workloads.history import LOST_WRITE, Op, Result, Violation, is_read, is_write
 from azimuth.cluster.types import NodeId
 
 __all__ = ["Record", "percentile"]

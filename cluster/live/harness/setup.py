@@ -4,12 +4,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.operations.users import change_access
-from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig
-from azimuth.cluster.sim.workloads.base import Setup
-from azimuth.cluster.sim.workloads.users import ACCESS
+from azimuth.cluster.scenario.workloads.base import Setup
+from azimuth.cluster.scenario.workloads.users import ACCESS
+from azimuth.cluster.system.config import TLS_NAME, ClusterConfig
 
 # Commands then time out before most faults end, so nodes recover in the middle of pipelines.
 SHORT_WAIT_MS = 100

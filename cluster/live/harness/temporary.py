@@ -28,7 +28,7 @@ from azimuth.cluster.control.local.up import (
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.harness.reaper import Reaper, clear
 from azimuth.cluster.operations.progress import Progress
-from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.system.config import ClusterConfig
 
 PREFIX: Final = "azlive-"  # short, because the engines' Unix socket paths are under it
 START_ATTEMPTS: Final = 3  # another process may take a free port before we bind it

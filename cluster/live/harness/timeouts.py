@@ -11,8 +11,8 @@ from typing import Any
 
 from azimuth.cluster.control.slowness import slowness, with_scaled_timeouts
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.runtime.config import ClusterConfig, Durability, Limits
-from azimuth.cluster.sim.scenario.schema import RouterPart, Scenario
+from azimuth.cluster.scenario.schema import RouterPart, Scenario
+from azimuth.cluster.system.config import ClusterConfig, Durability, Limits
 
 
 @dataclass(frozen=True, slots=True)

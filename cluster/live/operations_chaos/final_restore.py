@@ -9,19 +9,19 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from azimuth.cluster.backups.commands.catalog import no_report
+from azimuth.cluster.backups.commands.restore.run import restore_set
+from azimuth.cluster.backups.commands.store import DirectoryRepository
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.control.snapshots.catalog import no_report
-from azimuth.cluster.control.snapshots.restore.run import restore_set
-from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.clients.raw_client import Address, Connection, Lost, Security
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.operations_chaos.goals import FIRST_SHARD, REPLY_S, ClusterState, NoEvidence
 from azimuth.cluster.live.operations_chaos.plan import Command, Task
 from azimuth.cluster.live.preload import PreloadedKeys
-from azimuth.cluster.runtime.system.directory import save_atomically
 from azimuth.cluster.sim.model.parser import pack
+from azimuth.cluster.system.directory import save_atomically
 from azimuth.cluster.types import SLOT_COUNT
 
 SNAPSHOT: Final = "final"

@@ -18,10 +18,10 @@ from azimuth.cluster.live.clients.raw_client import Connection, Lost
 from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.operations.cluster_status import primary_of
 from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.scenario.workloads.users import PASSWORD
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.routing.slots import parse_slot_range, slots_in
 from azimuth.cluster.sim.model.parser import pack
-from azimuth.cluster.sim.workloads.users import PASSWORD
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 
 FIRST_SHARD: Final = ShardId("0001")

@@ -14,7 +14,7 @@ from azimuth.cluster.az.topology import ShardSpec, Topology
 from azimuth.cluster.control.local.processes import ProcessRef
 from azimuth.cluster.live.chaos import KINDS, draw_fault
 from azimuth.cluster.live.operations_chaos.goals import ClusterState
-from azimuth.cluster.sim.scenario.schema import Step, Target, Trigger
+from azimuth.cluster.scenario.schema import Step, Target, Trigger
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 
 SHARDS: Final = 2  # a third is added and removed, and half of the seeds begin with it

@@ -38,11 +38,11 @@ from azimuth.cluster.live.operations_chaos.final_restore import FinalRestore, re
 from azimuth.cluster.live.operations_chaos.goals import FIRST_SHARD, ClusterState, NoEvidence
 from azimuth.cluster.live.operations_chaos.plan import PASSWORD_FILE, REPLICAS, SHARDS, Command, Plan, Task
 from azimuth.cluster.live.scenario_run import LiveRun, LiveScene
-from azimuth.cluster.sim.result.verdict import Check, Verdict
-from azimuth.cluster.sim.scenario.schema import ClusterPart, Scenario, Step
-from azimuth.cluster.sim.scenario.steps import StepRunner
-from azimuth.cluster.sim.workloads.base import Setup
-from azimuth.cluster.sim.workloads.users import PASSWORD
+from azimuth.cluster.scenario.result.verdict import Check, Verdict
+from azimuth.cluster.scenario.schema import ClusterPart, Scenario, Step
+from azimuth.cluster.scenario.steps import StepRunner
+from azimuth.cluster.scenario.workloads.base import Setup
+from azimuth.cluster.scenario.workloads.users import PASSWORD
 from azimuth.cluster.types import ShardId
 
 COMMAND: Final = (sys.executable, "-P", "-m", "azimuth.cli.testing.chaos_command")

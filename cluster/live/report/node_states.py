@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Final
 
-from azimuth.cluster.sim.scenario.schema import ACTIONS, OPERATOR_ACTIONS
+from azimuth.cluster.scenario.schema import ACTIONS, OPERATOR_ACTIONS
 
 Result = Mapping[str, Any]
 

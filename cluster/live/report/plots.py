@@ -25,7 +25,7 @@ from azimuth.cluster.live.report.figure import (
     plain,
 )
 from azimuth.cluster.live.report.text import name_of, number_text, seconds_text
-from azimuth.cluster.sim.scenario.schema import MOVES_SLOTS
+from azimuth.cluster.scenario.schema import MOVES_SLOTS
 
 STEPS_NAMED_MAX: Final = 14  # more labels would overlap
 GAPS_NAMED_MAX: Final = 3  # labels per shard, for gaps at least half as long as the longest of the run

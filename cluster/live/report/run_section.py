@@ -16,7 +16,7 @@ from azimuth.cluster.live.report.text import (
     value_at,
     verdict_of,
 )
-from azimuth.cluster.sim.result.verdict import Verdict
+from azimuth.cluster.scenario.result.verdict import Verdict
 
 EXPECTATION_WORDS = {  # the word and the CSS class
     Verdict.HELD: ("met", "met"),

@@ -30,7 +30,7 @@ from azimuth.cluster.live.report.text import (
     verdict,
     with_unit,
 )
-from azimuth.cluster.sim.result.verdict import Verdict
+from azimuth.cluster.scenario.result.verdict import Verdict
 
 VIOLATIONS_SHOWN = 5
 STEPS_SHOWN = 20

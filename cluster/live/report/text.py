@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from azimuth.cluster.sim.result.verdict import Verdict, loss_text, stale_text, worst
+from azimuth.cluster.scenario.result.verdict import Verdict, loss_text, stale_text, worst
 
 Result = Mapping[str, Any]
 

@@ -1,5 +1,5 @@
 /* Finds the keys and channels that commands read or write, for order.c. The C counterpart of
-   cluster/front/engine/accesses.py. */
+   cluster/front/lanes/accesses.py. */
 
 #include "front.h"
 

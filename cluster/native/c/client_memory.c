@@ -7,7 +7,7 @@
 #include <unistd.h>
 
 enum {
-    GROWTH_BYTES_MIN = 16 << 10, /* as in cluster/front/engine/memory_meter.py, like the next */
+    GROWTH_BYTES_MIN = 16 << 10, /* as in cluster/front/clients/memory_meter.py, like the next */
     UNCOUNTED_BYTES = 2 << 10,
     NEW_CLIENT_WINDOW = 8, /* as in cluster/front/session/read_window.py, like the next */
     NEW_CLIENT_REPLY_BYTES = 128 << 10,

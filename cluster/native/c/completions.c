@@ -1,5 +1,5 @@
 /* Follows the numbered commands on a primary's lanes, and reports them to the ledger. The C counterpart of
-   cluster/front/engine/lane_completions.py. */
+   cluster/front/lanes/lane_completions.py. */
 
 #include "front.h"
 

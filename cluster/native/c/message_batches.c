@@ -137,7 +137,7 @@ static bool maybe_share(Client *client, Slice messages) {
 }
 
 /* Send a forwarder the batch with `messages`, which CRLF must follow
- * (cluster/front/engine/message_batches.py). */
+ * (cluster/front/forwarding/message_batches.py). */
 static void send_to_forwarder(Front *front, const Upstream *upstream, Slice messages) {
     Client *client = upstream->client;
     append_header(&client->out, '*', messages.size > 0 ? 3 : 2);

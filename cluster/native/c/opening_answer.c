@@ -1,4 +1,4 @@
-/* Answers a router's pipelined AZIMUTH.OPEN at a primary (cluster/front/engine/opening.py), if Python has
+/* Answers a router's pipelined AZIMUTH.OPEN at a primary (cluster/front/forwarding/opening.py), if Python has
    accepted one that differs only in the client's identity and key. Anything unusual is left to Python. */
 
 #include "front.h"

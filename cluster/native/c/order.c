@@ -3,7 +3,7 @@
 #include "forward.h"
 #include "system.h"
 
-/* As in cluster/front/engine/arrival_order.py, which explains them: */
+/* As in cluster/front/lanes/arrival_order.py, which explains them: */
 enum { WINDOW_BYTES = 16 << 10, OUTAGE_US = 10000000, OTHER_SHARD_US = 250000, CHECK_US = 50000 };
 enum { SIMPLE_BYTES_MAX = WINDOW_BYTES / 4 }; /* leaves room for what a lane adds */
 enum { UNCONFIRMED_MAX = 32 }; /* arrivals that wait for a later batch, before one is sent for them */

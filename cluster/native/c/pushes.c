@@ -1,6 +1,6 @@
 /* Holds the push messages of CLIENT TRACKING on a client's dedicated lane, until the gate releases them.
 
-   The C counterpart of `PushingLane` in cluster/front/engine/lane.py. A message is sent to the client just
+   The C counterpart of `PushingLane` in cluster/front/lanes/lane.py. A message is sent to the client just
    before the reply that follows it on the lane, which may be the reply to ROLE. So it never overtakes the
    value that it invalidates, and the change that it reports is committed. */
 

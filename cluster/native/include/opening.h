@@ -1,6 +1,6 @@
 /* The streams that a router opens for its clients without a session (admission.h).
 
-   C sends a pipelined AZIMUTH.OPEN (cluster/front/engine/opening.py), and the client's commands directly
+   C sends a pipelined AZIMUTH.OPEN (cluster/front/forwarding/opening.py), and the client's commands directly
    behind it. The upstream counts as bound from the start. If the primary refuses the opening, it has run none
    of those commands, and the client's new session sends them again.
 

@@ -1,5 +1,5 @@
 /* The state that keeps the commands of different clients in the order of their arrival. The C counterpart of
-   cluster/front/engine/arrival_order.py, which explains the rule.
+   cluster/front/lanes/arrival_order.py, which explains the rule.
 
    C reads the input of all clients, so it also keeps the order for the commands that Python runs: it
    announces input to a session only when that input need not wait, and the session reports when it has sent
@@ -28,7 +28,7 @@ typedef struct {
     uint64_t shards; /* at a router with shards: a bit for each shard, and the highest one for all channels */
 } Accesses;
 
-/* Why commands no longer delay later ones. See `Release` in cluster/front/engine/arrival_order.py. */
+/* Why commands no longer delay later ones. See `Release` in cluster/front/lanes/arrival_order.py. */
 typedef enum { RELEASE_DONE, RELEASE_WRITTEN, RELEASE_OUTAGE } Release;
 
 /* A client's part of the state. A position counts the bytes of the client's input since it connected. */

@@ -11,7 +11,7 @@ Clients of a plain cluster get no redirects, so they stay with a node until it f
 from collections.abc import Mapping
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.front.engine.close_reasons import CloseReason
+from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.context import NodeContext
 

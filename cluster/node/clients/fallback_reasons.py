@@ -3,9 +3,9 @@
 from typing import Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.fallbacks import FallbackReason
-from azimuth.cluster.front.engine.forwarded import KEYLESS_DATA
-from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.forwarding.forwarded import KEYLESS_DATA
+from azimuth.cluster.front.native.fallbacks import FallbackReason
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.protocol.command_table import CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.session import Session

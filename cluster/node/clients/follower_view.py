@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping
 
+from azimuth.cluster.access.node_tokens import NodeTokens
+from azimuth.cluster.access.tickets.service import Tickets
 from azimuth.cluster.forwarder.resumption import Primary
-from azimuth.cluster.front.engine.forwarding import Connect
-from azimuth.cluster.front.engine.node_tokens import NodeTokens
+from azimuth.cluster.front.forwarding.protocol import Connect
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
-from azimuth.cluster.node.tickets.service import Tickets
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId, ShardId
 

@@ -5,13 +5,13 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from azimuth.cluster.access.node_tokens import farewell_for
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
 from azimuth.cluster.front.commands.client_pause import Pause
 from azimuth.cluster.front.commands.cluster import ClusterView
 from azimuth.cluster.front.commands.info import Answered, Counters, Rates
-from azimuth.cluster.front.engine.fallbacks import Fallbacks
-from azimuth.cluster.front.engine.node_tokens import farewell_for
+from azimuth.cluster.front.native.fallbacks import Fallbacks
 from azimuth.cluster.front.session.client_links import client_counts
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.sessionless import SessionlessClients

@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
+from azimuth.cluster.access.acl_rules import split_selectors
 from azimuth.cluster.front.commands.changed_keys import Changes
-from azimuth.cluster.front.engine.acl_rules import split_selectors
-from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
+from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.channel_patterns import PATTERN_BYTES_MAX, can_match_exactly, matches
 from azimuth.cluster.front.protocol.resp import encode_command
-from azimuth.cluster.front.search.permissions import covers, readable_patterns
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.search.queries.permissions import covers, readable_patterns
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Index

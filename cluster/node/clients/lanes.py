@@ -6,13 +6,13 @@ from functools import partial
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import Err
 from azimuth.cluster.forwarder.forwarder import Forwarder
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.lane import Blocking, ClientLane, PushingLane, ReplyTo
-from azimuth.cluster.front.engine.lane_completions import LaneCompletions, NumberedCommands
-from azimuth.cluster.front.engine.native_core import ClientState
-from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.engine.reply_frames import ReplyFrames
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.work_budget import Turns
+from azimuth.cluster.front.lanes.lane import Blocking, ClientLane, PushingLane, ReplyTo
+from azimuth.cluster.front.lanes.lane_completions import LaneCompletions, NumberedCommands
+from azimuth.cluster.front.lanes.reply_frames import ReplyFrames
+from azimuth.cluster.front.native.core import ClientState
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX, encode_command
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.front.session.session import Session

@@ -5,42 +5,44 @@ from contextlib import nullcontext
 from functools import partial
 from itertools import zip_longest
 
+from azimuth.cluster.access.acl import Access
+from azimuth.cluster.access.acl_log import RefusedLogins
+from azimuth.cluster.access.engine_users import known_users
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS, ROUTER_TOKEN_PREFIX, NodeTokens
+from azimuth.cluster.access.tickets.commands import TicketCommands
+from azimuth.cluster.access.tickets.service import Tickets
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import ClusterDown, Err, Loading, Moved, ReadOnly, ReplyError
 from azimuth.cluster.forwarder.open_sessions import OpenSessions
 from azimuth.cluster.forwarder.resumption import Primary
+from azimuth.cluster.front.clients.client_errors import ClientErrors, ContainedLanes
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.clients.memory_meter import write_bytes_max
 from azimuth.cluster.front.clients.wait_queue import HeldClients
-from azimuth.cluster.front.commands.acl_log import RefusedLogins
+from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.commands.client_counts import OWN_FIELD, forwarder_field
 from azimuth.cluster.front.commands.client_pause import ClientPause, Pause
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.front.commands.disk_full import DiskRefusal
-from azimuth.cluster.front.commands.effect_guards import effect_bytes_max
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.read_only import write_refused
 from azimuth.cluster.front.commands.routes import NodeReport
-from azimuth.cluster.front.commands.rule_table import needs_long_name_expiry
 from azimuth.cluster.front.commands.scripts import Scripts
-from azimuth.cluster.front.engine.arrival_order import ArrivalOrder
-from azimuth.cluster.front.engine.barrier import Carries, Settling
-from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.close_reasons import CloseReason
-from azimuth.cluster.front.engine.forwarding import parse_introduction
-from azimuth.cluster.front.engine.lane import SILENT_US, ClientLane
-from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.memory_meter import write_bytes_max
-from azimuth.cluster.front.engine.message_batches import BatchSource
-from azimuth.cluster.front.engine.native_admission import SessionlessClient
-from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, Policy
-from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
-from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS, ROUTER_TOKEN_PREFIX, NodeTokens
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite
-from azimuth.cluster.front.engine.users import known_users
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.forwarding.message_batches import BatchSource
+from azimuth.cluster.front.forwarding.protocol import parse_introduction
+from azimuth.cluster.front.lanes.arrival_order import ArrivalOrder
+from azimuth.cluster.front.lanes.lane import SILENT_US, ClientLane
+from azimuth.cluster.front.lanes.lane_queue import LaneQueue
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
+from azimuth.cluster.front.native.admission import SessionlessClient
+from azimuth.cluster.front.native.core import NativeRoute, NativeScript, Policy
+from azimuth.cluster.front.native.path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command
+from azimuth.cluster.front.rules.effect_guards import effect_bytes_max
+from azimuth.cluster.front.rules.rule_table import needs_long_name_expiry
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
 from azimuth.cluster.front.session.client_links import is_control_connection
 from azimuth.cluster.front.session.host import (
@@ -74,19 +76,17 @@ from azimuth.cluster.node.clients.unblock_queue import UnblockQueue
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.features import Feature
-from azimuth.cluster.node.foreign_slots import ForeignSlots
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.server import PsyncServer
 from azimuth.cluster.node.router_leases import RouterLeases
 from azimuth.cluster.node.settlement.service import SettlementService
-from azimuth.cluster.node.tickets.commands import TicketCommands
-from azimuth.cluster.node.tickets.service import Tickets
-from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.expiry_pacing import ExpiryPacing
 from azimuth.cluster.shard.long_name_expiry import LongNameExpiry
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import number_of
+from azimuth.cluster.slot_moves.barrier import Carries, Settling
+from azimuth.cluster.slot_moves.foreign_slots import ForeignSlots
 from azimuth.cluster.types import Slot
 
 HOLDS_SHARED_STATE = False
@@ -119,7 +119,7 @@ class Clients(Part):
     state to the sessions (`EngineHost`) and to the commands that the node answers itself (`NodeView`)."""
 
     disk_refusal = Published(DiskRefusal())  # set while disks are full (node/disk_guard.py)
-    write_refusal = Published("")  # set during a migration from another server (node/migration/manager.py)
+    write_refusal = Published("")  # set during a migration from another server (migration/manager.py)
     _dismisses = Published(False)
 
     def __init__(
@@ -959,7 +959,7 @@ class Clients(Part):
         for session_id in sorted(self.sessions):
             self.sessions[session_id].on_slots_migrated(slots)
 
-    # -- the native path (front/engine/native_path.py) -------------------------------------------------------
+    # -- the native path (front/native/path.py) -------------------------------------------------------
 
     @property
     def native_path(self) -> NativePath | None:

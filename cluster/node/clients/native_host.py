@@ -4,9 +4,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
-from azimuth.cluster.front.engine.client_errors import call_for
-from azimuth.cluster.front.engine.native_core import ClientState, SlowCommand
+from azimuth.cluster.front.native.core import ClientState, SlowCommand
 from azimuth.cluster.front.session.native_state import restore_session
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
 
+from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.commands.info import ReplicaInfo, Replication
 from azimuth.cluster.front.commands.wait import Wanted, wanted
-from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.node.applied_indexes import AppliedIndexes
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft.messages import EntryKind

@@ -15,8 +15,8 @@ connects to a hung process can wait forever.
 from collections.abc import Callable, Mapping
 
 from azimuth.cluster.az.topology import NodeSpec, redis_node_id
+from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.commands.sentinel import Instance, Liveness, SentinelView, events
-from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.shard.routing.health import Health

@@ -8,8 +8,8 @@ handles.
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_sets import WAITS
 from azimuth.cluster.front.protocol.resp import Command, encode_command, encode_integer, strict_integer
 from azimuth.cluster.front.session.client_links import links_by_client

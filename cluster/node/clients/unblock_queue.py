@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
+from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.resp import encode_command, encode_integer
 from azimuth.cluster.front.session.session import Session
 

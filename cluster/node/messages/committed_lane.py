@@ -20,8 +20,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.engine.protocol import OpensLanes
-from azimuth.cluster.front.engine.lane import role_offset
-from azimuth.cluster.front.engine.message_batches import (
+from azimuth.cluster.front.forwarding.message_batches import (
     SUBSCRIBING,
     UNSUBSCRIBING,
     Batch,
@@ -29,8 +28,9 @@ from azimuth.cluster.front.engine.message_batches import (
     Resumption,
     kind_of_push,
 )
-from azimuth.cluster.front.engine.native_core import BatchHandoff
-from azimuth.cluster.front.engine.upstreams import Upstream
+from azimuth.cluster.front.forwarding.upstreams import Upstream
+from azimuth.cluster.front.lanes.lane import role_offset
+from azimuth.cluster.front.native.core import BatchHandoff
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from azimuth.cluster.types import Offset
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from azimuth.cluster.front.engine.message_batches import Resumption
+from azimuth.cluster.front.forwarding.message_batches import Resumption
 from azimuth.cluster.front.protocol.channel_patterns import can_match_exactly, matches
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.output import PUSHED_BYTES_MAX

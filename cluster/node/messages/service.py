@@ -1,4 +1,4 @@
-"""A primary's subscriptions that can be resumed (front/engine/message_batches.py).
+"""A primary's subscriptions that can be resumed (front/forwarding/message_batches.py).
 
 A position names the shard, a committed entry and an offset in the effect stream. The entry's term shows
 whether the position is from this log: after an accepted loss of data, the same offset has other effects.
@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final
 
 from azimuth.cluster.engine.protocol import OpensLanes
-from azimuth.cluster.front.engine.message_batches import BatchReceiver, Resumption
+from azimuth.cluster.front.forwarding.message_batches import BatchReceiver, Resumption
 from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.node.context import NodeContext

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import NoPermission, ReplyError, SnapshotInvalid
 from azimuth.cluster.front.commands.info import ReplicaInfo
-from azimuth.cluster.front.engine.lane import ReplyTo
+from azimuth.cluster.front.lanes.lane import ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.host import Route

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.front.engine.lane_completions import NumberedCommands
+from azimuth.cluster.front.lanes.lane_completions import NumberedCommands
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settlement.retention import RETENTION_US

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.access.node_tokens import farewell_for
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.lane_completions import NumberedCommands
-from azimuth.cluster.front.engine.node_tokens import farewell_for
+from azimuth.cluster.front.lanes.lane_completions import NumberedCommands
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.binding import Binding
 from azimuth.cluster.front.settlement.protocol import UNBOUND, Bound, Query, encode_outcomes, parse_key
@@ -36,7 +36,7 @@ OnReply = Callable[[bytes], None]
 
 class SettlementService(Part):
     def __init__(self, context: NodeContext, lanes: Lanes, commands: NumberedCommands) -> None:
-        self.opening_epoch = 0  # a pipelined opening must name it (front/engine/opening.py)
+        self.opening_epoch = 0  # a pipelined opening must name it (front/forwarding/opening.py)
         self._context = context
         self._lanes = lanes
         self._commands = commands

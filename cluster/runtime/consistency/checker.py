@@ -21,9 +21,9 @@ from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed, connect
 from azimuth.cluster.runtime.consistency.index_definitions import DefinitionComparison
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, ShardMembers
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.system.security.tls import Identity
 from azimuth.cluster.types import Log, NodeId
 
 PASS_INTERVAL_S: Final = 10.0

@@ -7,8 +7,6 @@ index contains is not compared: each engine fills it in the background, and an H
 from collections.abc import Sequence
 from typing import Any, Final
 
-from azimuth.cluster.front.search.definitions import RECORDS, RESCAN_MARK
-from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.runtime.consistency.compare import (
     ALIAS,
     DICTIONARY,
@@ -16,6 +14,8 @@ from azimuth.cluster.runtime.consistency.compare import (
     Members,
     Mismatch,
 )
+from azimuth.cluster.search.queries.definitions import RECORDS, RESCAN_MARK
+from azimuth.cluster.search.queries.replies import as_map
 from azimuth.cluster.types import NodeId
 from azimuth.cluster.value_types.comparison import Command
 

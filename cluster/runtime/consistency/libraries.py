@@ -3,8 +3,8 @@
 import hashlib
 from typing import Final
 
-from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.runtime.consistency.compare import LIBRARY, Mismatch, Readings
+from azimuth.cluster.search.queries.replies import as_map
 from azimuth.cluster.types import NodeId
 
 LIST: Final = (b"FUNCTION", b"LIST", b"WITHCODE")

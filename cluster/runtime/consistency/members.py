@@ -32,9 +32,9 @@ from azimuth.cluster.runtime.consistency.engine_reads import (
 from azimuth.cluster.runtime.net.admin_proxy import MESSAGE_BYTES_MAX
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.refresh import refresh_in_handler
-from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.system.security.tls import Identity
 from azimuth.cluster.types import NodeId, Offset
 from azimuth.cluster.value_types.comparison import Command, Replies
 

@@ -19,7 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from azimuth.cluster.front.engine import client_errors
+from azimuth.cluster.front.clients import client_errors
 from azimuth.cluster.runtime.logs.background_writer import BackgroundWriter, flush_writers
 from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of
 from azimuth.cluster.types import Subscribers

@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from azimuth.cluster.front.clients.memory_budget import STALLED_SHARE, MemoryBudget
-from azimuth.cluster.front.engine.memory_meter import (
+from azimuth.cluster.front.clients.memory_meter import (
     AMPLE_BUDGET_BYTES,
     CLIENT_MEMORY_BYTES_MAX,
     COMMANDS_IN_BUDGET,
 )
 from azimuth.cluster.runtime.memory.limits import MemoryPool, process_memory
-from azimuth.cluster.runtime.system.process_setup import keep_little_memory, release_free_memory
+from azimuth.cluster.runtime.process_setup import keep_little_memory, release_free_memory
 
 DELAY_S: Final = 1.0  # until the buffers of evicted clients have been freed
 PERIOD_S: Final = 20.0  # between two releases that need no reason

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 from azimuth.cluster.front.clients.connection_limit import ConnectionLimit, is_loopback
 from azimuth.cluster.front.clients.memory_budget import Connections, MemoryBudget
-from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.runtime.net.listener import Listener
 from azimuth.cluster.runtime.net.native_sockets import ThreadIo
-from azimuth.cluster.runtime.system.process_setup import now_us
+from azimuth.cluster.runtime.process_setup import now_us
 from azimuth.cluster.types import Log
 
 KB: Final = 1 << 10

@@ -36,7 +36,7 @@ from azimuth.cluster.runtime.memory.node import (
     MemoryBudget,
     NodeMemory,
 )
-from azimuth.cluster.runtime.valkey.parameters import size_in_bytes
+from azimuth.cluster.system.valkey.parameters import size_in_bytes
 from azimuth.cluster.types import Log
 
 BUFFER_BYTES: Final = MB  # above existing data, so that new connections alone evict nothing

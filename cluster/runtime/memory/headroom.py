@@ -19,7 +19,7 @@ from azimuth.cluster.runtime.memory.limits import (
     memory_pools,
     rlimit_room_bytes,
 )
-from azimuth.cluster.runtime.system.process_setup import now_us
+from azimuth.cluster.runtime.process_setup import now_us
 
 # Reading the system's limits takes a millisecond, so that is frequent only while the process's size changes.
 IDLE_REFRESH_US: Final = 5_000_000

@@ -30,8 +30,8 @@ from grpc import aio
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.net.grpc_stream import PREFACE
-from azimuth.cluster.runtime.system.socket_directory import make_socket_directory, remove_socket_directory
-from azimuth.cluster.runtime.valkey.binary import SOCKET_PATH_BYTES_MAX
+from azimuth.cluster.system.socket_directory import make_socket_directory, remove_socket_directory
+from azimuth.cluster.system.valkey.binary import SOCKET_PATH_BYTES_MAX
 
 HOLDS_SHARED_STATE = False
 

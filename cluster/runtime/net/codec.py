@@ -19,6 +19,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from azimuth.cluster.access.acl import decode as decode_access
 from azimuth.cluster.az.topology import HOST_PATTERN, PORT_MAX
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.front.protocol.command_table import CHANGING
@@ -35,9 +36,7 @@ from azimuth.cluster.raft.messages import (
     TimeoutNow,
     VoteResponse,
 )
-from azimuth.cluster.runtime.net import slots_codec
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
-from azimuth.cluster.shard.acl import decode as decode_access
 from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.messages import (
     PeerMessage,
@@ -59,7 +58,8 @@ from azimuth.cluster.shard.routing.gossip import (
 )
 from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.shard.routing.slot_ownership import checked_shard_id
-from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
+from azimuth.cluster.slot_moves.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
+from azimuth.cluster.slot_moves.process import slots_codec
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
 
 HOLDS_SHARED_STATE = False
@@ -117,7 +117,7 @@ class Hello:
     founder_id: int = 0
     announce_host: str = ""  # as in the sender's NodeSpec
     announce_port: int = 0
-    node_token: bytes = field(default=b"", repr=False)  # see front/engine/node_tokens.py
+    node_token: bytes = field(default=b"", repr=False)  # see access/node_tokens.py
     features: tuple[str, ...] = ()  # see node/features.py
     lease_ms: int = 0  # see `LeaseTiming`; 0 if the sender does not announce it
     heartbeat_ms: int = 0

@@ -6,17 +6,17 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from typing import Final
 
+from azimuth.cluster.access.node_tokens import NodeTokens
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.front.engine.identity import Identify
-from azimuth.cluster.front.engine.multiplexing import MultiplexedUpstreams
-from azimuth.cluster.front.engine.node_tokens import NodeTokens
+from azimuth.cluster.front.forwarding.identity import Identify
+from azimuth.cluster.front.forwarding.multiplexing import MultiplexedUpstreams
 from azimuth.cluster.runtime.net.listener import prepare
 from azimuth.cluster.runtime.net.native_sockets import SocketDialer
 from azimuth.cluster.runtime.net.resolver import Resolver
-from azimuth.cluster.runtime.security.tls import Identity, Reloaded, identity
-from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
+from azimuth.cluster.runtime.net.tls_layer import Tls, TlsLayer
 from azimuth.cluster.runtime.valkey.connections import LaneLink
+from azimuth.cluster.system.security.tls import Identity, Reloaded, identity
 from azimuth.cluster.types import Log, NodeId
 
 DIAL_S_MAX: Final = 60.0

@@ -7,7 +7,7 @@
    several times as long.
 3. `ended` is set once, whichever side ends the connection.
 4. On a shared port, only SETTINGS are sent until the request shows which service the caller wants.
-5. A bug that the peer's bytes trigger ends only this connection (front/engine/client_errors.py).
+5. A bug that the peer's bytes trigger ends only this connection (front/clients/client_errors.py).
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import cast
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.client_errors import ClientErrors, contained
+from azimuth.cluster.front.clients.client_errors import ClientErrors, contained
 from azimuth.cluster.runtime.net.grpc_stream import (
     OK,
     UNAVAILABLE,
@@ -25,7 +25,7 @@ from azimuth.cluster.runtime.net.grpc_stream import (
     Status,
     StreamState,
 )
-from azimuth.cluster.runtime.security.tls_layer import TlsLayer
+from azimuth.cluster.runtime.net.tls_layer import TlsLayer
 from azimuth.cluster.types import Subscribers
 
 HOLDS_SHARED_STATE = False

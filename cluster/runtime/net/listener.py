@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
+from azimuth.cluster.runtime.net.tls_layer import Tls, TlsLayer
 from azimuth.cluster.types import Log, Subscribers
 
 BACKLOG = 4096  # Linux's default limit. A client whose connection does not fit waits for a second

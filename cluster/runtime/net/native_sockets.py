@@ -13,12 +13,12 @@ from contextlib import suppress
 from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
-from azimuth.cluster.front.engine.native_core import Core
-from azimuth.cluster.front.engine.native_io import DIAL_US_MAX, Dialed
-from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.native.core import Core
+from azimuth.cluster.front.native.io import DIAL_US_MAX, Dialed
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.session.native_client import SessionOwner, adopt_client
 from azimuth.cluster.runtime.net.listener import cork
-from azimuth.cluster.runtime.security.tls_layer import Tls
+from azimuth.cluster.runtime.net.tls_layer import Tls
 from azimuth.cluster.runtime.valkey.connections import LaneLink
 from azimuth.cluster.types import NodeId
 

@@ -23,7 +23,7 @@ not even the answer to a ping, ends within seconds. Name lookups have no timeout
 **Wire format.** The protocol is gRPC (grpc_stream.py) and works with grpcio on the other side. The port is
 shared with administration: calls to other services are proxied (admin_proxy.py).
 
-**TLS.** With an `identity`, both sides present certificates (runtime/security/tls.py). A peer's certificate
+**TLS.** With an `identity`, both sides present certificates (system/security/tls.py). A peer's certificate
 must name the node that its hello claims to be.
 
 Not implemented: compression.
@@ -38,8 +38,8 @@ from functools import partial
 from typing import Any, Protocol
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.engine.client_errors import ClientErrors
-from azimuth.cluster.front.engine.native_log import HandedOffLink
+from azimuth.cluster.front.clients.client_errors import ClientErrors
+from azimuth.cluster.front.native.log import HandedOffLink
 from azimuth.cluster.node.features import Handshake
 from azimuth.cluster.raft.config import LeaseTiming
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
@@ -58,10 +58,10 @@ from azimuth.cluster.runtime.net.grpc_connection import CallEnded, Wire
 from azimuth.cluster.runtime.net.grpc_stream import FAILED_PRECONDITION, MessageStream, Received, StreamState
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen
 from azimuth.cluster.runtime.net.resolver import Resolver
-from azimuth.cluster.runtime.security.tls import ADMIN, Identity, Reloaded, identity, names_of
-from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
+from azimuth.cluster.runtime.net.tls_layer import Tls, TlsLayer
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.routing.gossip import Gossip
+from azimuth.cluster.system.security.tls import ADMIN, Identity, Reloaded, identity, names_of
 from azimuth.cluster.types import Log, NodeId, Subscribers
 
 HOLDS_SHARED_STATE = False

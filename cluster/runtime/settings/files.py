@@ -4,11 +4,11 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.settings import ClusterSettings
-from azimuth.cluster.runtime.config import ClusterConfig, load
-from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.settings.schema import is_iam_key, is_in_config, values_of, values_of_keys
+from azimuth.cluster.system.config import ClusterConfig, load
 from azimuth.cluster.types import Log
 
 

@@ -3,15 +3,15 @@
 import time
 from collections.abc import Mapping
 
+from azimuth.cluster.access.process.iam import IamKey, verifies
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.net.resolver import Resolver
-from azimuth.cluster.runtime.security.iam import IamKey, verifies
 from azimuth.cluster.runtime.settings.network import NetworkRules
 from azimuth.cluster.runtime.settings.schema import PARAMETER, keys_in, with_values
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
-from azimuth.cluster.runtime.valkey.parameters import complete, for_engine, without_effect
+from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.valkey.parameters import complete, for_engine, without_effect
 
 
 class LiveSettings:

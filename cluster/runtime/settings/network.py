@@ -9,7 +9,7 @@ from typing import Final
 from azimuth.cluster.node import Node
 from azimuth.cluster.runtime.net.listener import Listener
 from azimuth.cluster.runtime.net.resolver import Resolver
-from azimuth.cluster.runtime.security.allowlist import Admitted, checked_network
+from azimuth.cluster.system.security.allowlist import Admitted, checked_network
 
 CATCH_UP_S: Final = 2.0  # a node that has reached no current peer by then has no majority, and serves no data
 CATCH_UP_POLL_S: Final = 0.01

@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from azimuth.cluster.access.process.iam import IamKey
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.node.setting_names import (
@@ -24,12 +25,11 @@ from azimuth.cluster.node.setting_names import (
     STORE_PREFIX,
     UNFINISHED_PREFIX,
 )
-from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
-from azimuth.cluster.runtime.security.allowlist import checked_network, sorted_networks
-from azimuth.cluster.runtime.security.iam import IamKey
-from azimuth.cluster.runtime.settings.commands import allowed_commands
-from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, checked
 from azimuth.cluster.shard.settings import Changes, Values
+from azimuth.cluster.system.allowed_commands import allowed_commands
+from azimuth.cluster.system.config import ClusterConfig, SnapshotSettings
+from azimuth.cluster.system.security.allowlist import checked_network, sorted_networks
+from azimuth.cluster.system.valkey.parameters import PARAMETERS, checked
 
 PARAMETER: Final = PARAMETER_PREFIX
 NETWORK_ALLOW: Final = "network.allow"  # networks, separated by spaces

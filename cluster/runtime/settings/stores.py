@@ -4,8 +4,8 @@ import os
 from pathlib import Path
 
 from azimuth.cluster.node.setting_names import STORE_PREFIX
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.shard.settings import Values
+from azimuth.cluster.system.config import ClusterConfig
 
 
 def normalized(location: str) -> str:

@@ -19,9 +19,9 @@ from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.node.layout_store import LayoutStore
 from azimuth.cluster.node.stored_formats import check_members
-from azimuth.cluster.runtime.system.directory import save_atomically
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import decode_nodes
+from azimuth.cluster.system.directory import save_atomically
 from azimuth.cluster.types import Log, ShardId
 
 LAYOUT_NAME: Final = "layout.json"

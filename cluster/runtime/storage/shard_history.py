@@ -24,10 +24,10 @@ from pathlib import Path
 from azimuth.cluster.node.data_directory.files import BAD_NAME
 from azimuth.cluster.node.data_directory.set_aside_log import has_set_aside_log
 from azimuth.cluster.raft.bootstrap import ShardHistory
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.storage.data_directory import RealDataFiles
-from azimuth.cluster.runtime.system.directory import save_atomically
-from azimuth.cluster.runtime.system.markers import CREATED, FORMED, mark_shared, shared_marker
+from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.directory import save_atomically
+from azimuth.cluster.system.markers import CREATED, FORMED, mark_shared, shared_marker
 from azimuth.cluster.types import Log, NodeId, ShardId
 
 FOUNDERS_NAME = "founders.json"

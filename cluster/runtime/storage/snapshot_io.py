@@ -13,17 +13,17 @@ from azimuth.cluster.node import Node
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.node.data_directory.startup import finish_recovery
 from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.runtime.process_setup import JsonLog
 from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME, RealDataFiles
 from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
 from azimuth.cluster.runtime.storage.wal_thread import Wal
-from azimuth.cluster.runtime.system.process_setup import JsonLog
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
-from azimuth.cluster.runtime.valkey.modules import InstalledModule, versions_of
 from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
 from azimuth.cluster.shard.modules import describe_missing
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
+from azimuth.cluster.system.valkey.modules import InstalledModule, versions_of
 from azimuth.cluster.types import Index
 from azimuth.cluster.wal.encryption import FileKeys
 

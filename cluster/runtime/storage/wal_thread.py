@@ -17,7 +17,7 @@ from typing import Any
 
 from azimuth.cluster.errors import WalFailed
 from azimuth.cluster.raft.messages import Entry
-from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
+from azimuth.cluster.system.directory import RealDirectory, RealFile
 from azimuth.cluster.types import Index, Log
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory

@@ -26,7 +26,6 @@ import hiredis
 from azimuth.cluster.engine.forks import ENDED_BY_COMMAND
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.front.search.valkey_search import is_version_of_valkey_search
 from azimuth.cluster.runtime.memory.limits import (
     has_memory_for,
     memory_pools,
@@ -41,6 +40,7 @@ from azimuth.cluster.runtime.valkey.fork_children import find_fork_children, kil
 from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
 from azimuth.cluster.runtime.valkey.rdb_transfer import IncompleteDump, receive_rdb
+from azimuth.cluster.search.queries.valkey_search import is_version_of_valkey_search
 from azimuth.cluster.shard.snapshot.store import TEMPORARY_SUFFIX
 from azimuth.cluster.types import Offset
 

@@ -16,14 +16,14 @@ from typing import Any, Final, NamedTuple
 import hiredis
 
 from azimuth.cluster.errors import AzimuthError, EngineError
-from azimuth.cluster.front.search.definition_store import command_to_read, read_definitions
-from azimuth.cluster.front.search.definitions import Definitions, find_refused_index
 from azimuth.cluster.rdb.encoding import quoted
 from azimuth.cluster.rdb.module_data import read_items
 from azimuth.cluster.rdb.parser import END, ModuleData
-from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HEAD
-from azimuth.cluster.runtime.valkey.trial import (
+from azimuth.cluster.search.queries.definition_store import command_to_read, read_definitions
+from azimuth.cluster.search.queries.definitions import Definitions, find_refused_index
+from azimuth.cluster.system.valkey.modules import ModuleFile
+from azimuth.cluster.system.valkey.trial import (
     IDENTIFY_TIMEOUT_S,
     POLL_S,
     ask,

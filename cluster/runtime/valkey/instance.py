@@ -37,21 +37,21 @@ from azimuth.cluster.front.commands.config import (
 )
 from azimuth.cluster.front.commands.info import with_fields
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
-from azimuth.cluster.front.search.rescan import COMMANDS_TO_RESCAN
 from azimuth.cluster.node.setting_names import AUTO
 from azimuth.cluster.runtime.memory.engine import EngineMemory, decay_command
 from azimuth.cluster.runtime.valkey import rdb_version
-from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_rdb_version, command_line, version_in_info
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.module_loading import sync_modules
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
-from azimuth.cluster.runtime.valkey.parameters import PARAMETERS
 from azimuth.cluster.runtime.valkey.pipe_load import load_through_pipe
 from azimuth.cluster.runtime.valkey.process import DUMP_NAME, EngineProcess
 from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snapshot, take_dump
 from azimuth.cluster.runtime.valkey.script_errors import splits_script_errors
 from azimuth.cluster.runtime.valkey.state import EngineState
+from azimuth.cluster.search.queries.rescan import COMMANDS_TO_RESCAN
+from azimuth.cluster.system.valkey.binary import EMPTY_RDB, check_rdb_version, command_line, version_in_info
+from azimuth.cluster.system.valkey.parameters import PARAMETERS
 from azimuth.cluster.types import Offset
 
 OFFSET_RETRY_S = 0.002

@@ -6,8 +6,8 @@ from itertools import chain
 from typing import Final
 
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.runtime.valkey.modules import MODULE_SETTINGS, listed_modules, versions_of
 from azimuth.cluster.runtime.valkey.state import EngineState
+from azimuth.cluster.system.valkey.modules import MODULE_SETTINGS, listed_modules, versions_of
 
 RETRY_S: Final = 0.05
 _TRANSIENT: Final = (": BUSY ", ": LOADING ")  # in the errors of `ask`

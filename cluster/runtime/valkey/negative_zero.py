@@ -10,7 +10,7 @@ from typing import Final
 
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.lua_files import load_lua
-from azimuth.cluster.runtime.valkey.parameters import PARAMETERS
+from azimuth.cluster.system.valkey.parameters import PARAMETERS
 
 _SCRIPT: Final = load_lua(__file__, "negative_zero.lua").decode()
 

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB
 from azimuth.cluster.runtime.valkey.connections import Feed
 from azimuth.cluster.runtime.valkey.rdb_transfer import (
     TRAILER_BYTES,
@@ -27,6 +26,7 @@ from azimuth.cluster.runtime.valkey.rdb_transfer import (
     open_data_file,
     write_to_socket,
 )
+from azimuth.cluster.system.valkey.binary import EMPTY_RDB
 from azimuth.cluster.wal.encryption import FileKeys
 
 POLL_S: Final = 0.005

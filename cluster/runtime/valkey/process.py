@@ -26,8 +26,9 @@ from azimuth.cluster.runtime.memory.limits import (
     prefer_for_oom_kill,
     process_memory,
 )
-from azimuth.cluster.runtime.system.socket_directory import make_socket_directory, remove_socket_directory
-from azimuth.cluster.runtime.valkey.binary import (
+from azimuth.cluster.runtime.valkey.fork_children import kill_fork_children
+from azimuth.cluster.system.socket_directory import make_socket_directory, remove_socket_directory
+from azimuth.cluster.system.valkey.binary import (
     ENGINE_ENVIRONMENT,
     SOCKET_PATH_BYTES_MAX,
     be_nice,
@@ -38,7 +39,6 @@ from azimuth.cluster.runtime.valkey.binary import (
     load_error,
     used_s,
 )
-from azimuth.cluster.runtime.valkey.fork_children import kill_fork_children
 
 SOCKET_NAME = "engine.sock"
 LOG_NAME = "engine.log"

@@ -38,10 +38,11 @@ from azimuth.cluster.rdb.encoding import RdbError
 from azimuth.cluster.rdb.parser import Aux, Library, Parser, Records
 from azimuth.cluster.rdb.trial_file import Keys
 from azimuth.cluster.runtime.memory.limits import DataLimit, memory_pools, prefer_for_oom_kill, process_memory
-from azimuth.cluster.runtime.valkey import rdb_filter, trial
-from azimuth.cluster.runtime.valkey.binary import used_s
+from azimuth.cluster.runtime.valkey import rdb_filter
 from azimuth.cluster.runtime.valkey.connections import command
-from azimuth.cluster.runtime.valkey.modules import ModuleFile
+from azimuth.cluster.system.valkey import trial
+from azimuth.cluster.system.valkey.binary import used_s
+from azimuth.cluster.system.valkey.modules import ModuleFile
 from azimuth.cluster.types import Offset
 
 VALUE_BYTES_MIN: Final = 192 << 20  # enough for the largest string, both compressed and decompressed

@@ -25,9 +25,9 @@ import google_crc32c
 
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.rdb.encoding import crc64
-from azimuth.cluster.runtime.system.directory import RealFile, check_room
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.connections import Feed, command
+from azimuth.cluster.system.directory import RealFile, check_room
 from azimuth.cluster.wal.encrypted_files import BLOCK_BYTES, EncryptedFile
 from azimuth.cluster.wal.encryption import FileKeys
 

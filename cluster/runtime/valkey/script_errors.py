@@ -1,6 +1,6 @@
 """Detects an engine that copies the line breaks of a script's error into its reply.
 
-The version does not show this, because distributions backport the fix. front/engine/reply_frames.py delimits
+The version does not show this, because distributions backport the fix. front/lanes/reply_frames.py delimits
 the replies of such an engine.
 """
 

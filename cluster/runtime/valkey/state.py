@@ -9,8 +9,8 @@ from pathlib import Path
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.memory.node import NodeMemory
-from azimuth.cluster.runtime.valkey.binary import BACKLOG, GUARD, MAXCLIENTS
-from azimuth.cluster.runtime.valkey.modules import InstalledModule, ModuleFile
+from azimuth.cluster.system.valkey.binary import BACKLOG, GUARD, MAXCLIENTS
+from azimuth.cluster.system.valkey.modules import InstalledModule, ModuleFile
 from azimuth.cluster.types import Log
 from azimuth.cluster.wal.encryption import FileKeys
 

@@ -5,13 +5,13 @@ from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
+from azimuth.cluster.access.acl import OPEN_ACCESS
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, PORT_MAX, REPLICAS_MAX, SHARDS_MAX
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import owned_slots
 from azimuth.cluster.control.local.up import HOST, UpOptions
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
 from azimuth.cluster.service.api.call import (
     Answer,
     Call,
@@ -29,7 +29,7 @@ from azimuth.cluster.service.api.snapshots import find as find_snapshot
 from azimuth.cluster.service.kms_keys import key_of
 from azimuth.cluster.service.registry import Cluster, check_name
 from azimuth.cluster.service.service import NameTaken
-from azimuth.cluster.shard.acl import OPEN_ACCESS
+from azimuth.cluster.system.config import RETENTION_DAYS_MAX
 
 NODES_MAX: Final = 90  # per cluster; MemoryDB's quota, and plenty for one machine
 PORTS: Final = range(1024, PORT_MAX - PEER_PORT_OFFSET)

@@ -14,9 +14,9 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
+from azimuth.cluster.access.process.iam_keys import KeyFile
 from azimuth.cluster.control.audit import act, on_behalf
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.security.iam_keys import KeyFile
 from azimuth.cluster.service.api import clusters, engines, events_and_tags, groups, snapshots, users
 from azimuth.cluster.service.api.call import OPERATIONS, Answer, Call
 from azimuth.cluster.service.api.faults import Fault, bad_value

@@ -6,9 +6,9 @@
 from functools import cache
 from typing import Final, NamedTuple
 
-from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.service.api.call import Answer, Call, operation
 from azimuth.cluster.service.api.faults import bad_value
+from azimuth.cluster.system.valkey.binary import check_engine, find_engine
 
 
 class Engine(NamedTuple):

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from azimuth.cluster.runtime.security.iam import ALGORITHM, IamKey, signature
+from azimuth.cluster.access.process.iam import ALGORITHM, IamKey, signature
 from azimuth.cluster.service.api.faults import Fault
 
 CLOCK_SKEW_MAX_S: Final = 300

@@ -3,9 +3,9 @@ settings."""
 
 from typing import Any, Final
 
+from azimuth.cluster.backups.commands.catalog import SnapshotSet, check_name, delete_set, list_sets
+from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.control.snapshots.catalog import SnapshotSet, check_name, delete_set, list_sets
-from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service.api.call import Answer, Call, available_cluster, begin_alone, operation
 from azimuth.cluster.service.api.engines import DEFAULT_ENGINE

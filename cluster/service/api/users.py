@@ -10,14 +10,14 @@ from typing import Any, Final
 
 import redis
 
-from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.access.acl import ALL_USERS, BY_TOKEN, OPEN_ACCESS, PASSWORDS_MAX, checked_access
+from azimuth.cluster.backups.commands.data_files import DataFile
+from azimuth.cluster.backups.commands.scratch_engine import loaded
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.api.call import Answer, Call, operation
 from azimuth.cluster.service.api.faults import Fault, bad_combination, bad_value
 from azimuth.cluster.service.api.resources import add_resource, remove_resource
-from azimuth.cluster.shard.acl import ALL_USERS, BY_TOKEN, OPEN_ACCESS, PASSWORDS_MAX, checked_access
+from azimuth.cluster.system.valkey.binary import find_engine
 
 DEFAULT_USER: Final = "default"
 PASSWORD_CHARS: Final = (16, 128)

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, TypeAlias
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.front.protocol.resp import encode_command
-from azimuth.cluster.runtime.security.pem import client_context
+from azimuth.cluster.system.security.pem import client_context
 
 CONNECT_S: Final = 2.0
 RECEIVE_BYTES: Final = 1 << 16

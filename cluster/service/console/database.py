@@ -12,7 +12,6 @@ from typing import Any, Final
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.service.console.connection import (
     DEFAULT_LIMITS,
     Bulk,
@@ -23,6 +22,7 @@ from azimuth.cluster.service.console.connection import (
     Reply,
 )
 from azimuth.cluster.shard.routing.slots import key_slot, parse_slot_range
+from azimuth.cluster.system.security.tls import AUTHORITY
 
 SERVES_CLIENTS: Final = ("primary", "replica")
 

@@ -3,19 +3,19 @@
 import hashlib
 from typing import Any, Final
 
+from azimuth.cluster.access.acl import ALL_USERS, OPEN_ACCESS
+from azimuth.cluster.access.operations import change_access, read_access
+from azimuth.cluster.backups.commands.catalog import delete_set, list_sets
+from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.control.monitoring.cost import bills, measure, read_prices
 from azimuth.cluster.control.settings import set_parameters
-from azimuth.cluster.control.snapshots.catalog import delete_set, list_sets
-from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.settings import Settings, read_settings
-from azimuth.cluster.operations.users import change_access, read_access
 from azimuth.cluster.runtime.settings.schema import PARAMETER
-from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, without_effect
 from azimuth.cluster.service.service import Service
-from azimuth.cluster.shard.acl import ALL_USERS, OPEN_ACCESS
+from azimuth.cluster.system.valkey.parameters import PARAMETERS, without_effect
 
 Row = dict[str, Any]
 PASSWORD_CHARS: Final = (16, 128)  # MemoryDB's limits

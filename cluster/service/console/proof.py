@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import end_children
-from azimuth.cluster.runtime.security.pem import read_pem_text
 from azimuth.cluster.service.console.database import Login, authority_of
+from azimuth.cluster.system.security.pem import read_pem_text
 
 PAUSE_MS: Final = 25  # after each write to a shard: at most 40 a second
 END_S: Final = 10.0

@@ -30,6 +30,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+from azimuth.cluster.access.acl import Access, decode
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import PolledStatus, describe, poll_status
@@ -44,7 +45,6 @@ from azimuth.cluster.service.console.proof import PAUSE_MS
 from azimuth.cluster.service.console.proof_control import ProofControl
 from azimuth.cluster.service.registry import NoSuchCluster
 from azimuth.cluster.service.service import Service
-from azimuth.cluster.shard.acl import Access, decode
 from azimuth.cluster.types import NodeId
 
 POLL_S: Final = 1.0

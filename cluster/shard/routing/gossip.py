@@ -108,7 +108,7 @@ class FunctionsChanged:
 
 @dataclass(frozen=True, slots=True)
 class AccessRecord:
-    """A message with the cluster's encoded users and ACLs (shard/acl.py). A leader that has an older version
+    """A message with the cluster's encoded users and ACLs (access/acl.py). A leader that has an older version
     appends this one to its log."""
 
     data: bytes

@@ -67,11 +67,11 @@ class Snapshot:
     sha256: str  # hash of the data file, checked by the receiver of a transfer
     crc32c: int  # checksum of the data file, checked at startup; four times faster than SHA-256
     created_ms: int = 0  # Unix time, for display only
-    access: str = ""  # the cluster's access record (shard/acl.py) in hex; may be newer than `index`
+    access: str = ""  # the cluster's access record (access/acl.py) in hex; may be newer than `index`
     members: str = ""  # the membership at `index` (raft/membership.py) in hex; "" if it never changed
     members_index: int = 0  # index of the entry that set this membership
     moves: str = ""  # the shard's record of moved slots (shard/routing/slot_ownership.py) in hex
-    following: str = field(default="", repr=False)  # node/migration/record.py in hex; may hold a password
+    following: str = field(default="", repr=False)  # migration/record.py in hex; may hold a password
     modules: tuple[tuple[str, int], ...] = ()  # name and version of those that the engine had loaded, sorted
     history: str = ""  # the history record (shard/history.py) in hex; may be newer than `index`
 

@@ -12,15 +12,15 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import cast
 
+from azimuth.cluster.archive.catalog import Catalog
+from azimuth.cluster.archive.plan import Replay, RestorePlan, plan_restore
+from azimuth.cluster.archive.replay import ReplayReader
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
-from azimuth.cluster.shard.archive.catalog import Catalog
-from azimuth.cluster.shard.archive.plan import Replay, RestorePlan, plan_restore
-from azimuth.cluster.shard.archive.replay import ReplayReader
+from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.shard.routing.slots import check_coverage
 from azimuth.cluster.sim.archive.history import ShardHistory
 from azimuth.cluster.sim.archive.store import MemoryStore
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.model.replay import replayed
 from azimuth.cluster.types import ShardId, Slot

@@ -13,14 +13,15 @@ from functools import partial
 from itertools import pairwise
 from typing import cast
 
+from azimuth.cluster.archive.catalog import Catalog
+from azimuth.cluster.archive.layout import ClusterInfo
+from azimuth.cluster.archive.marks import MARK_SCRIPT, MarkFormat
+from azimuth.cluster.archive.metadata import FixedKey
+from azimuth.cluster.archive.plan import NotRestorable, plan_restore, restorable_ranges
+from azimuth.cluster.archive.session import ArchiveSetup
+from azimuth.cluster.archive.writer import ArchivePolicy, ShardWriter
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.node.archive.session import ArchiveSetup
-from azimuth.cluster.shard.archive.catalog import Catalog
-from azimuth.cluster.shard.archive.layout import ClusterInfo
-from azimuth.cluster.shard.archive.marks import MARK_SCRIPT, MarkFormat
-from azimuth.cluster.shard.archive.metadata import FixedKey
-from azimuth.cluster.shard.archive.plan import NotRestorable, plan_restore, restorable_ranges
-from azimuth.cluster.shard.archive.writer import ArchivePolicy, ShardWriter
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.archive.checker import RestoreChecker
 from azimuth.cluster.sim.archive.history import Execution, ShardHistory
 from azimuth.cluster.sim.archive.store import FailingStore, SimWorker
@@ -32,7 +33,6 @@ from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.model.replies import Reply
 from azimuth.cluster.sim.model.scripts import SCRIPTS, Call
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import NodeId, ShardId
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from azimuth.cluster.archive.writer import ShardWriter
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.shard.archive.writer import ShardWriter
 from azimuth.cluster.sim.machine.process import SimProcess
 
 _T = TypeVar("_T")

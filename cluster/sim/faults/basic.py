@@ -12,10 +12,10 @@ import random
 from collections.abc import Sequence
 from functools import partial
 
+from azimuth.cluster.scenario.effects import Undo, nothing
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import KILL_POINTS, Ending, Machine
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
-from azimuth.cluster.sim.scenario.effects import Undo, nothing
 from azimuth.cluster.types import NodeId, ShardId
 
 TOPPLE_POLL_US = 300  # shorter than a message delay

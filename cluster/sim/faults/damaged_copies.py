@@ -8,13 +8,13 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from azimuth.cluster.shard.slot_moves.messages import Command
-from azimuth.cluster.shard.slot_moves.source import Phase
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.invariants.interception import intercept
 from azimuth.cluster.sim.invariants.resting_keys import PREFIX
 from azimuth.cluster.sim.kernel.phases import ReachedPhase
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.slot_moves.messages import Command
+from azimuth.cluster.slot_moves.source import Phase
 
 # What the target gets instead of a RESTORE
 DAMAGES: Final[dict[str, Callable[[Command], list[Command]]]] = {

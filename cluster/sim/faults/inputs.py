@@ -14,8 +14,8 @@ from azimuth.cluster.sim.kernel.config import (
     SimConfig,
     WorkloadConfig,
 )
+from azimuth.cluster.sim.key_slots import SLOTS_WITH_KEYS_MAX
 from azimuth.cluster.sim.limits import LIMITS
-from azimuth.cluster.sim.workloads.slots import SLOTS_WITH_KEYS_MAX
 
 CLOCK_FAULTS: Final = ("clock_jump", "wall_jump", "suspend")
 # These profiles need few operations, or little data, to reach their states.

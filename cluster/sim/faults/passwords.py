@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.scenario.workloads.users import PASSWORD, access_of, temporary_password
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.kernel.config import PlannedFault
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.machine.router import RouterProcess
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.users import PASSWORD, access_of, temporary_password
 
 UNCOMMITTED_MAX: Final = 8  # entries; repeated proposals must not fill the log faster than it is replicated
 STEP_US: Final = 20_000

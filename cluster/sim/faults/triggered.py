@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX
 from azimuth.cluster.shard.snapshot.store import KEPT
@@ -21,7 +22,6 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.machine.process_engine import SimEngine
 from azimuth.cluster.sim.machine.process_files import BESIDE
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import Offset
 
 POLL_US = 300

@@ -9,10 +9,10 @@ import random
 from dataclasses import dataclass, replace
 from typing import Final
 
+from azimuth.cluster.scenario.workloads.kinds import APPENDING_KINDS, UNSIZED_KINDS
+from azimuth.cluster.scenario.workloads.values import ValueSizes
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
-from azimuth.cluster.sim.workloads.kinds import APPENDING_KINDS, UNSIZED_KINDS
-from azimuth.cluster.sim.workloads.values import ValueSizes
 
 CHUNKS_MAX: Final = 80  # per transfer of a snapshot with all sized values
 READ_BYTES_MAX: Final = 200 << 20  # per run, if every operation of a workload returned all its sized values

@@ -7,10 +7,10 @@ connection must not have a written key in its cache.
 
 from typing import Any, ClassVar, Final
 
+from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.sim.client import Connection, Pending
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import Dialogue, Words, error_code
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.parser import CommandReader

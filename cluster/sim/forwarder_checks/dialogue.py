@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Final
 
+from azimuth.cluster.scenario.workloads.history import ABORTED_READ, DOUBLE_APPLY, LOST_WRITE
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import IN_DOUBT, WRONG_REPLY, DialogueRunner, Words, error_code
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.workloads.history import ABORTED_READ, DOUBLE_APPLY, LOST_WRITE
 
 _VALUES_PER_CLIENT: Final = 1_000_000  # more than the workloads write
 

@@ -2,13 +2,13 @@
 
 from typing import Final
 
+from azimuth.cluster.scenario.workloads.history import STALE_READ
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.client import Connection
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import Dialogue, DialogueRunner, error_code
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.workloads.history import STALE_READ
 
 POLL_US: Final = 500
 _WRITER_NUMBERS: Final = 200  # above those of all checks, and of their other clients

@@ -2,12 +2,12 @@
 
 from typing import Final
 
+from azimuth.cluster.scenario.workloads.users import PASSWORD, READER, REVOKED_COMMAND, is_revoked_in
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import Dialogue, error_code
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.users import PASSWORD, READER, REVOKED_COMMAND, is_revoked_in
 
 WRONG_PERMISSION: Final = "wrong_permission"
 PAUSE_US_MAX: Final = 40_000

@@ -2,14 +2,14 @@
 
 from collections.abc import Sequence
 
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.history import ORDER
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.client import Pending
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import IN_DOUBT, Dialogue, Words, error_code
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.workloads.history import ORDER
 from azimuth.cluster.types import NodeId, Slot
 
 

@@ -13,11 +13,11 @@ A command that the forwarder has sent may still run, but a former leader must no
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.invariants.completion_records import tokens_in
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.model.parser import CommandReader
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import NodeId
 
 ABANDONED: Final = "abandoned_write"

@@ -16,15 +16,15 @@ from weakref import WeakSet
 
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.session.host import Route
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.interception import intercept
 from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.machine.router import RouterProcess
 from azimuth.cluster.sim.native.forwarding import StreamObservers
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import NodeId
 
 OVERTAKEN: Final = "overtaken_command"

@@ -2,10 +2,10 @@
 
 from collections.abc import Callable
 
+from azimuth.cluster.scenario.result.observations import PrimarySeen
+from azimuth.cluster.scenario.workloads.history import Op, Result
+from azimuth.cluster.scenario.workloads.kinds import LISTEN
 from azimuth.cluster.sim.kernel.environment import Environment
-from azimuth.cluster.sim.result.observations import PrimarySeen
-from azimuth.cluster.sim.workloads.history import Op, Result
-from azimuth.cluster.sim.workloads.kinds import LISTEN
 from azimuth.cluster.types import NodeId, ShardId
 
 BUCKET_US = 100_000

@@ -6,11 +6,11 @@ A history cannot show this, because a relayed message may be late, or may never 
 
 from collections.abc import Sequence
 
+from azimuth.cluster.scenario.workloads.history import LOST_WRITE, Op, Violation
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import LOST_WRITE, Op, Violation
 
 
 def check_messages(sim: SimCluster, machine: Machine, listen: Op, messages: Sequence[bytes]) -> None:

@@ -18,10 +18,10 @@ import hiredis
 
 from azimuth.cluster.front.settlement.protocol import Query
 from azimuth.cluster.raft.messages import Entry, EntryKind
+from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.ledger import REPLY_LOST, TAG, CommandId, Marker, decode_records
 from azimuth.cluster.shard.stream import HEADER_BYTES
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.types import ShardId, Subscribers
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from azimuth.cluster.front.engine.native_core import Policy
+from azimuth.cluster.front.native.core import Policy
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.native.inline_core import InlineCore

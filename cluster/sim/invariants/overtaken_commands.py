@@ -1,4 +1,4 @@
-"""Finds the later write that allows a router to answer a refused command with TRYAGAIN (sim/excuses.py).
+"""Finds the later write that allows a router to answer a refused command with TRYAGAIN (scenario/excuses.py).
 
 That write follows the command on the client's connection, is for one of its slots unless the command has no
 keys, and has been sent to a node. Only a write with a unique value can be recognized on its way to a node, so

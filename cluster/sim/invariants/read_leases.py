@@ -7,9 +7,9 @@ must have no read lease for that shard. The permissions have a client of their o
 
 from typing import Any, Final
 
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.machine.router import RouterProcess
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import ShardId
 
 LEASE_OUTLASTS_MOVE: Final = "lease_outlasts_move"

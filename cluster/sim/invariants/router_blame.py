@@ -7,11 +7,11 @@ lets the router run for a moment, so that the router can learn the result.
 from collections import Counter
 from typing import Final
 
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.machine.router import ROUTER, RouterProcess
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Violation
 
 WRONG_BLAME: Final = "wrong_blame"
 SAMPLE_US: Final = 10_000

@@ -76,6 +76,8 @@ from azimuth.cluster.raft.messages import (
     VoteResponse,
 )
 from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.history import Op, Violation
 from azimuth.cluster.shard.messages import SnapshotOffer
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Gossip, Publication
@@ -83,7 +85,6 @@ from azimuth.cluster.shard.snapshot.manifest import decode_load
 from azimuth.cluster.shard.snapshot.store import KEPT
 from azimuth.cluster.shard.snapshot.transfer import GIVE_UP_US
 from azimuth.cluster.shard.stream import HEADER_BYTES
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.acknowledgements import Acknowledgements
 from azimuth.cluster.sim.invariants.entry_records import EntryRecords
 from azimuth.cluster.sim.invariants.forked_snapshots import ForkedSnapshots
@@ -99,7 +100,6 @@ from azimuth.cluster.sim.kernel.phases import ELECTION_WON
 from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess, UndetectableDamage, Watcher
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Subscribers, Term
 from azimuth.cluster.wal.format import segment_name
 from azimuth.cluster.wal.writer import Written

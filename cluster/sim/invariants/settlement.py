@@ -2,7 +2,7 @@
 
 The node must not disconnect such a client, give it an error for an outage, or leave it without a reply,
 unless a limit has applied since the client sent its command. The limits are the excuses whose names begin
-with LIMIT (sim/excuses.py). The check finds them by itself: it reads the connections between the nodes, and
+with LIMIT (scenario/excuses.py). The check finds them by itself: it reads the connections between the nodes, and
 samples the faults. For a disconnect, only the limits count that confirm the reason which the node has stated.
 
 The run's `marks` count what was checked: `settlement_recorded`, `settlement_absent` and `settlement_in_doubt`
@@ -18,17 +18,20 @@ from typing import Any, Final, Literal
 import hiredis
 
 from azimuth.cluster.forwarder.forwarder import SILENT_PRIMARY_US
-from azimuth.cluster.front.engine.close_reasons import CloseReason, Manner
-from azimuth.cluster.front.engine.forwarding import INTRODUCTION
-from azimuth.cluster.front.engine.message_batches import SUBSCRIBE
-from azimuth.cluster.front.engine.native_path import lost_replies
-from azimuth.cluster.front.engine.opening import OPEN, parse_opening
+from azimuth.cluster.front.clients.close_reasons import CloseReason, Manner
+from azimuth.cluster.front.forwarding.message_batches import SUBSCRIBE
+from azimuth.cluster.front.forwarding.opening import OPEN, parse_opening
+from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
+from azimuth.cluster.front.native.path import lost_replies
 from azimuth.cluster.front.session import closing
 from azimuth.cluster.front.session.outage_wait import TIMEOUT_APPLIES_US
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
 from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.history import Op, Violation
+from azimuth.cluster.scenario.workloads.pipelines import PIPELINE
+from azimuth.cluster.scenario.workloads.values import size_of
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST, CommandId
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.abandoned_commands import AbandonedCommands
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
 from azimuth.cluster.sim.invariants.overtaken_commands import Commands, OvertakenCommands, slots_at
@@ -40,9 +43,6 @@ from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProces
 from azimuth.cluster.sim.machine.router import ROUTER
 from azimuth.cluster.sim.model.parser import CommandReader
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Op, Violation
-from azimuth.cluster.sim.workloads.pipelines import PIPELINE
-from azimuth.cluster.sim.workloads.values import size_of
 from azimuth.cluster.types import NodeId, ShardId, Subscribers
 
 UNSETTLED: Final = "unsettled"

@@ -15,10 +15,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.access import acl
 from azimuth.cluster.node import Node
 from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard import acl, history
+from azimuth.cluster.shard import history
 from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.routing.gossip import FunctionsChange

@@ -19,8 +19,12 @@ from typing import Final
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.routing.slot_ownership import MoveId, decode_record
 from azimuth.cluster.shard.routing.slots import key_slot, parse_slot_range
-from azimuth.cluster.shard.slot_moves.engine_link import EngineCall
-from azimuth.cluster.shard.slot_moves.messages import (
+from azimuth.cluster.sim.invariants.interception import intercept
+from azimuth.cluster.sim.invariants.slot_log import SlotLog, SlotState, slot_mask
+from azimuth.cluster.sim.machine.process import SimProcess
+from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.slot_moves.engine_link import EngineCall
+from azimuth.cluster.slot_moves.messages import (
     Command,
     MoveGiven,
     MoveOffer,
@@ -30,11 +34,7 @@ from azimuth.cluster.shard.slot_moves.messages import (
     SlotMessage,
     SlotUpdate,
 )
-from azimuth.cluster.shard.slot_moves.source import Export, Phase
-from azimuth.cluster.sim.invariants.interception import intercept
-from azimuth.cluster.sim.invariants.slot_log import SlotLog, SlotState, slot_mask
-from azimuth.cluster.sim.machine.process import SimProcess
-from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.slot_moves.source import Export, Phase
 from azimuth.cluster.types import NodeId, ShardId, Slot
 
 COUNTED_BATCHES: Final = (1, 10, 50)

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 
 from azimuth.cluster.front.session.output import PUSHED_BYTES_MAX
 from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.scenario.excuses import Excuse
+from azimuth.cluster.scenario.workloads.history import Op, Violation
 from azimuth.cluster.shard.publications import LOSS_CHANNEL, messages_in
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.excuses import Excuse
 from azimuth.cluster.sim.invariants.settlement import UNSETTLED
 from azimuth.cluster.sim.invariants.subscription_requests import SubscriptionRequest
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Op, Violation
 
 _FRAME_BYTES_MAX = 64  # around a message's pattern, channel and text
 

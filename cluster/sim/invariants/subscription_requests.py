@@ -6,7 +6,7 @@ subscriber_disconnects.py looks for the cause of a disconnect only at the node t
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from azimuth.cluster.front.engine.message_batches import NO_POSITION, parse_resumption
+from azimuth.cluster.front.forwarding.message_batches import NO_POSITION, parse_resumption
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.types import ShardId

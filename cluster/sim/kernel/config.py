@@ -12,7 +12,7 @@ from azimuth.cluster import native
 from azimuth.cluster.az.regions import NO_REGIONS, Regions
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.router.host import PRIMARY_WAIT_US
-from azimuth.cluster.sim.workloads.values import ValueSizes
+from azimuth.cluster.scenario.workloads.values import ValueSizes
 from azimuth.cluster.types import Az
 
 BOOT_CLOCK_START_US_MAX = 1_000_000_000

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from azimuth.cluster.az.topology import NodeSpec, Topology, plan_topology
 from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.scenario.workloads.history import Op, Violation
 from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.kernel.network import LinkFaults, Network
@@ -17,7 +18,6 @@ from azimuth.cluster.sim.kernel.phases import Phases
 from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.sim.kernel.trace import Sink, Trace
 from azimuth.cluster.sim.model.engine import MODEL_VERSION
-from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.types import NodeId, ShardId
 
 BUG = "bug"

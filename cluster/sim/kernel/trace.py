@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import takewhile
 
+from azimuth.cluster.scenario.result.observations import NOTED_EVENTS
 from azimuth.cluster.sim.kernel.scheduler import World
-from azimuth.cluster.sim.result.observations import NOTED_EVENTS
 from azimuth.cluster.types import NodeId, Subscribers
 
 Sink = Callable[[int, str, str], None]  # true time, actor, text

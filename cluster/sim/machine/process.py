@@ -31,6 +31,7 @@ from azimuth.cluster.node.host import HistoryStore
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.recovery import VOTERS_MIN
 from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.shard.routing.gossip import Gossip, MembersRecord
 from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
@@ -44,7 +45,6 @@ from azimuth.cluster.sim.machine.process_engine import SimEngine, SnapshotEngine
 from azimuth.cluster.sim.machine.process_files import ProcessFiles
 from azimuth.cluster.sim.model.engine import MODEL_VERSION
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport, SubjectNode
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import Index, NodeId, Offset, Subscribers
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys

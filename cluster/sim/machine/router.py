@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from azimuth.cluster.front.commands.routes import Address
-from azimuth.cluster.front.engine.native_io import Dial, Dialed
+from azimuth.cluster.front.native.io import Dial, Dialed
 from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.router.host import PipelineOrder, ReadFrom, RouterSettings
 from azimuth.cluster.router.poller import SEEDS_CHECK_US

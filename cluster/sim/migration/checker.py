@@ -10,12 +10,12 @@ from collections.abc import Callable, Sequence
 
 import msgpack
 
-from azimuth.cluster.node.migration.record import CHANNEL_PREFIX, Position
+from azimuth.cluster.migration.record import CHANNEL_PREFIX, Position
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.migration.source import Data, SimSource, data_of
 from azimuth.cluster.sim.model import data
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.model.parser import cut_whole
-from azimuth.cluster.sim.workloads.history import Violation
 
 MIGRATION_DIFFERS = "migration_differs"
 

@@ -13,8 +13,9 @@ from functools import partial
 
 from azimuth.cluster.az.topology import even_slot_ranges
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.node.migration.manager import Migration, OnDone
-from azimuth.cluster.node.migration.record import Definition, Source, State
+from azimuth.cluster.migration.manager import Migration, OnDone
+from azimuth.cluster.migration.record import Definition, Source, State
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.cluster import SimCluster
@@ -26,7 +27,6 @@ from azimuth.cluster.sim.migration.source import Data, SimSource, data_of
 from azimuth.cluster.sim.model import snapshot
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import ShardId
 
 SHARE = 0.2  # of the runs without a fault profile

@@ -8,8 +8,8 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from azimuth.cluster.node.migration.link import LinkEvents
-from azimuth.cluster.node.migration.record import Definition, Position, Source
+from azimuth.cluster.migration.link import LinkEvents
+from azimuth.cluster.migration.record import Definition, Position, Source
 from azimuth.cluster.sim.migration.source import SimSource
 
 After = Callable[[int, Callable[[], None]], None]  # schedules a callback in the node's process

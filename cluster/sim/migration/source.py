@@ -10,8 +10,8 @@ from itertools import count, islice
 
 import msgpack
 
-from azimuth.cluster.node.migration.link import CopyCommand
-from azimuth.cluster.node.migration.record import Source
+from azimuth.cluster.migration.link import CopyCommand
+from azimuth.cluster.migration.record import Source
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.model import data, move
 from azimuth.cluster.sim.model.effects import as_stream

@@ -42,7 +42,7 @@ def _push_undeclared(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -
 
 def has_key_guard(text: bytes) -> bool:
     """Return whether `text` is PUSH_UNDECLARED with the checks that a node adds
-    (front/commands/key_guard.py)."""
+    (front/rules/key_guard.py)."""
     return _UNDECLARED_MARK in text and text != PUSH_UNDECLARED
 
 

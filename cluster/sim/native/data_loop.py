@@ -9,8 +9,8 @@ import random
 from collections.abc import Callable
 from functools import partial
 
-from azimuth.cluster.front.engine.native_io import Dialed
-from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
+from azimuth.cluster.front.native.io import Dialed
+from azimuth.cluster.front.native.path import NativePath, NativePathHost
 from azimuth.cluster.native.inline_core import InlineCore, MemorySocket
 from azimuth.cluster.native.inline_io import InlineIo
 from azimuth.cluster.node import Node

@@ -5,7 +5,7 @@ import struct
 from collections.abc import Callable
 from functools import partial
 
-from azimuth.cluster.front.engine.native_io import DIAL_US_MAX, Dialed
+from azimuth.cluster.front.native.io import DIAL_US_MAX, Dialed
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.native.inline_core import InlineCore, MemorySocket
 from azimuth.cluster.sim.machine.front_links import FrontLink

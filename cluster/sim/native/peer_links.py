@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from azimuth.cluster.front.engine.native_log import HandedOffLink
+from azimuth.cluster.front.native.log import HandedOffLink
 from azimuth.cluster.native.inline_core import InlineCore, MemorySocket
 from azimuth.cluster.runtime.net.codec import decode_message, encode_message
 from azimuth.cluster.shard.messages import PeerMessage

@@ -6,7 +6,7 @@ from typing import Final
 
 from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.workloads.slots import tag_slot
+from azimuth.cluster.sim.key_slots import tag_slot
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
 # Each seed draws from one or two of these groups, so that related commands meet often.

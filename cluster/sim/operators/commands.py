@@ -11,16 +11,14 @@ from functools import partial
 from typing import Final, Literal
 
 from azimuth import __version__
+from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.az.topology import REPLICAS_MAX, SlotRange, voters_needed
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations import drain, replace_node, replicas, shards
 from azimuth.cluster.operations.accept_loss import accept_loss
-from azimuth.cluster.operations.cancel_moves import cancel_moves
 from azimuth.cluster.operations.failover import fail_over
-from azimuth.cluster.operations.move_slots import move_slots, rebalance_slots
 from azimuth.cluster.operations.topology_refresh import sync_topology
 from azimuth.cluster.operations.upgrade import Upgraded, upgrade_nodes
-from azimuth.cluster.operations.users import change_access
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.sim.direct_connection import DirectConnection
 from azimuth.cluster.sim.invariants.shared_state import SharedStateCheck
@@ -31,6 +29,8 @@ from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
 from azimuth.cluster.sim.operators.runner import Operation, Operators, ignore
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.slot_moves.operations.cancel_moves import cancel_moves
+from azimuth.cluster.slot_moves.operations.move_slots import move_slots, rebalance_slots
 from azimuth.cluster.types import NodeId, ShardId
 
 REPLY_S: Final = 10.0

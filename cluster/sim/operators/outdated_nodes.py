@@ -15,7 +15,6 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.shard.routing.gossip import MembersRecord
-from azimuth.cluster.shard.slot_moves.messages import SlotUpdate
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.invariants.interception import intercept
@@ -24,6 +23,7 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.operators.collisions import FAILURE_US, end_after
 from azimuth.cluster.sim.operators.stale_requests import StaleRequests
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.slot_moves.messages import SlotUpdate
 from azimuth.cluster.types import NodeId
 
 DURATION_US_MAX: Final = 4_000_000

@@ -13,7 +13,6 @@ from azimuth.cluster.operations.change_members import (
     read_members,
     save_members,
 )
-from azimuth.cluster.operations.move_slots import rebalance_slots
 from azimuth.cluster.operations.placement import Host
 from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.shard.routing.slots import ranges_of
@@ -21,11 +20,12 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig
 from azimuth.cluster.sim.kernel.trace import Sink
+from azimuth.cluster.sim.key_slots import slots_with_keys
 from azimuth.cluster.sim.machine.process import Machine, Subject
 from azimuth.cluster.sim.operators.commands import run_move
 from azimuth.cluster.sim.operators.platform import SimPlatform
 from azimuth.cluster.sim.operators.runner import Job, Operators, ignore
-from azimuth.cluster.sim.workloads.slots import slots_with_keys
+from azimuth.cluster.slot_moves.operations.move_slots import rebalance_slots
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 
 BACK_AFTER_US: Final = (0, 700_000)

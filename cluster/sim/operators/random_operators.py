@@ -18,6 +18,7 @@ from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.unfinished import Unfinished
 from azimuth.cluster.raft.messages import HardState
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.invariants.lease_changes import watch_lease
 from azimuth.cluster.sim.invariants.shared_state import SharedStateCheck
@@ -40,7 +41,6 @@ from azimuth.cluster.sim.operators.wrong_files import (
 )
 from azimuth.cluster.sim.preload import Go
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import ShardId, Term
 
 FALSE_SUCCESS: Final = "false_success"

@@ -13,13 +13,13 @@ from typing import Final
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.operations.topology_refresh import sync_topology, using_real_topology
 from azimuth.cluster.runtime.pb.admin_pb2 import LayoutReply
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
 from azimuth.cluster.sim.operators.process import CommandProcess
 from azimuth.cluster.sim.operators.runner import Operators, ignore
 from azimuth.cluster.sim.operators.transport import SimTransport
-from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import NodeId
 
 MISLED_COMMAND: Final = "misled_command"

@@ -9,18 +9,19 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Protocol
 
+from azimuth.cluster.access.acl import Access
+from azimuth.cluster.access.engine_users import DEFAULT
 from azimuth.cluster.az.topology import ShardSpec, Topology
 from azimuth.cluster.errors import ClusterDown, Err, Moved, ReadOnly
+from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.clients.memory_meter import FlowControl
+from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.commands.info import Replication
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.routes import NodeReport
-from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
-from azimuth.cluster.front.engine.memory_meter import FlowControl
-from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.engine.reply_rewriting import Rewrite
-from azimuth.cluster.front.engine.users import DEFAULT
-from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.lanes.lane import Blocking, ClientLane, Receiver
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
+from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_integer
 from azimuth.cluster.front.session.host import Route, SharedServerState, Transport
@@ -29,7 +30,6 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.front.settlement.protocol import UNBOUND
 from azimuth.cluster.node.parameters import Parameters
-from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.model.engine import ModelEngine

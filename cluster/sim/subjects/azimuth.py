@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from azimuth.cluster.access.acl import Access
 from azimuth.cluster.errors import NotLeader, ReplyError
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.front.session.native_client import Acceptor
@@ -14,7 +15,6 @@ from azimuth.cluster.node import Node, NodeSettings, legacy
 from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.host import CLOCK_SKEW_MS_MAX
 from azimuth.cluster.raft import RaftConfig
-from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Gossip

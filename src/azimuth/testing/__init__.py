@@ -9,8 +9,8 @@
 """
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.sim.result.verdict import Check, RunResult, StepOutcome, StepStatus, Verdict
-from azimuth.cluster.sim.workloads.history import Violation
+from azimuth.cluster.scenario.result.verdict import Check, RunResult, StepOutcome, StepStatus, Verdict
+from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.testing.scenario import Scenario
 from azimuth.testing.simulation import assert_held, simulate
 

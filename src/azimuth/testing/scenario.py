@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from azimuth.cli.testing.scenario import find, read_scenario_text
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.sim.scenario.parser import parse_scenario
-from azimuth.cluster.sim.scenario_document import document_text
+from azimuth.cluster.scenario.document import document_text
+from azimuth.cluster.scenario.parser import parse_scenario
 
 DEFAULTS: Final[dict[str, Any]] = {
     "title": "A generated scenario",

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from azimuth.cli.testing.run_options import SEED_MAX
 from azimuth.cluster.errors import ConfigError, shown
-from azimuth.cluster.sim.result.verdict import RunResult
+from azimuth.cluster.scenario.result.verdict import RunResult
+from azimuth.cluster.scenario.workloads.jepsen import jepsen_lines
 from azimuth.cluster.sim.subjects.registry import SUBJECTS
 from azimuth.cluster.sim.sweep import run_seed
-from azimuth.cluster.sim.workloads.jepsen import jepsen_lines
 from azimuth.testing.scenario import Scenario
 
 

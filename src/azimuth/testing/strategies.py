@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final
 
 from azimuth.cluster.errors import ConfigError, shown
-from azimuth.cluster.sim.scenario.schema import ACTIONS, Action, ClusterPart
+from azimuth.cluster.scenario.schema import ACTIONS, Action, ClusterPart
 from azimuth.testing.scenario import Scenario
 
 try:

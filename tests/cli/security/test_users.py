@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cli.security import users as command
-from azimuth.cluster.operations.users import Changed
-from azimuth.cluster.shard.acl import OPEN_ACCESS, Access, change
+from azimuth.cluster.access.acl import OPEN_ACCESS, Access, change
+from azimuth.cluster.access.operations import Changed
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 from azimuth.cli.sim import worker
+from azimuth.cluster.scenario.workloads.history import LOST_WRITE, Violation
 from azimuth.cluster.sim.sweep import Summary
-from azimuth.cluster.sim.workloads.history import LOST_WRITE, Violation
 
 
 def answer(seed: int, subject: str, scenario: object) -> Summary:

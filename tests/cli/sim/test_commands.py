@@ -18,7 +18,7 @@ from click.testing import CliRunner, Result
 from azimuth.cli.commands import cli
 from azimuth.cli.sim import pool
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.sim.excuses import Excuse
+from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.machine.process import SimProcess
@@ -160,7 +160,7 @@ def test_several_subjects_share_one_table_and_azimuth_decides_the_exit_code(
 def test_a_lost_write_is_shown_with_the_operations_that_prove_it(
     small: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from azimuth.cluster.sim.workloads.history import LOST_WRITE, Violation
+    from azimuth.cluster.scenario.workloads.history import LOST_WRITE, Violation
 
     monkeypatch.setattr(
         "azimuth.cluster.sim.simulation.check_history",

@@ -98,4 +98,4 @@ def test_sweep_reports_the_lines_and_marks_that_it_has_reached(tmp_path):
     assert packages.keys() == {f"cluster/{name}" for name in python_lines.PURE_PACKAGES}
     assert 30 < packages["cluster/raft"]["percent"] < 100
     assert "became_leader" not in report["marks"]["unreached"]
-    assert report["marks"]["unreached"]["move_started"] == "cluster/shard/slot_moves/manager.py"
+    assert report["marks"]["unreached"]["move_started"] == "cluster/slot_moves/manager.py"

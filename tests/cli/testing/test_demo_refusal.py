@@ -3,8 +3,8 @@
 import pytest
 
 from azimuth.cluster.live.demo import Demo, DemoFailed
-from azimuth.cluster.runtime.config import SnapshotSettings
-from tests.control.snapshots.fake_nodes import make_launcher
+from azimuth.cluster.system.config import SnapshotSettings
+from tests.backups.fake_nodes import make_launcher
 
 pytestmark = pytest.mark.nightly
 

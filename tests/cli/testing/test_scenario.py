@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 import azimuth.cli.testing.scenario as subject
 from azimuth.cli.commands import cli
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.sim.scenario.schema import Expect
+from azimuth.cluster.scenario.schema import Expect
 from azimuth.testing import Scenario
 
 pytestmark = pytest.mark.nightly

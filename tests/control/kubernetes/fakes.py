@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 import yaml
 
+from azimuth.cluster.access import acl
 from azimuth.cluster.control.kubernetes import hooks, preflight
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.state import STATE_KEY
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
-from azimuth.cluster.operations import move_slots
 from azimuth.cluster.operations.node_status import NodeStatus
-from azimuth.cluster.shard import acl
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import Ownership
+from azimuth.cluster.slot_moves.operations import move_slots
 from tests.deploy.kubernetes.tools import CHART
 from tests.support.statuses import node_status
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.access.acl import Access
 from azimuth.cluster.control import certificates
 from azimuth.cluster.control.kubernetes.api import secret_data, secret_files
 from azimuth.cluster.control.kubernetes.hooks import renew_certificates
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.shard.acl import Access
 from tests.control.kubernetes.fakes import FakeKubernetes, Killed, make_release
 from tests.support.certificates import names_in
 from tests.support.seeds import seeds

@@ -14,8 +14,8 @@ from azimuth.cluster.node.admin import NodeAdmin, settings_reply
 from azimuth.cluster.operations.admin import Admin
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
 from azimuth.cluster.operations.stop_writes import stop_writes
-from azimuth.cluster.runtime.config import ClusterConfig, save
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.system.config import ClusterConfig, save
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, key_of, stop, with_shards
 from tests.support.node_world import text_code
 from tests.support.sleep_clock import SleepClock
@@ -115,7 +115,7 @@ def test_cluster_serves_again_if_the_last_backup_fails(cluster, monkeypatch, ste
     if "archive" in step:
         cluster.world.primary().node.cluster_settings.set({"snapshots.archive_days": "1"})
         complete = fail if step == "complete_archive" else lambda *_: 1000
-        monkeypatch.setattr("azimuth.cluster.operations.complete_archive.complete_archive", complete)
+        monkeypatch.setattr("azimuth.cluster.archive.operations.complete_archive", complete)
         monkeypatch.setattr(ending, "_verify_archive", fail)
     with pytest.raises((AzimuthError, KeyboardInterrupt)):
         cluster.delete(None if "archive" in step else fail)

@@ -20,6 +20,8 @@ import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
+from azimuth.cluster.access.operations import read_access
+from azimuth.cluster.backups.commands.restore.run import new_cluster
 from azimuth.cluster.control import certificates
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher, tail
@@ -35,14 +37,12 @@ from azimuth.cluster.control.local.up import (
     plan,
     up,
 )
-from azimuth.cluster.control.snapshots.restore.run import new_cluster
 from azimuth.cluster.errors import ConfigError, EngineError, LaunchError
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.operations.shards import _check_databases, add_shard, remove_shard
-from azimuth.cluster.operations.users import read_access
-from azimuth.cluster.runtime.config import ClusterConfig, bus_port
-from azimuth.cluster.runtime.system.socket_directory import make_socket_directory
 from azimuth.cluster.shard.routing.members import newcomer_like
+from azimuth.cluster.system.config import ClusterConfig, bus_port
+from azimuth.cluster.system.socket_directory import make_socket_directory
 from azimuth.cluster.types import Az, NodeId
 from tests.support.launcher_fixtures import AZS, FAKE_NODE, MakeLauncher
 from tests.support.topologies import make_topology

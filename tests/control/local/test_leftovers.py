@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from azimuth.cluster.backups.commands.data_files import make_key
 from azimuth.cluster.control import certificates
 from azimuth.cluster.control.local import up as up_module
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port, make, provider_for
-from azimuth.cluster.control.snapshots.data_files import make_key
-from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.security.master_keys import default_path, key_file
+from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.security.master_keys import default_path, key_file
 from tests.cli.in_process import azimuth
 from tests.support.topologies import make_topology
 

@@ -9,7 +9,7 @@ import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import identify, is_alive
-from azimuth.cluster.runtime.system.directory import STEP_BYTES
+from azimuth.cluster.system.directory import STEP_BYTES
 from azimuth.cluster.types import NodeId
 
 

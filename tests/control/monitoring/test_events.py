@@ -10,10 +10,10 @@ import pytest
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import free_base_port
 from azimuth.cluster.control.monitoring.events import merge_events, parsed
-from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.logs import events
 from azimuth.cluster.runtime.logs.events import read_events
 from azimuth.cluster.runtime.logs.rotating_file import LineFile
+from azimuth.cluster.system.config import ClusterConfig
 from azimuth.cluster.types import Az
 from tests.cli.in_process import azimuth
 from tests.support.topologies import make_topology

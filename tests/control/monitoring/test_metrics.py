@@ -21,8 +21,8 @@ from azimuth.cluster.control.monitoring.memorydb_metrics import METRICS, NodeSam
 from azimuth.cluster.control.monitoring.metrics import ENGINE, HOST, NODE, families
 from azimuth.cluster.control.monitoring.poller import ClusterPoller, ClusterSample
 from azimuth.cluster.operations.node_status import NodeStatus
-from azimuth.cluster.runtime.config import save
 from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.system.config import save
 from azimuth.cluster.types import NodeId
 from tests.az.sample_topology import plan
 from tests.support.statuses import node_status

@@ -10,7 +10,7 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.control.local import host_probe
 from azimuth.cluster.control.local.ports import node_here
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.config import check_exposure, check_survives_a_zone, load
+from azimuth.cluster.system.config import check_exposure, check_survives_a_zone, load
 
 PLACES = ["az-a=10.0.1.5", "az-b=10.0.2.5", "az-c=10.0.3.5"]
 

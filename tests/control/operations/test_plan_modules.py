@@ -10,8 +10,8 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.control.kubernetes.preflight import check_modules
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.config import load
-from azimuth.cluster.runtime.valkey.modules import find_modules
+from azimuth.cluster.system.config import load
+from azimuth.cluster.system.valkey.modules import find_modules
 from tests.deploy.kubernetes.rendering import needs_helm, of_kind, pod_templates, render, template
 
 PLAN = ["node", "plan", "a=127.0.0.2", "b=127.0.0.3", "c=127.0.0.4", "--no-tls", "--out", "out"]

@@ -9,7 +9,7 @@ import pytest
 from azimuth.cli.cluster.host_steps import store_steps
 from azimuth.cluster.control.operations.systemd_unit import render_unit
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
+from azimuth.cluster.system.config import ClusterConfig, SnapshotSettings
 from tests.cli.planned_cluster import plan
 from tests.support.topologies import make_topology
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.runtime.config import Limits
+from azimuth.cluster.system.config import Limits
 from tests.deploy.real_kubelets.cluster import Cluster
 from tests.deploy.real_kubelets.images import REPOSITORY, Images
 

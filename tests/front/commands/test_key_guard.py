@@ -8,16 +8,16 @@ from contextlib import ExitStack
 import hiredis
 import pytest
 
+from azimuth.cluster.access.acl_rules import with_rule_in_selectors
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.front.commands.key_guard import TEXT_BYTES_MAX, guarded
+from azimuth.cluster.front.commands import cursors
 from azimuth.cluster.front.commands.scripts import Scripts
-from azimuth.cluster.front.engine import cursors
-from azimuth.cluster.front.engine.acl_rules import with_rule_in_selectors
-from azimuth.cluster.front.engine.foreign_keys import NO_FOREIGN_SLOTS, acl_rules_for
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import CommandParser, encode_bulk, encode_command
+from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded
 from azimuth.cluster.shard.routing.slots import SlotRange, key_slot, parse_slot_range
+from azimuth.cluster.slot_moves.foreign_keys import NO_FOREIGN_SLOTS, acl_rules_for
 from tests.support.stock_engine import StockEngine, redis_binary, stock_engine, valkey_binary
 from tests.support.waiting import wait_until
 

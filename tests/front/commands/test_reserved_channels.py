@@ -2,10 +2,10 @@
 
 import pytest
 
+from azimuth.cluster.archive.marks import Archived, MarkFormat, MarkKind
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.effect_limits import limit_effects
-from azimuth.cluster.shard.archive.marks import Archived, MarkFormat, MarkKind
 
 
 def publication(channel):

@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster import front, node, router
-from azimuth.cluster.front.commands import command_info, rule_table, scripts
-from azimuth.cluster.front.engine.cursors import CURSOR_AT
+from azimuth.cluster.front.commands import command_info, scripts
+from azimuth.cluster.front.commands.cursors import CURSOR_AT
 from azimuth.cluster.front.protocol import command_sets, command_table
 from azimuth.cluster.front.protocol.command_table import Disposition, policy
 from azimuth.cluster.front.protocol.known_arities import KNOWN_ARITIES
+from azimuth.cluster.front.rules import rule_table
 from azimuth.cluster.front.session import slow_log
 from azimuth.cluster.router.keyless import LISTING_ALL_SHARDS, ON_ALL_SHARDS
 from azimuth.cluster.router.splitting import SPLIT_COMMANDS

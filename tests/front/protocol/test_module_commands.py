@@ -7,17 +7,18 @@ import hiredis
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.access import acl_rules
 from azimuth.cluster.errors import ConfigError, CrossSlot
-from azimuth.cluster.front.commands import command_info, determinism
-from azimuth.cluster.front.commands.key_guard import guarded
-from azimuth.cluster.front.engine import acl_rules
-from azimuth.cluster.front.engine.native_commands import native_commands
-from azimuth.cluster.front.engine.native_core import Policy
+from azimuth.cluster.front.commands import command_info
+from azimuth.cluster.front.native.commands import native_commands
+from azimuth.cluster.front.native.core import Policy
 from azimuth.cluster.front.protocol import module_commands
 from azimuth.cluster.front.protocol.command_table import CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import encode_command
-from azimuth.cluster.runtime.settings.commands import allowed_commands
+from azimuth.cluster.front.rules import determinism
+from azimuth.cluster.front.rules.key_guard import guarded
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.system.allowed_commands import allowed_commands
 from tests.engine.module_inputs import COMMON, CRASHING, DEEP_PATHS, HUGE_INDEXES, OVERSIZED
 from tests.engine.module_writes import random_command
 from tests.engine.rewriting_front import WAYS, Front, raw_reply

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.commands.effect_guards import CLAIM_BYTES, EXPIRING_FIELD_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.rules.effect_guards import CLAIM_BYTES, EXPIRING_FIELD_BYTES_MAX
 from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_check
 
 TABLE = Mock(specs={"hexpire"}, engine_version="Valkey 9.1.2")  # of an engine whose hash fields can expire

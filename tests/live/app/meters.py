@@ -6,8 +6,8 @@ from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.live.app.commands import classify
 from azimuth.cluster.live.app.traffic import Place, TrafficMeter
+from azimuth.cluster.scenario.schema import ClusterPart
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE
-from azimuth.cluster.sim.scenario.schema import ClusterPart
 
 TOPOLOGY = ClusterPart().topology()
 PRIMARY = Place("0001", "0001-001")

@@ -16,10 +16,10 @@ from azimuth.cluster.live.app.result import (
 )
 from azimuth.cluster.live.app.traffic import Place, Traffic
 from azimuth.cluster.live.faults.silence import Silence
-from azimuth.cluster.sim.result.observations import AppFigures, Observations, PrimarySeen
-from azimuth.cluster.sim.result.verdict import Verdict
-from azimuth.cluster.sim.scenario.effects import StepDone
-from azimuth.cluster.sim.scenario.schema import Scenario, Step, Trigger
+from azimuth.cluster.scenario.effects import StepDone
+from azimuth.cluster.scenario.result.observations import AppFigures, Observations, PrimarySeen
+from azimuth.cluster.scenario.result.verdict import Verdict
+from azimuth.cluster.scenario.schema import Scenario, Step, Trigger
 from tests.live.app.meters import PRIMARY, TOPOLOGY, Meter, commands
 
 SECOND = 1_000_000

@@ -14,7 +14,7 @@ import hiredis
 import pytest
 
 from azimuth.cluster.live.clients.oplog import read_log
-from azimuth.cluster.sim.workloads.history import Op
+from azimuth.cluster.scenario.workloads.history import Op
 from tests.support.waiting import DEADLINE_S, wait_until
 
 # A fake node's response to a command: reply bytes, None to close the connection, or b"" to send nothing.

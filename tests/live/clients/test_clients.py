@@ -12,9 +12,9 @@ import pytest
 
 from azimuth.cluster.live.clients.raw_client import Answer, Caller, RawClient
 from azimuth.cluster.live.clients.stock_client import StockClient
+from azimuth.cluster.scenario.workloads.base import Request
+from azimuth.cluster.scenario.workloads.history import Result
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.sim.workloads.base import Request
-from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import ShardId
 from tests.live.clients.faulty_node import FakeNode, in_turn, shorten_reply_timeout
 from tests.support.waiting import wait_until

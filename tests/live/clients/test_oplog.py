@@ -19,8 +19,8 @@ from azimuth.cluster.live.clients.oplog import (
     answered_by,
     read_log,
 )
-from azimuth.cluster.sim.workloads.base import Request
-from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result
+from azimuth.cluster.scenario.workloads.base import Request
+from azimuth.cluster.scenario.workloads.history import NEVER_US, Op, Result
 from azimuth.cluster.types import ShardId
 from tests.live.clients.faulty_node import read_history
 
@@ -253,8 +253,8 @@ def test_a_log_survives_the_kill_of_its_writer(tmp_path: Path) -> None:
         "import os, signal, sys\n"
         "from pathlib import Path\n"
         "from azimuth.cluster.live.clients.oplog import OpLog\n"
-        "from azimuth.cluster.sim.workloads.history import Result\n"
-        "from azimuth.cluster.sim.workloads.kinds import Request\n"
+        "from azimuth.cluster.scenario.workloads.history import Result\n"
+        "from azimuth.cluster.scenario.workloads.kinds import Request\n"
         "log = OpLog(Path(sys.argv[1]))\n"
         "for turn in range(3):\n"
         "    number = log.begin(0, 'set', Request('0001', 'SADD', 'k', str(turn), ()), final=False)\n"

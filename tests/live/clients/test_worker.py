@@ -15,8 +15,8 @@ import pytest
 
 from azimuth.cluster.live.clients.oplog import read_log
 from azimuth.cluster.live.clients.worker import BadJob, Job, Scene
+from azimuth.cluster.scenario.workloads.history import Result
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import ShardId
 from tests.live.clients.faulty_node import COMMAND, FakeNode, Worker, in_turn, job, read_history
 from tests.support.waiting import DEADLINE_S, wait_until

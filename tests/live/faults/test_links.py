@@ -30,7 +30,7 @@ from azimuth.cluster.live.faults.links import LinksError, Pair, ProxyLinks
 from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.faults.proxy_stream import BUFFER_BYTES_MAX, RETRANSMIT_S, Chunk, Flow, Link, Side
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from azimuth.cluster.runtime.config import ClusterConfig, load
+from azimuth.cluster.system.config import ClusterConfig, load
 from azimuth.cluster.types import Az, NodeId
 from tests.live.faults.cut_off import check_replaced_and_follows
 from tests.support.running_cluster import RunningCluster

@@ -28,7 +28,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.links import LinksError, Pair
 from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, leftovers
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.system.config import ClusterConfig
 from azimuth.cluster.types import Az, NodeId
 from tests.live.faults.cut_off import check_replaced_and_follows
 from tests.live.faults.namespaces import AZS, A, B, C, needs_root

@@ -29,7 +29,7 @@ from azimuth.cluster.live.faults.power_cut import (
 )
 from azimuth.cluster.live.faults.shim import Shim, ShimControl
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
-from azimuth.cluster.runtime.system.directory import RealDirectory
+from azimuth.cluster.system.directory import RealDirectory
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.writer import WalWriter
 from tests.live.faults.shim_processes import ShimRuns, data_directory, listing, made, sync, write

@@ -18,7 +18,7 @@ from typing import Any
 import hiredis
 import pytest
 
-import azimuth.cluster.runtime.system.directory
+import azimuth.cluster.system.directory
 from azimuth.cluster import native
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
@@ -186,7 +186,7 @@ def test_unmodelled_file_operations_fail_an_assertion(shim: Shim, tmp_path: Path
 def test_wal_code_calls_only_functions_that_the_shim_covers() -> None:
     """Check the WAL's source code: before it calls another function of `os`, the shim must support that
     function."""
-    tree = ast.parse(Path(azimuth.cluster.runtime.system.directory.__file__).read_text(encoding="utf-8"))
+    tree = ast.parse(Path(azimuth.cluster.system.directory.__file__).read_text(encoding="utf-8"))
     called = {
         node.func.attr
         for node in ast.walk(tree)

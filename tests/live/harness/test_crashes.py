@@ -12,9 +12,9 @@ from azimuth.cluster.live.faults.lost_disk import corrupt_log
 from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.live.harness.crashes import logged_bugs, unreported_crash
 from azimuth.cluster.live.scenario_run import LiveRun
-from azimuth.cluster.runtime.valkey.binary import describe_exit
-from azimuth.cluster.sim.result.verdict import Verdict
-from tests.sim.result.runs import scenario, step
+from azimuth.cluster.scenario.result.verdict import Verdict
+from azimuth.cluster.system.valkey.binary import describe_exit
+from tests.scenario.result.runs import scenario, step
 
 
 def event(name, **fields):

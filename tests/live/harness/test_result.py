@@ -4,11 +4,11 @@ from dataclasses import replace
 from typing import Any
 
 from azimuth.cluster.live.harness.result import Record
-from azimuth.cluster.sim.result.figures import longest_gap, percentile
-from azimuth.cluster.sim.result.observations import PrimarySeen
-from azimuth.cluster.sim.result.verdict import StepOutcome, StepStatus
-from azimuth.cluster.sim.scenario.effects import StepDone
-from azimuth.cluster.sim.scenario.schema import (
+from azimuth.cluster.scenario.effects import StepDone
+from azimuth.cluster.scenario.result.figures import longest_gap, percentile
+from azimuth.cluster.scenario.result.observations import PrimarySeen
+from azimuth.cluster.scenario.result.verdict import StepOutcome, StepStatus
+from azimuth.cluster.scenario.schema import (
     Expect,
     Scenario,
     Step,
@@ -17,7 +17,7 @@ from azimuth.cluster.sim.scenario.schema import (
     Trigger,
     WorkloadPart,
 )
-from azimuth.cluster.sim.workloads.history import (
+from azimuth.cluster.scenario.workloads.history import (
     DIVERGED,
     LOST_WRITE,
     NEVER_US,

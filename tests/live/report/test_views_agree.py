@@ -15,11 +15,11 @@ from azimuth.cli.testing.scenario_run import in_one_line
 from azimuth.cluster.live.report.page import body
 from azimuth.cluster.live.report.summary import summary, table
 from azimuth.cluster.live.simulated import report_of
+from azimuth.cluster.scenario.result.verdict import loss_text
+from azimuth.cluster.scenario.schema import WORKLOADS
 from azimuth.cluster.sim.outcome import as_json
-from azimuth.cluster.sim.result.verdict import loss_text
-from azimuth.cluster.sim.scenario.schema import WORKLOADS
 from tests.live.report.samples import HEIGHTS
-from tests.sim.result.runs import simulate, step
+from tests.scenario.result.runs import simulate, step
 
 pytestmark = pytest.mark.nightly
 

@@ -2,8 +2,8 @@
 
 import hiredis
 
-from azimuth.cluster.node.migration.link import CopyCommand
-from azimuth.cluster.node.migration.record import Definition, Source
+from azimuth.cluster.migration.link import CopyCommand
+from azimuth.cluster.migration.record import Definition, Source
 from tests.support.node_world import World
 
 PASSWORD = b"secret-of-the-source"

@@ -2,11 +2,11 @@
 
 import time
 
-from azimuth.cluster.node.migration.command_filter import CommandFilter
-from azimuth.cluster.node.migration.libraries import Libraries
-from azimuth.cluster.node.migration.record import Position
-from azimuth.cluster.node.migration.scope import Scope
-from azimuth.cluster.node.migration.stream_parser import StreamParser
+from azimuth.cluster.migration.command_filter import CommandFilter
+from azimuth.cluster.migration.libraries import Libraries
+from azimuth.cluster.migration.record import Position
+from azimuth.cluster.migration.scope import Scope
+from azimuth.cluster.migration.stream_parser import StreamParser
 from tests.node.migration.sources import ID, WHOLE, Links
 
 ALL_SLOTS, LOW_SLOTS = [(0, 16383)], [(0, 8191)]  # the key b is in a low slot, and a in a high one

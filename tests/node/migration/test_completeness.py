@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.node.migration.completeness import AFTER_RESHARDING, incomplete_reason_of
+from azimuth.cluster.migration.completeness import AFTER_RESHARDING, incomplete_reason_of
 from tests.node.migration.sources import HALVES, HIGH, LOW, FollowingWorld
 
 pytestmark = pytest.mark.nightly

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.node.migration.record import State
-from azimuth.cluster.runtime.migration.config import Address
-from azimuth.cluster.runtime.migration.server_info import ServerInfo
+from azimuth.cluster.migration.process.config import Address
+from azimuth.cluster.migration.process.server_info import ServerInfo
+from azimuth.cluster.migration.record import State
 from tests.node.migration.sources import ID, OTHER_ID, FollowingWorld
 
 pytestmark = pytest.mark.nightly

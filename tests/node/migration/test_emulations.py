@@ -7,7 +7,7 @@ from contextlib import contextmanager
 import hiredis
 import pytest
 
-from azimuth.cluster.node.migration.emulations import EMULATIONS
+from azimuth.cluster.migration.emulations import EMULATIONS
 from azimuth.cluster.shard.rewrites import REWRITES
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import redis8_binary, valkey_binary

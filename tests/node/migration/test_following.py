@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.errors import NewerFormat
-from azimuth.cluster.node.migration import connection, record
-from azimuth.cluster.node.migration.record import State
+from azimuth.cluster.migration import connection, record
+from azimuth.cluster.migration.record import State
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
 from azimuth.cluster.sim.model.replies import Refused

@@ -8,8 +8,8 @@ import hiredis
 import pytest
 
 from azimuth.cluster.front.protocol.command_table import CommandTable
-from azimuth.cluster.front.search.replies import as_map
-from azimuth.cluster.node.migration import stream_parser
+from azimuth.cluster.migration import stream_parser
+from azimuth.cluster.search.queries.replies import as_map
 from tests.node.migration.sources import encoded
 from tests.node.migration.stream_parser import ALL_SLOTS, make_parser, wait_for
 from tests.support.modules import JSON, SEARCH, needs_modules

@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.node.migration.record import State
+from azimuth.cluster.migration.record import State
 from tests.node.migration.sources import FollowingWorld
 
 pytestmark = pytest.mark.nightly

@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.node.migration.errors import name_newer_option
+from azimuth.cluster.migration.errors import name_newer_option
 
 pytestmark = pytest.mark.nightly
 

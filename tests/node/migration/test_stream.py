@@ -6,9 +6,9 @@ import hiredis
 import pytest
 
 from azimuth.cluster.front.protocol.command_table import CommandTable
-from azimuth.cluster.node.migration import stream_parser
-from azimuth.cluster.node.migration.errors import CannotFollow
-from azimuth.cluster.node.migration.stream_parser import with_selects
+from azimuth.cluster.migration import stream_parser
+from azimuth.cluster.migration.errors import CannotFollow
+from azimuth.cluster.migration.stream_parser import with_selects
 from tests.node.migration.sources import HALVES, encoded
 from tests.node.migration.stream_parser import ALL_SLOTS, make_parser, wait_for
 from tests.support.stock_engine import redis8_binary, redis_binary, stock_engine, valkey_binary

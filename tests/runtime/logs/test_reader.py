@@ -15,7 +15,7 @@ from azimuth.cluster.runtime.logs.events import AUDIT_NAME, REFUSED_NAME, Histor
 from azimuth.cluster.runtime.logs.reader import engine_lines, read_files, slow_lines
 from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of, read_after
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.system.process_setup import JsonLog
+from azimuth.cluster.runtime.process_setup import JsonLog
 
 LABELS = {"node": "0001-001"}
 

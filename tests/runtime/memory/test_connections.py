@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX, GROWTH_BYTES_MIN
+from azimuth.cluster.front.clients.memory_meter import CLIENT_MEMORY_BYTES_MAX, GROWTH_BYTES_MIN
 from azimuth.cluster.node.host import NodeSettings
 from azimuth.cluster.runtime.memory import connections
 from azimuth.cluster.runtime.memory.connections import REFUSED_HANDSHAKES_MAX

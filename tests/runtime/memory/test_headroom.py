@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from azimuth.cluster.front.clients.memory_budget import STALL_S, Headroom, MemoryBudget
-from azimuth.cluster.front.commands.effect_guards import EFFECT_BYTES_MAX
+from azimuth.cluster.front.rules.effect_guards import EFFECT_BYTES_MAX
 from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.runtime.memory import connections, headroom
 from azimuth.cluster.runtime.memory.limits import MemoryPool

@@ -12,7 +12,7 @@ from grpc import aio
 from azimuth.cluster.control import certificates
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.peer_transport import PeerTransport
-from azimuth.cluster.runtime.security import tls
+from azimuth.cluster.system.security import tls
 from azimuth.cluster.types import Az, NodeId, NullLog
 from tests.support.topologies import make_topology
 

@@ -16,7 +16,7 @@ from h2.connection import H2Connection
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from azimuth.cluster.front.engine.client_errors import ClientErrors
+from azimuth.cluster.front.clients.client_errors import ClientErrors
 from azimuth.cluster.runtime.net import grpc_stream as module
 from azimuth.cluster.runtime.net.admin_proxy import _Pipe, _WithoutAcknowledgement
 from azimuth.cluster.runtime.net.grpc_connection import CallEnded, Wire

@@ -14,7 +14,7 @@ import uvloop
 from grpc import aio
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.engine.client_errors import ClientErrors
+from azimuth.cluster.front.clients.client_errors import ClientErrors
 from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.node.features import Handshake
 from azimuth.cluster.raft.config import LeaseTiming

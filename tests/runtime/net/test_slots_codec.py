@@ -5,7 +5,7 @@ import pytest
 from azimuth.cluster.runtime.net.codec import ProtocolError, decode_message, encode_message
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
 from azimuth.cluster.shard.routing.slot_ownership import MoveId, Ownership
-from azimuth.cluster.shard.slot_moves.messages import (
+from azimuth.cluster.slot_moves.messages import (
     MoveAnswer,
     MoveGiven,
     MoveOffer,

@@ -13,14 +13,14 @@ import msgpack
 import pytest
 
 from azimuth.cluster.errors import NewerFormat, WalCorrupt
-from azimuth.cluster.node.migration.record import PREFIX as MIGRATION
+from azimuth.cluster.migration.record import PREFIX as MIGRATION
 from azimuth.cluster.raft.membership import encode_membership
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState, Membership
-from azimuth.cluster.runtime.security.master_keys import FileProvider
+from azimuth.cluster.runtime.process_setup import exit_code_of
 from azimuth.cluster.runtime.storage.data_directory import open_data
-from azimuth.cluster.runtime.system.directory import RealDirectory
-from azimuth.cluster.runtime.system.process_setup import exit_code_of
 from azimuth.cluster.shard.snapshot.manifest import CHECKSUM, NO_DIGEST, Snapshot, checksum
+from azimuth.cluster.system.directory import RealDirectory
+from azimuth.cluster.system.security.master_keys import FileProvider
 from azimuth.cluster.wal import format as wal_format
 from azimuth.cluster.wal.salvage import SalvagedLog
 from azimuth.cluster.wal.writer import WalWriter

@@ -18,8 +18,8 @@ import pytest
 from azimuth.cluster.errors import ConfigError, WalCorrupt, WalFailed
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
 from azimuth.cluster.runtime.storage.wal_thread import Wal
-from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
+from azimuth.cluster.system.directory import RealDirectory, RealFile
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from azimuth.cluster.wal.cache import RecentEntries
 from azimuth.cluster.wal.encryption import FileKeys

@@ -9,8 +9,8 @@ import pytest
 
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.rdb import encoding
-from azimuth.cluster.runtime.valkey.binary import check_engine, checked_version, find_engine
-from azimuth.cluster.runtime.valkey.trial import can_defragment, try_engine
+from azimuth.cluster.system.valkey.binary import check_engine, checked_version, find_engine
+from azimuth.cluster.system.valkey.trial import can_defragment, try_engine
 from tests.support.engine_driver import Recorder, fake_engine, new_engine
 from tests.support.stock_engine import redis8_binary, redis_binary, stock_engine, valkey_binary
 

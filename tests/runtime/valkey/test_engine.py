@@ -12,10 +12,10 @@ from pathlib import Path
 import psutil
 import pytest
 
-from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.connections import Tap
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
+from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.types import NullLog, Offset
 from tests.support.engine_driver import (
     DEADLINE_S,
@@ -203,7 +203,7 @@ def test_an_engine_dies_with_its_killed_node(short_path: Path, guard: str) -> No
 
 
 def test_the_guard_does_not_start_a_program_for_a_dead_parent(tmp_path: Path) -> None:
-    guard = Path(find_engine.__code__.co_filename).parents[1] / "guard.py"
+    guard = Path(find_engine.__code__.co_filename).parents[2] / "runtime" / "guard.py"
     mark = tmp_path / "started"
     argv = [sys.executable, "-I", "-S", str(guard), "signal", "1", "/usr/bin/touch", str(mark)]
     if sys.platform != "linux":

@@ -16,7 +16,7 @@ from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.memory.node import MB, MemoryBudget, NodeMemory
 from azimuth.cluster.runtime.valkey import process
-from azimuth.cluster.runtime.valkey.parameters import complete, for_engine
+from azimuth.cluster.system.valkey.parameters import complete, for_engine
 from tests.support.engine_driver import (
     Client,
     Maker,

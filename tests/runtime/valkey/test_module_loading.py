@@ -8,10 +8,10 @@ from pathlib import Path
 import hiredis
 import pytest
 
-from azimuth.cluster.front.search.replies import as_map
-from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.runtime.valkey.modules import find_modules
-from azimuth.cluster.runtime.valkey.trial import identify_modules
+from azimuth.cluster.search.queries.replies import as_map
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.modules import find_modules
+from azimuth.cluster.system.valkey.trial import identify_modules
 from azimuth.cluster.types import Offset
 from tests.support.engine_driver import (
     Client,

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.errors import ConfigError, EngineError, SnapshotInvalid
-from azimuth.cluster.runtime.config import ClusterConfig, load, render
-from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.runtime.valkey.modules import ModuleFile, find_modules, parse_module, versions_of
-from azimuth.cluster.runtime.valkey.trial import try_engine
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
+from azimuth.cluster.system.config import ClusterConfig, load, render
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.modules import ModuleFile, find_modules, parse_module, versions_of
+from azimuth.cluster.system.valkey.trial import try_engine
 from tests.support.modules import BLOOM, JSON, SEARCH, needs_modules
 from tests.support.topologies import make_topology
 

@@ -9,8 +9,8 @@ import pytest
 import redis
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, checked, complete, without_effect
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.parameters import PARAMETERS, checked, complete, without_effect
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.process

@@ -9,10 +9,11 @@ import pytest
 from azimuth.cluster.engine.forks import CheckIncomplete
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.rdb.encoding import crc64, encode_length, encode_string
-from azimuth.cluster.runtime.valkey import rdb_check, trial
-from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.runtime.valkey.modules import parse_module
+from azimuth.cluster.runtime.valkey import rdb_check
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
+from azimuth.cluster.system.valkey import trial
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.modules import parse_module
 from tests.support.engine_driver import fake_engine
 from tests.support.modules import JSON, needs_modules
 

@@ -16,11 +16,11 @@ import google_crc32c
 import hiredis
 import pytest
 
-from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.backups.commands.data_files import DataFile
 from azimuth.cluster.runtime.valkey import rdb_transfer
-from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.rdb_transfer import PIECE_BYTES, move
+from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.types import Offset
 from tests.support.engine_driver import (
     DEADLINE_S,

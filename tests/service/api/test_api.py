@@ -13,7 +13,7 @@ from botocore import xform_name
 from botocore.exceptions import ClientError
 from botocore.model import Shape
 
-from azimuth.cluster.runtime.security import iam_keys
+from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.service.api.call import OPERATIONS
 from azimuth.cluster.service.api.endpoint import page_of
 from azimuth.cluster.service.api.model import at, pages, service_model

@@ -12,9 +12,9 @@ from playwright.sync_api import expect
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.live.harness.temporary import make_anywhere
-from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.console import key_browser
 from azimuth.cluster.service.console.key_browser import KeyIds, read_value, scan
+from azimuth.cluster.system.valkey.binary import find_engine
 from tests.service.console.browser import chromium, in_browser, opened
 from tests.service.console.data_access import all_keys, all_pages, database_at
 from tests.service.console.live_console import served

@@ -15,10 +15,10 @@ import redis
 from azimuth.cluster.control.proof_keys import PREFIX, TTL_S, VERIFIABLE_S, is_proof_key
 from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.live.clients.demo_check import Op, Outcome
-from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.console import proof_worker
 from azimuth.cluster.service.console.proof import Proof
 from azimuth.cluster.service.console.proof_worker import Round, Tally
+from azimuth.cluster.system.valkey.binary import find_engine
 from tests.service.console.servers import answers
 from tests.support.waiting import DEADLINE_S, wait_until
 

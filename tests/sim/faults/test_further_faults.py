@@ -5,10 +5,10 @@ from collections import Counter
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.scenario.workloads.history import Result
 from azimuth.cluster.sim.faults.swarm import draw_client_config
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.regressions.stage import MS, SECOND
 
 pytestmark = pytest.mark.nightly

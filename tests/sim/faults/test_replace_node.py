@@ -10,7 +10,6 @@ from azimuth import __version__
 from azimuth.cluster.operations.drain import drain
 from azimuth.cluster.operations.replace_node import replace_node
 from azimuth.cluster.operations.upgrade import Upgraded, upgrade_nodes
-from azimuth.cluster.shard.slot_moves.source import Phase
 from azimuth.cluster.sim.client import Connection, SimClient
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
@@ -20,6 +19,7 @@ from azimuth.cluster.sim.operators.commands import run_upgrade
 from azimuth.cluster.sim.operators.platform import Directory
 from azimuth.cluster.sim.operators.runner import ignore
 from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.slot_moves.source import Phase
 from tests.sim.regressions.members import start_scaling
 from tests.sim.regressions.slots import TARGET, Move
 from tests.sim.regressions.stage import SECOND, Stage

@@ -7,11 +7,11 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.raft.elections import Elections
-from azimuth.cluster.shard.slot_moves.source import Export
 from azimuth.cluster.shard.uncommitted import UncommittedKeys
 from azimuth.cluster.sim import final_operations
 from azimuth.cluster.sim.kernel.config import ReferenceLoad, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.slot_moves.source import Export
 from azimuth.cluster.wal.cache import RecentEntries
 from azimuth.cluster.wal.writer import WalWriter
 

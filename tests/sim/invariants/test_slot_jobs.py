@@ -7,14 +7,14 @@ from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import GONE_VERSION, Members
 from azimuth.cluster.shard.routing.slot_ownership import Incoming, MoveId, Ownership, SlotRecord
-from azimuth.cluster.shard.slot_moves import copier, manager, verifier
-from azimuth.cluster.shard.slot_moves.messages import MovePiece
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.damaged_copies import DAMAGES, damage_copy
 from azimuth.cluster.sim.kernel.config import PlannedFault
 from azimuth.cluster.sim.kernel.phases import MOVE_PHASES
+from azimuth.cluster.sim.key_slots import tag_slot
 from azimuth.cluster.sim.move_clients import MoveClients
-from azimuth.cluster.sim.workloads.slots import tag_slot
+from azimuth.cluster.slot_moves import copier, manager, verifier
+from azimuth.cluster.slot_moves.messages import MovePiece
 from tests.sim.regressions.stage import MS, SECOND, Stage
 
 FIRST, SECOND_SHARD, THIRD = "0001", "0002", "0003"
@@ -53,8 +53,8 @@ def test_no_cleanup_outlives_its_record_when_commits_are_slow(monkeypatch):
 
 
 def test_leaders_that_cannot_commit_do_not_report_the_end_of_a_move(monkeypatch):
-    monkeypatch.setattr("azimuth.cluster.shard.slot_moves.target.SILENCE_US", 10 * MS)
-    monkeypatch.setattr("azimuth.cluster.shard.slot_moves.target.QUESTION_INTERVAL_US", 30 * MS)
+    monkeypatch.setattr("azimuth.cluster.slot_moves.target.SILENCE_US", 10 * MS)
+    monkeypatch.setattr("azimuth.cluster.slot_moves.target.QUESTION_INTERVAL_US", 30 * MS)
     stage = MoveStage()
 
     def script():

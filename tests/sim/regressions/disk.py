@@ -8,8 +8,8 @@ import random
 
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.raft import Entry
+from azimuth.cluster.scenario.workloads.history import Result
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.wal.format import segment_name
 from azimuth.cluster.wal.writer import WalWriter
 from tests.sim.regressions import compaction, snapshots

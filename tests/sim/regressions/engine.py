@@ -3,11 +3,11 @@
 from collections.abc import Callable
 
 from azimuth.cluster.raft.messages import Entry, EntryKind
+from azimuth.cluster.scenario.workloads.history import Op, Result
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.stream import encode_effects
 from azimuth.cluster.sim.client import Driver
 from azimuth.cluster.sim.machine.process import KILL_POINTS, SNAPSHOT_POINTS, Machine
-from azimuth.cluster.sim.workloads.history import Op, Result
 from azimuth.cluster.types import Index
 from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression

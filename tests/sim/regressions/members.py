@@ -3,10 +3,10 @@
 from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.operations.scaling import scale_replicas
 from azimuth.cluster.raft import Membership
+from azimuth.cluster.scenario.workloads.history import Result
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.operators.planned import OperatedCluster
 from azimuth.cluster.sim.operators.runner import ignore
-from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import NodeId, ShardId
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage, played_on
 from tests.sim.regressions.table import Regression

@@ -1,7 +1,7 @@
 """One-way links and leader transfers: service within a deadline, no lost writes, and few elections."""
 
+from azimuth.cluster.scenario.workloads.history import Result
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage, played_on
 from tests.sim.regressions.table import Regression
 

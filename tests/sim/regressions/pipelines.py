@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
+from azimuth.cluster.scenario.workloads.history import Op
+from azimuth.cluster.scenario.workloads.pipelines import OVERSIZED, Pipeline, is_error
+from azimuth.cluster.scenario.workloads.users import READER, WRITER
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.workloads.history import Op
-from azimuth.cluster.sim.workloads.pipelines import OVERSIZED, Pipeline, is_error
-from azimuth.cluster.sim.workloads.users import READER, WRITER
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 from tests.sim.regressions.table import Regression
 

@@ -4,8 +4,8 @@ Most scripts isolate the leader from its peers but not its clients, and keep rea
 leader is elected and accepts writes.
 """
 
+from azimuth.cluster.scenario.workloads.history import Op, Result
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.workloads.history import Op, Result
 from tests.sim.regressions.raft import Story
 from tests.sim.regressions.stage import MS, SECOND, SHORT, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt

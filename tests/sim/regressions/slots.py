@@ -3,10 +3,10 @@
 import re
 from collections.abc import Callable, Sequence
 
+from azimuth.cluster.scenario.workloads.history import Result
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.slot_moves.source import Phase
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.sim.workloads.history import Result
+from azimuth.cluster.slot_moves.source import Phase
 from azimuth.cluster.types import ShardId, Slot
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
 from tests.sim.regressions.table import Regression

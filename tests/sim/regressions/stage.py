@@ -11,6 +11,9 @@ from functools import wraps
 from typing import Any
 
 from azimuth.cluster.raft import RaftConfig, RaftNode
+from azimuth.cluster.scenario.workloads.base import Request, Workload
+from azimuth.cluster.scenario.workloads.history import Op, Result, Violation
+from azimuth.cluster.scenario.workloads.kinds import Transaction
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.sim.client import Pending, SimClient
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
@@ -18,9 +21,6 @@ from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.simulation import Broken, Simulation
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
-from azimuth.cluster.sim.workloads.base import Request, Workload
-from azimuth.cluster.sim.workloads.history import Op, Result, Violation
-from azimuth.cluster.sim.workloads.kinds import Transaction
 from azimuth.cluster.types import ShardId
 from tests.sim.regressions.table import lines_of
 

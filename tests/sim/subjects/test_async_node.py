@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from azimuth.cluster.scenario.workloads.history import DIVERGED, LIVENESS, LOST_WRITE
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.kernel.environment import BUG
 from azimuth.cluster.sim.outcome import Outcome
@@ -18,7 +19,6 @@ from azimuth.cluster.sim.subjects.async_messages import AsyncConfig
 from azimuth.cluster.sim.subjects.async_node import AsyncNode, AsyncSubject
 from azimuth.cluster.sim.subjects.async_stream import NOTHING, EffectStream
 from azimuth.cluster.sim.subjects.azimuth import AzimuthSubject
-from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, LOST_WRITE
 from azimuth.cluster.types import ShardId
 
 pytestmark = pytest.mark.nightly

@@ -14,6 +14,7 @@ import pysyncobj.syncobj
 import pytest
 from pysyncobj import FAIL_REASON
 
+from azimuth.cluster.scenario.workloads.history import LOST_WRITE
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.sim.kernel.disk import SimDisk
 from azimuth.cluster.sim.kernel.scheduler import World
@@ -25,7 +26,6 @@ from azimuth.cluster.sim.subjects.syncobj_links import TcpLinks
 from azimuth.cluster.sim.subjects.syncobj_node import Member, PySyncObjSubject
 from azimuth.cluster.sim.subjects.syncobj_session import Command, Done, SyncObjSession
 from azimuth.cluster.sim.subjects.syncobj_store import Data, Refused, run
-from azimuth.cluster.sim.workloads.history import LOST_WRITE
 from azimuth.cluster.types import NodeId
 from tests.sim.subjects.syncobj_harness import Bench, KeepNothing
 

@@ -1,0 +1,55 @@
+"""Restores a cluster's data at a point in time from its log archive.
+
+The plan is replayed into data files (replayer.py). From there on this is the restore of a snapshot
+(backups/commands/restore/), into any number of shards. Users are not restored.
+"""
+
+import time
+from collections.abc import Sequence
+
+from azimuth.cluster.archive.commands.choose import Choice
+from azimuth.cluster.archive.commands.replayer import Replayer
+from azimuth.cluster.backups.commands.catalog import Report
+from azimuth.cluster.backups.commands.needed_modules import check_target_has
+from azimuth.cluster.backups.commands.restore.run import Restored, check_up, check_vacant, restore_sources
+from azimuth.cluster.backups.commands.restore.shard_link import Login
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import UpOptions, plan
+from azimuth.cluster.shard.modules import without_arguments
+from azimuth.cluster.system.valkey.binary import find_engine
+from azimuth.cluster.system.valkey.modules import find_modules
+
+
+class TimeRestore:
+    """A restore of one plan into a new cluster with `options`, or into the launcher's empty cluster if that
+    is None. Its methods raise AzimuthError."""
+
+    def __init__(
+        self, choice: Choice, launcher: Launcher, options: UpOptions | None, key_providers: Sequence[str]
+    ) -> None:
+        """Check the target, the archive's key and the engine. `key_providers` are tried for that key."""
+        self._choice = choice
+        self._launcher = launcher
+        self._options = options
+        if options is None:
+            check_up(launcher)
+            engine, modules = (
+                launcher.config.engine_path,
+                find_modules(launcher.config.modules, launcher.directory),
+            )
+        else:
+            check_vacant(launcher)
+            engine, modules = options.engine, find_modules(options.modules)
+        check_target_has(choice.label, without_arguments(choice.plan.modules), launcher, options)
+        self.replayer = Replayer(choice, find_engine(engine), modules, key_providers)
+
+    def run(self, report: Report, login: Login | None, *, shift_expiry: bool, may_pause: bool) -> Restored:
+        """Restore the data. With `shift_expiry`, keys get the time to live that they had at that time."""
+        begin = time.monotonic()
+        if self._options is not None:
+            plan(self._options)  # finds a wrong option or a busy port before the replay, not after it
+        shift_ms = time.time_ns() // 1_000_000 - self._choice.plan.time_ms if shift_expiry else 0
+        with self.replayer.sources(max(0, shift_ms), report) as sources:
+            return restore_sources(
+                sources, self._launcher, self._options, report, login, begin, may_pause=may_pause
+            )

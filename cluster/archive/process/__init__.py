@@ -1,0 +1,1 @@
+"""The part of the archive that needs I/O in a node."""

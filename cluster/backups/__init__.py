@@ -1,0 +1,1 @@
+"""Backups of a whole cluster, which the manual calls snapshots."""

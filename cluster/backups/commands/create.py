@@ -1,0 +1,369 @@
+"""Takes a snapshot of a running cluster and writes it to a store (`azimuth snapshot create`).
+
+The shards are asked one at a time (the Admin service's `Snapshot`), because a node runs a second engine while
+it creates a snapshot. A node without memory for that engine sends a file without a digest.
+
+An up-to-date replica is preferred, and if a node fails, the next node of its shard is asked. The data is
+received into a file in the cluster's directory. It is stored only if it has the manifest's SHA-256 and covers
+everything that the shard had committed when it was asked. Only a primary that a majority follows knows that
+offset, so without one, for example in an isolated zone, no snapshot is taken.
+
+A snapshot fails if slots move while it is taken: each shard's manifest lists its slots, and together they
+must cover every slot exactly once. If a restore or the copy of a followed source is unfinished at any time
+meanwhile, the snapshot is marked as incomplete, and no older automatic snapshot is deleted.
+
+The next command removes the leftovers of a killed one: its received files, and the files that it stored under
+the same name.
+"""
+
+import fcntl
+import hashlib
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from pathlib import Path
+from typing import Final, Protocol
+
+from azimuth.cluster.az.topology import ShardSpec
+from azimuth.cluster.backups.commands.catalog import (
+    Piece,
+    Report,
+    SnapshotSet,
+    check_any_name,
+    check_free,
+    check_pieces,
+    claimed_attempt,
+    publish,
+    put_piece,
+)
+from azimuth.cluster.backups.commands.data_files import DataFile, make_key, writer
+from azimuth.cluster.backups.commands.rewrap import follow_rotation
+from azimuth.cluster.backups.commands.store import SnapshotRepository, open_new
+from azimuth.cluster.backups.commands.without_proof_keys import without_proof_keys
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
+from azimuth.cluster.migration.commands.report import incomplete_reason
+from azimuth.cluster.migration.completeness import UNFINISHED_RESTORE
+from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.cluster_status import describe_states, primary_of
+from azimuth.cluster.operations.node_status import ACTIVE, NodeStatus
+from azimuth.cluster.operations.waiting import Waiter
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
+from azimuth.cluster.system.config import SNAPSHOTS_NAME, ClusterConfig, load
+from azimuth.cluster.types import NodeId
+from azimuth.cluster.wal.encryption import FileKeys
+
+STATUS_TIMEOUT_S: Final = 3.0
+ELECTED_S: Final = 15.0  # how long to wait for a shard to elect a primary
+_RECEIVING: Final = ".receiving-"
+OnReply = Callable[[admin_pb2.SnapshotReply], None]
+
+
+class Source(Protocol):
+    """The cluster to take a snapshot of. `Launcher` implements this protocol."""
+
+    @property
+    def config(self) -> ClusterConfig: ...
+    @property
+    def config_path(self) -> Path: ...
+    @property
+    def directory(self) -> Path:
+        """A directory with enough free space for the data of one shard."""
+        ...
+
+    @property
+    def half_restored(self) -> str:
+        """A warning if the restore that creates the cluster has not finished, otherwise ""."""
+        ...
+
+
+class AsksNodes(Protocol):
+    """The methods of `AdminClient` that taking a snapshot needs."""
+
+    def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]: ...
+
+    def snapshot(self, node: NodeId, on_reply: OnReply, silent_s: float = 60.0) -> None: ...
+
+
+def create_set(
+    store: SnapshotRepository,
+    name: str,
+    source: Source,
+    admin: AsksNodes,
+    report: Report,
+    now: datetime,
+    encryption: str = "",
+    commit_lineage: Callable[[], tuple[str, ...]] = tuple,
+) -> SnapshotSet:
+    """Take a snapshot of all shards, store it as `name` and return its manifest.
+
+    `encryption` overrides the cluster's key provider. `commit_lineage` is called once all data are stored.
+    Raises AzimuthError on failure, and then stores nothing.
+    """
+    check_any_name(name)
+    config = source.config
+    if config.durability == "async":
+        raise ConfigError("an asynchronous cluster has no log, so it cannot make snapshots")
+    check_free(store, name)
+    pieces, incomplete = [], [UNFINISHED_RESTORE] if source.half_restored else []
+    provider = encryption or config.encryption
+    with claimed_attempt(store, name, config.topology.cluster_id) as attempt:
+        keys, key = make_key(provider) if provider else (None, None)
+        last_import = _last_import_id(config, admin)
+        for shard in config.topology.shards:
+            with _received(source.directory, config, shard, keys, admin, report) as (snapshot, path, reason):
+                incomplete.append(reason)
+                piece = Piece(f"{attempt}/{shard.id}.rdb", replace(snapshot, history=""), snapshot.history)
+                put_piece(store, name, piece, path, report)
+                pieces.append(piece)
+        if _last_import_id(config, admin) != last_import and not any(incomplete):
+            incomplete.append("a restore or migration began while the snapshot was taken")
+        topology = config.topology
+        found = SnapshotSet(
+            name,
+            topology.name,
+            topology.cluster_id,
+            int(now.timestamp() * 1000),
+            tuple(pieces),
+            key,
+            join_reasons(incomplete),
+        )
+        check_whole(found)
+        found = replace(found, lineage=commit_lineage())
+        publish(store, found)
+        if not encryption and key is not None:
+            found = follow_rotation(store, found, load(source.config_path).encryption)
+    return found
+
+
+def _last_import_id(config: ClusterConfig, admin: AsksNodes) -> str:
+    """Return the id of the newest restore or migration, or "". The first shard records it before any shard
+    gets data, and keeps it afterwards."""
+    return _ask_primary(config.topology.shards[0], admin)[1].replication.id
+
+
+def check_whole(found: SnapshotSet) -> None:
+    """Raise SnapshotInvalid unless a new snapshot contains every slot exactly once.
+
+    Shards are captured one after another, so a concurrent slot move can cause a slot to be duplicated or
+    missed.
+    """
+    try:
+        check_pieces(found)
+    except SnapshotInvalid as error:
+        raise SnapshotInvalid(f"{error}: if slots were moved meanwhile, make the snapshot again") from None
+
+
+@contextmanager
+def _received(
+    directory: Path,
+    config: ClusterConfig,
+    shard: ShardSpec,
+    keys: FileKeys | None,
+    admin: AsksNodes,
+    report: Report,
+) -> Iterator[tuple[Snapshot, Path, str]]:
+    """Download one shard's snapshot to a temporary file, verify it, and remove the proof's keys. Yields the
+    manifest, the file's path, and why the data are incomplete. The file is encrypted if `keys` are given."""
+    with _receiving_directory(directory) as temporary:
+        file = DataFile(temporary / f"{shard.id}.rdb", keys)
+        snapshot, incomplete = download_shard(config, shard, admin, file, report)
+        moves = decode_record(bytes.fromhex(snapshot.moves)) if snapshot.moves else SlotRecord()
+        if moves.incoming is not None or moves.leftovers:
+            raise SnapshotInvalid(
+                f"slots of shard {shard.id} are moving: make the snapshot when they have arrived"
+            )
+        yield *without_proof_keys(snapshot, file), incomplete
+
+
+def download_shard(
+    config: ClusterConfig, shard: ShardSpec, admin: AsksNodes, file: DataFile, report: Report
+) -> tuple[Snapshot, str]:
+    """Download a snapshot of everything that `shard` has committed to `file`. Returns its manifest, and why
+    its data are incomplete or "". Raises AzimuthError on failure."""
+    answers, primary = _ask_primary(shard, admin)
+    failure = Unreachable(f"shard {shard.id}: no node with an engine serves")
+    for node in preferred(shard, answers):
+        try:
+            snapshot = _receive(config, shard, node, file.keys, admin, file.path, report)
+        except Unreachable as error:
+            failure = error
+            continue
+        if snapshot.offset >= primary.commit_offset:
+            return snapshot, _why_incomplete(shard, admin, primary.replication)
+        failure = Unreachable(f"node {node} has not yet applied all that shard {shard.id} has committed")
+    raise failure
+
+
+def _why_incomplete(shard: ShardSpec, admin: AsksNodes, before: admin_pb2.ReplicationStatus) -> str:
+    """Return why the data of `shard` were incomplete at any time since its status was `before`, or ""."""
+    if before.state not in ACTIVE:
+        return incomplete_reason(before)
+    after = _ask_primary(shard, admin)[1].replication
+    has_copied = sum(it.copies for it in after.sources) > sum(it.copies for it in before.sources)
+    return (
+        incomplete_reason(before)
+        or incomplete_reason(after)
+        or ("the source was copied again while the snapshot was taken" if has_copied else "")
+    )
+
+
+def join_reasons(reasons: Iterable[str]) -> str:
+    """Combine the reasons why the data of several shards are incomplete."""
+    return "; ".join(dict.fromkeys(filter(None, reasons)))
+
+
+def _ask_primary(shard: ShardSpec, admin: AsksNodes) -> tuple[dict[NodeId, NodeStatus], NodeStatus]:
+    """Return the statuses of the shard's nodes and that of its primary, waiting for an election if
+    necessary. Raises Unreachable if there is no confirmed primary."""
+    members, advice = [node.id for node in shard.nodes], "what is committed is not known"
+    waiter = Waiter(ELECTED_S * slowness(), poll_s=0.2, error=Unreachable, advice=advice, clock=time)
+    while True:
+        answers = admin.statuses(members, STATUS_TIMEOUT_S)
+        if (primary := primary_of(answers.values(), confirmed=True)) is not None:
+            return answers, primary
+        if not answers:
+            raise Unreachable(f"shard {shard.id}: no node answers; is the cluster up?")
+        goal = f"a primary of shard {shard.id} that a majority follows"
+        waiter.sleep_or_raise(goal, describe_states(members, answers))
+
+
+@contextmanager
+def _receiving_directory(directory: Path) -> Iterator[Path]:
+    """Yield a temporary directory for downloading a snapshot, inside the cluster's directory.
+
+    Also deletes the temporary directories that killed processes left behind. Raises AzimuthError if the
+    directory cannot be created.
+    """
+    parent = directory / SNAPSHOTS_NAME
+    try:
+        parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with _locked(parent):
+            for left in sorted(parent.glob(f"{_RECEIVING}*")):
+                with suppress(BlockingIOError), _locked(left, fcntl.LOCK_NB):
+                    shutil.rmtree(left)
+            temporary = tempfile.TemporaryDirectory(prefix=_RECEIVING, dir=parent)
+            lock = _open_locked(Path(temporary.name), 0)
+    except OSError as error:
+        raise AzimuthError(f"cannot write to {parent}: {error.strerror}") from None
+    try:
+        with temporary as name:
+            yield Path(name)
+    finally:
+        os.close(lock)
+        with suppress(OSError):
+            parent.rmdir()  # succeeds only if the directory is empty
+
+
+@contextmanager
+def _locked(directory: Path, how: int = 0) -> Iterator[None]:
+    lock = _open_locked(directory, how)
+    try:
+        yield
+    finally:
+        os.close(lock)
+
+
+def _open_locked(directory: Path, how: int) -> int:
+    """Take an exclusive `flock` on `directory`, and return the file descriptor that holds the lock.
+
+    `how` holds extra `flock` flags. With LOCK_NB, raises BlockingIOError if the directory is already locked.
+    """
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | how)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def preferred(shard: ShardSpec, answers: dict[NodeId, NodeStatus]) -> list[NodeId]:
+    """Return the shard's serving nodes in the order in which to ask them for a snapshot.
+
+    Up-to-date replicas come first, then the primary, then the other replicas with the most advanced first.
+    While members are known to differ, only the primary is asked: a node's files hold what its engine holds,
+    and clients have seen the primary's data.
+    """
+    engines = {node.id for node in shard.nodes if not node.journal_only}
+    serving = {node: answers[node] for node in sorted(answers) if node in engines}
+    primaries = [node for node, answer in serving.items() if answer.is_primary]
+    if any(serving[node].has_mismatches for node in primaries):
+        return primaries
+    committed = max((serving[node].commit_offset for node in primaries), default=0)
+    replicas = sorted(
+        (node for node, answer in serving.items() if answer.is_replica),
+        key=lambda node: (-serving[node].applied_offset, node),
+    )
+    current = [node for node in replicas if serving[node].applied_offset >= committed]
+    return [*current, *primaries, *(node for node in replicas if node not in current)]
+
+
+@dataclass(slots=True)
+class _Receiver:
+    """A handler that writes a snapshot streamed by a node to a file. The node sends progress reports first,
+    then the manifest, then the data."""
+
+    write: Callable[[bytes], None]
+    label: str
+    report: Report
+    manifest: Snapshot | None = None
+    size: int = 0
+    sha256: "hashlib._Hash" = field(default_factory=hashlib.sha256)
+
+    def on_reply(self, reply: admin_pb2.SnapshotReply) -> None:
+        kind = reply.WhichOneof("body")
+        if kind == "progress":
+            self.report(f"{self.label}: {reply.progress.phase}", reply.progress.done, reply.progress.total)
+        elif kind == "manifest":
+            self.manifest = replace(decode(reply.manifest), history=reply.history)
+        elif kind == "chunk":
+            if self.manifest is None or self.size + len(reply.chunk) > self.manifest.size:
+                raise SnapshotInvalid(f"{self.label}: the node sent more than its manifest says")
+            self.write(reply.chunk)
+            self.sha256.update(reply.chunk)
+            self.size += len(reply.chunk)
+            self.report(f"{self.label}: receiving", self.size, self.manifest.size)
+
+    def checked(self) -> Snapshot:
+        """Return the manifest. Raises SnapshotInvalid if it is missing or the received data does not match
+        it."""
+        if self.manifest is None:
+            raise SnapshotInvalid(f"{self.label}: the node sent no manifest")
+        if self.size != self.manifest.size:
+            raise SnapshotInvalid(f"{self.label}: {self.size} bytes of {self.manifest.size} arrived")
+        if self.sha256.hexdigest() != self.manifest.sha256:
+            raise SnapshotInvalid(f"{self.label}: the data that arrived do not match the manifest's SHA-256")
+        return self.manifest
+
+
+def _receive(
+    config: ClusterConfig,
+    shard: ShardSpec,
+    node: NodeId,
+    keys: FileKeys | None,
+    admin: AsksNodes,
+    path: Path,
+    report: Report,
+) -> Snapshot:
+    path.unlink(missing_ok=True)
+    try:
+        with open_new(path) as descriptor:
+            receiver = _Receiver(writer(descriptor, keys), f"shard {shard.id}", report)
+            admin.snapshot(node, receiver.on_reply)
+            os.fsync(descriptor)
+    except OSError as error:
+        raise AzimuthError(f"shard {shard.id}: cannot be written to {path}: {error.strerror}") from None
+    snapshot = receiver.checked()
+    if snapshot.cluster_id != config.topology.cluster_id or snapshot.shard != shard.id:
+        raise SnapshotInvalid(
+            f"node {node} sent a snapshot of shard {snapshot.shard} of cluster {snapshot.cluster_id}"
+        )
+    return snapshot

@@ -1,0 +1,1 @@
+"""The part of slot moves that belongs to a node's network code."""

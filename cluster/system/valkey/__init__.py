@@ -1,0 +1,1 @@
+"""The engine's executable, its modules and its parameters."""

@@ -1,0 +1,100 @@
+"""A snapshot omits the proof's keys, keeps every other key, and still passes verification."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from azimuth.cluster.backups.commands.catalog import check_file
+from azimuth.cluster.backups.commands.data_files import DataFile, encrypted, make_key
+from azimuth.cluster.backups.commands.rdb_records import Reader
+from azimuth.cluster.backups.commands.scratch_engine import loaded
+from azimuth.cluster.backups.commands.without_proof_keys import without_proof_keys
+from azimuth.cluster.control.proof_keys import PREFIX, TTL_S, with_checksum
+from azimuth.cluster.system.valkey.binary import find_engine
+from tests.backups.sample_snapshots import write_piece
+from tests.backups.stock_server import Valkey, fill_with_everything
+
+pytestmark = pytest.mark.process
+
+PROOF_KEY = with_checksum(f"{PREFIX}0a0a0a-0001-1:string:0:1")
+
+
+def fill_with_similar_keys(client: Any) -> None:
+    for key in (PREFIX, f"{PREFIX}mine", f"{PROOF_KEY}:copy", f"x{PROOF_KEY}", PROOF_KEY[:-1] + "x"):
+        client.set(key, PROOF_KEY, ex=TTL_S)
+    client.set(with_checksum(f"{PREFIX}made-permanent"), 1)
+
+
+def fill_two_databases(client: Any) -> None:
+    client.mset({"a": 1, "b": 2})
+    client.move("b", 5)
+
+
+def fill_another_database(client: Any) -> None:
+    client.set("a", 1)
+    client.move("a", 5)
+
+
+def fill_with_expiring_fields(client: Any) -> None:
+    client.hset("hash", mapping={"a": 1, "b": 2})
+    client.hexpire("hash", 1000, "a")
+
+
+def add_proof_keys(client: Any) -> None:
+    client.set(PROOF_KEY, 1, ex=TTL_S)
+    compressible = with_checksum(PREFIX + "a" * 100)
+    client.rpush(compressible, "x")
+    client.expire(compressible, TTL_S)
+
+
+@pytest.mark.parametrize(
+    "fill",
+    [
+        fill_with_everything,
+        fill_with_similar_keys,
+        fill_two_databases,
+        fill_another_database,
+        fill_with_expiring_fields,
+        lambda client: None,
+    ],
+)
+def test_filtered_file_has_exactly_the_users_data(
+    valkey: Callable[..., Valkey], tmp_path: Path, fill: Callable[[Any], None]
+) -> None:
+    server = valkey()
+    fill(server.client)
+    clean = write_piece(server, tmp_path / "clean.rdb", "0001", ("0-16383",))
+    assert without_proof_keys(clean, DataFile(tmp_path / "clean.rdb")) == (clean, tmp_path / "clean.rdb")
+    libraries = len(server.client.function_list())
+    add_proof_keys(server.client)
+    taken = write_piece(server, tmp_path / "0001.rdb", "0001", ("0-16383",))
+
+    snapshot, path = without_proof_keys(taken, DataFile(tmp_path / "0001.rdb"))
+
+    file = check_file("test", snapshot, DataFile(path))
+    with loaded(find_engine(None), file, "test") as scratch:
+        assert scratch.digest() == snapshot.digest == clean.digest != taken.digest
+        assert len(scratch.functions()) == libraries
+        reader = Reader()
+        list(reader.read(file.pieces()))
+        assert reader.counts == scratch.keys_of_databases()  # a restore compares these
+
+
+def test_encrypted_file_is_filtered_without_a_plain_copy(
+    valkey: Callable[..., Valkey], tmp_path: Path
+) -> None:
+    (tmp_path / "master.keys").write_text("A" * 43 + "=\n")
+    (tmp_path / "master.keys").chmod(0o600)
+    keys, _ = make_key(f"file:{tmp_path / 'master.keys'}")
+    server = valkey()
+    server.client.set("secret", 1)
+    add_proof_keys(server.client)
+    taken = write_piece(server, tmp_path / "0001.rdb", "0001", ("0-16383",))
+    with encrypted(DataFile(tmp_path / "0001.rdb"), keys) as received:
+        snapshot, path = without_proof_keys(taken, DataFile(received, keys))
+        assert all(b"REDIS" not in it.read_bytes() for it in path.parent.iterdir())
+        assert all(b"VALKEY" not in it.read_bytes() for it in path.parent.iterdir())
+        with loaded(find_engine(None), check_file("test", snapshot, DataFile(path, keys)), "test") as scratch:
+            assert (scratch.client.keys(), scratch.digest()) == ([b"secret"], snapshot.digest)

@@ -1,0 +1,64 @@
+"""Certificates work in the forms in which users have them, and an encrypted key is refused by name."""
+
+import base64
+import ssl
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+
+from azimuth.cluster.control.certificates import ensure_authority, ensure_certificates, unusable_certificates
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.system.security.pem import client_context
+from azimuth.cluster.system.security.tls import Identity, load_chain
+from tests.support.topologies import make_topology
+
+TOPOLOGY = make_topology()
+# What `openssl x509 -addtrust serverAuth` and `-addreject serverAuth` append to a certificate.
+TRUST, REJECT = "300c300a06082b06010505070301", "300ca00a06082b06010505070301"
+
+
+@pytest.fixture
+def own(tmp_path):
+    ensure_certificates(tmp_path, TOPOLOGY)
+    ensure_authority(tmp_path / "other", "other")
+    return Identity(tmp_path, TOPOLOGY.cluster_id, "0001-001")
+
+
+def trusted(pem, settings):
+    body = base64.encodebytes(ssl.PEM_cert_to_DER_cert(pem) + bytes.fromhex(settings)).decode()
+    return f"-----BEGIN TRUSTED CERTIFICATE-----\n{body}-----END TRUSTED CERTIFICATE-----\n"
+
+
+@pytest.mark.parametrize("separator", ["", " ", "\r\n"])
+@pytest.mark.parametrize("settings", [None, "", TRUST])
+def test_joined_and_trusted_certificates_are_accepted(own, separator, settings):
+    other = (own.directory / "other" / "ca.crt").read_text()
+    expected = load_chain(own.directory / "other" / "ca.crt") + load_chain(own.authority)
+    for path, before in ((own.authority, other.strip() + separator), (own.certificate, "")):
+        path.write_text(
+            before + (path.read_text() if settings is None else trusted(path.read_text(), settings))
+        )
+    assert load_chain(own.authority) == expected
+    assert unusable_certificates(own.directory, TOPOLOGY) == []
+    for context in (own.peer_port(), own.peer_caller(), client_context(own.authority)):
+        assert len(context.get_ca_certs()) == 2
+    assert b"TRUSTED" not in b"".join(own.read())
+
+
+def test_authority_that_is_rejected_for_tls_is_not_trusted(own):
+    own.authority.write_text(trusted(own.authority.read_text(), REJECT))
+    with pytest.raises(ConfigError, match="not a certificate"):
+        own.peer_caller()
+    with pytest.raises(ssl.SSLError):
+        client_context(own.authority)
+
+
+@pytest.mark.parametrize("form", ["PKCS8", "TraditionalOpenSSL"])
+def test_encrypted_key_is_refused_with_the_remedy(own, form):
+    key = serialization.load_pem_private_key(own.key.read_bytes(), None)
+    encryption = serialization.BestAvailableEncryption(b"secret")
+    form = getattr(serialization.PrivateFormat, form)
+    own.key.write_bytes(key.private_bytes(serialization.Encoding.PEM, form, encryption))
+    for use in (own.client_port, own.caller):
+        with pytest.raises(ConfigError, match=r"0001-001\.key: the key is encrypted .* `openssl pkey"):
+            use()
