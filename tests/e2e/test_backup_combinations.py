@@ -16,7 +16,7 @@ from tests.backups.real_clusters import refusal, snapshot_json
 from tests.e2e.copies import flushes, links, url_of
 from tests.e2e.point_in_time import pass_a_second, restored
 from tests.support.programs import AZIMUTH, azimuth, azimuth_json, run_azimuth
-from tests.support.releases import install_release
+from tests.support.releases import previous_release
 from tests.support.running_cluster import RunningCluster
 from tests.support.stock_engine import stock_engine, valkey_binary
 from tests.support.waiting import wait_until
@@ -167,8 +167,8 @@ def test_import_by_a_restricted_user_repeats_only_the_writes_that_a_failover_has
 
 @pytest.fixture(scope="module")
 def run_old(tmp_path_factory):
-    """Return a function that runs a command of release 0.6.0 for a cluster."""
-    release = install_release("0.6.0", tmp_path_factory.mktemp("release"))
+    """Return a function that runs a command of the previous release for a cluster."""
+    release = previous_release(tmp_path_factory.mktemp("release"))
 
     def run(cluster, *words):
         if words[0] == "up":
@@ -188,10 +188,6 @@ def clusters(short_path):
 
 def upgrade_and_write(cluster):
     azimuth(cluster, "upgrade")
-    nodes = cluster.launcher.node_ids()
-    wait_until(
-        lambda: any(it.history_id for it in cluster.admin.statuses(nodes).values()), "it has a history id"
-    )
     fill(cluster, "new")
 
 

@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -21,7 +20,6 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from tests.support import modules
 from tests.support.object_store import object_store  # noqa: F401
 from tests.support.programs import azimuth, run_azimuth
-from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import wait_until
 
@@ -166,33 +164,6 @@ def test_a_time_that_an_idle_shard_has_not_confirmed_is_incomplete_and_the_mark_
     assert_marked(running, "second")
     azimuth(running.launcher.directory, "replication", "cancel", "--accept-incomplete")
     wait_until(lambda: "incomplete" not in str(running.overview()), "the data are accepted")
-
-
-@pytest.mark.nightly
-def test_an_encrypted_archive_of_release_0_3_0_is_restored_and_continued(tmp_path, short_path) -> None:
-    release, store, directory = install_release("0.3.0", tmp_path), short_path / "store", short_path / "old"
-
-    def run_old(*words: object) -> None:
-        done = subprocess.run(
-            [*release, *map(str, words), "--dir", directory], capture_output=True, text=True
-        )
-        assert done.returncode == 0, done.stderr
-
-    with closing(RunningCluster(Launcher(directory))) as cluster:
-        options = ("--archive-days", 1, "--store", store, "--encrypt", f"file:{short_path / 'master.keys'}")
-        run_old("up", "--shards", 1, "--port", free_base_port(1, 2, DEFAULT_AZS), *options)
-        fill(cluster)
-        run_old("snapshot", "create", "saved")
-        run_old("down")
-        for source in (["saved"], ["--to-time", "latest"]):
-            assert "20 keys" in azimuth(directory, "snapshot", "verify", *source)
-        cluster.again()
-        with cluster.client() as client:
-            cluster.try_until_acked(client, "SET", "later", "1")
-        azimuth(directory, "down")
-    assert [path.name for path in store.glob("archive.*/0001/*")] == ["000001"]
-    with restored(short_path / "new", "--to-time", "latest", "--store", store) as (_, result):
-        assert result["keys"] == 21
 
 
 @pytest.mark.nightly

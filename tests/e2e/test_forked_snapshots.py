@@ -1,6 +1,5 @@
 """Tests of snapshots from a fork of the serving engine, on real nodes."""
 
-import re
 import shlex
 import subprocess
 from contextlib import closing
@@ -19,7 +18,7 @@ from tests.e2e.small_logs import LOG_BYTES, NODES, SmallLogs
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, needs_modules
 from tests.support.programs import azimuth_json
-from tests.support.releases import install_release
+from tests.support.releases import PREVIOUS_VERSION, previous_release
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -191,7 +190,7 @@ def test_forked_file_has_the_values_of_modules_and_the_search_indexes(tmp_path, 
 @pytest.mark.nightly
 @pytest.mark.parametrize("replicas", [1, 2])
 def test_cluster_mixed_with_the_previous_release_takes_and_exchanges_snapshots(tmp_path, replicas):
-    old = install_release("0.3.0", tmp_path)
+    old = previous_release(tmp_path)
     cluster = SmallLogs(tmp_path / "c")
     launcher = cluster.launcher
 
@@ -210,7 +209,7 @@ def test_cluster_mixed_with_the_previous_release_takes_and_exchanges_snapshots(t
                 launcher.wait_serving([node])
                 write_until_two_more_snapshots(cluster)
                 assert "fork" in methods(cluster, node)
-            # The last node of the old release falls behind, and must install a forked file.
+            # The last node of the old release falls behind, and must install a snapshot of this release.
             launcher.stop([NODES[2]])
             write_until_two_more_snapshots(cluster, NODES[:2])
             cluster.write(4 << 20)
@@ -218,38 +217,8 @@ def test_cluster_mixed_with_the_previous_release_takes_and_exchanges_snapshots(t
             run_old("up")
             wait_until(lambda: bool(cluster.events(NODES[2], "began_anew")), "it installs a snapshot")
             write_until_two_more_snapshots(cluster)
-            assert methods(cluster, NODES[2]) == {None}, "it still runs the old release"
+            assert cluster.admin.statuses(NODES)[NODES[2]].version == PREVIOUS_VERSION
             load.wait_for_progress()
         restart_all(cluster)
         load.verify()
         azimuth_json(cluster, "check")
-
-
-@pytest.mark.nightly
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0"])  # those without forks
-def test_snapshots_and_logs_of_an_earlier_release_open_and_are_replaced_by_forks(tmp_path, release):
-    old = install_release(release, tmp_path)
-    cluster = SmallLogs(tmp_path / "c")
-    launcher = cluster.launcher
-
-    def run_old(*words):
-        subprocess.run([*old, *map(str, words), "--dir", launcher.directory], check=True)
-
-    with closing(cluster):
-        run_old("up", "--shards", 1, "--port", free_base_port(1, 2, DEFAULT_AZS))
-        run_old("down")
-        settings = launcher.config_path.read_text()
-        launcher.config_path.write_text(re.sub(r"(?m)^log_bytes = \d+", f"log_bytes = {LOG_BYTES}", settings))
-        run_old("up")
-        cluster.write(LOG_BYTES, tag="in-snapshot")
-        cluster.write_until_cut()
-        cluster.write(LOG_BYTES, tag="in-log")
-        before = cluster.digest()
-        assert all(methods(cluster, node) == {None} for node in NODES)
-        restart_all(cluster)
-        assert cluster.digest() == before
-        write_until_two_more_snapshots(cluster)
-        assert all("fork" in methods(cluster, node) for node in NODES)
-        before = cluster.digest()
-        restart_all(cluster)
-        assert cluster.digest() == before

@@ -2,21 +2,16 @@
 
 import os
 import signal
-import subprocess
 import threading
 from contextlib import closing, contextmanager, suppress
 
 import pytest
 
-from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.monitoring.events import read_history
-from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.scenario_run import LiveRun
 from tests.e2e.raw import Connection
 from tests.scenario.result.runs import scenario, step
 from tests.support.programs import azimuth
-from tests.support.releases import install_release
-from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -105,21 +100,3 @@ def test_failover_to_a_node_whose_clock_is_ahead_is_refused():
     steps = step(200, "clock_jump", "primary:0001", jump_ms=-600_000), step(5000, "transfer", "shard:0001")
     result = LiveRun(scenario(*steps, ms=7000), seed=1).run().result()
     assert [each.status for each in result.steps] == ["done", "no_effect"], result
-
-
-def test_slow_primary_hands_over_while_a_member_runs_an_earlier_release(tmp_path):
-    old = install_release("0.3.0", tmp_path)
-    with TemporaryClusters() as temporary:
-        launcher = temporary.launcher()
-        port = str(free_base_port(1, 2, DEFAULT_AZS))
-        subprocess.run([*old, "up", "--shards", "1", "--port", port, "--dir", launcher.directory], check=True)
-        with closing(RunningCluster(launcher)) as cluster:
-            slow, healthy = (node for node in launcher.node_ids() if node != cluster.primary())
-            for node in (slow, healthy):
-                launcher.kill([node])
-                launcher.start([node])
-                cluster.wait_caught_up()
-            azimuth(cluster, "failover", "0001", "--to", slow)
-            with stalling(cluster.engine_pid(slow)):
-                assert cluster.primary(but=slow) == healthy
-            cluster.wait_caught_up()

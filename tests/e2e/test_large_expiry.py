@@ -4,7 +4,6 @@ The tests bypass the guards: they give the expiry times to the primary's engine 
 0.5.0, whose guard accepts them.
 """
 
-import subprocess
 import time
 from contextlib import contextmanager, nullcontext, suppress
 from itertools import islice
@@ -12,14 +11,11 @@ from itertools import islice
 import pytest
 import redis
 
-from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
 from tests.e2e.small_budget import small_budget_cluster
-from tests.support.programs import AZIMUTH, azimuth_json, json_output
-from tests.support.releases import install_release
-from tests.support.running_cluster import NO_RETRY, RunningCluster
+from tests.support.programs import azimuth_json
+from tests.support.running_cluster import NO_RETRY
 from tests.support.stock_engine import redis8_binary, valkey_binary
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -233,31 +229,3 @@ def test_the_eviction_of_keys_with_long_names_costs_no_failover(make_cluster):
     wait_until(lambda: client_of(cluster).dbsize() < 3, "the eviction")
     cluster.assert_replicas_agree()
     assert not count_in_logs(cluster, "effects_too_large")
-
-
-def test_a_shard_that_release_0_5_0_cannot_serve_recovers_in_the_upgrade(tmp_path):
-    old = install_release("0.5.0", tmp_path)
-    with TemporaryClusters() as temporary:
-        launcher = temporary.launcher()
-
-        def run(program, *words):
-            command = [*program, *words, "--dir", str(launcher.directory), "--json"]
-            return json_output(subprocess.run(command, capture_output=True, text=True))
-
-        run(old, "up", "--plain", "--port", str(free_base_port(1, 2, DEFAULT_AZS)))
-        cluster = RunningCluster(launcher)
-        try:
-            with client_of(cluster) as client, engine_of(cluster) as engine:
-                client.hset("h", "kept", 1)
-                for name in long_names():
-                    client.execute_command("HSETEX", "h", "PX", 100, *["FNX"] * 6, "FIELDS", 1, name, 1)
-                client.set("timer", 1, px=100)
-                wait_until(lambda: not client.exists("timer"), "the expiry time of the last field")
-                engine.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 1)
-            wait_until(lambda: count_in_logs(cluster, "engine_booted") >= 6, "three failed primaries")
-            run(AZIMUTH, "upgrade")
-            wait_for_reply(cluster, ["HLEN", "h"], 1)
-            wait_for_reply(cluster, ["HGETALL", "h"], {b"kept": b"1"})
-            run(AZIMUTH, "check")
-        finally:
-            cluster.close()

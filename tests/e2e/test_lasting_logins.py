@@ -23,7 +23,7 @@ from azimuth.cluster.shard.settings import decode_local
 from tests.e2e.plain_clients import plain_client
 from tests.e2e.secrets_on_disk import files_below
 from tests.support.programs import AZIMUTH, azimuth, json_output
-from tests.support.releases import install_release
+from tests.support.releases import previous_release
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.system.security.iam_tokens import token
@@ -159,8 +159,8 @@ def test_login_outlasts_a_restart_of_all_nodes_and_a_new_shard_and_no_key_is_sho
     assert logs and not any(re.search(rb"app:\d{13}:", text) for text in [*shown, *logs]), "no ticket"
 
 
-def test_old_and_new_routers_work_during_an_upgrade_after_which_logins_last(tmp_path):
-    old = install_release("0.5.0", tmp_path)
+def test_logins_through_routers_of_both_releases_outlast_an_upgrade_and_their_password(tmp_path):
+    old = previous_release(tmp_path)
     with TemporaryClusters() as temporary, ExitStack() as stack:
         launcher = temporary.launcher()
 
@@ -181,5 +181,5 @@ def test_old_and_new_routers_work_during_an_upgrade_after_which_logins_last(tmp_
         assert behind_old.incr("b") == 1
         run(AZIMUTH, "user", "update", "app", "--password-file", "-", stdin="the-second-password")
         count_while(behind_new, counts, lambda: run(AZIMUTH, "node", "kill", cluster.primary()))
-        assert connect(cluster, routers[0].address, "the-second-password").incr("b") == 2
+        assert behind_old.incr("b") == 2
         assert routers[1].bugs() == []

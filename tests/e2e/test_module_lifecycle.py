@@ -1,8 +1,6 @@
 """Modules on real nodes: adding one under load, nodes that lack one, snapshots, and encryption at rest."""
 
 import json
-import subprocess
-from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
@@ -10,14 +8,12 @@ import redis
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
-from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.system.config import save
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, BLOOM, JSON, SEARCH, needs_modules
 from tests.support.programs import azimuth, refusal
-from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
-from tests.support.waiting import wait_until, written_text
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, needs_modules]
 SCRIPT = "return redis.call('JSON.SET', KEYS[1], '$', '1')"
@@ -144,28 +140,3 @@ def test_encrypted_engines_load_snapshots_without_writing_them_to_disk(make_clus
             line for line in log.read_text().splitlines() if "receiving" in line and "to disk" in line
         ]
         assert received and all(int(line.split("receiving ")[1].split()[0]) < 50 for line in received)
-
-
-def test_node_of_an_old_release_stops_instead_of_ignoring_commands_of_modules(tmp_path) -> None:
-    old = install_release("0.2.0", tmp_path)
-    with TemporaryClusters() as temporary, ExitStack() as undo:
-        cluster = RunningCluster(temporary.launcher())
-        undo.callback(cluster.close)
-        directory, port = cluster.launcher.directory, str(free_base_port(1, 2, DEFAULT_AZS))
-        subprocess.run([*old, "up", "--shards", "1", "--port", port, "--dir", directory], check=True)
-        with CheckedLoad.to(cluster.addresses) as load:
-            azimuth(directory, "upgrade", "--module", JSON)
-            load.wait_for_progress()
-            load.verify()
-        cluster = RunningCluster(Launcher(directory))
-        undo.callback(cluster.close)
-        with cluster.client() as client:
-            assert client.json().set("a", "$", 1)
-        cluster.wait_caught_up()
-        cluster.launcher.stop(["0001-003"])
-        configure(cluster)
-        subprocess.run([*old, "up", "--dir", directory], check=True)
-        log = cluster.launcher.node_directory("0001-003") / "node.log"
-        wait_until(lambda: "entry kind 7 is unknown" in written_text(log), "the old node refuses the log")
-        node = cluster.overview()["shards"][0]["nodes"][2]
-        assert node["role"] == "rebuilding" and node["lag"] > 0

@@ -1,4 +1,4 @@
-"""A plain cluster of release 0.3.0 keeps forwarding during its upgrade, and then refuses the old token."""
+"""A plain cluster of the previous release keeps forwarding during its upgrade."""
 
 import os
 import subprocess
@@ -9,25 +9,19 @@ from itertools import cycle
 import pytest
 import redis
 
-from azimuth.cluster.access.node_tokens import legacy_token
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.e2e.raw import Connection
 from tests.support.programs import AZIMUTH, json_output
-from tests.support.releases import install_release
+from tests.support.releases import previous_release
 from tests.support.running_cluster import NO_RETRY, RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 
 
-def accepts_legacy_token(cluster, node):
-    token = legacy_token(cluster.launcher.topology.cluster_id)
-    return Connection(cluster.address(node)).call("AZIMUTH.CLIENT", token, 7, "a:1", "", "", "") == b"OK"
-
-
 def binds_connections(cluster):
-    """Return whether the primary logs completion records, which are storage format 4."""
+    """Return whether the primary logs completion records for forwarded writes."""
     reply = Connection(cluster.address(cluster.primary())).call("AZIMUTH.SESSION", os.urandom(16))
     return isinstance(reply, bytes) and reply.startswith(b"bound ")
 
@@ -56,8 +50,8 @@ def write_until(cluster, is_done):
     return acknowledged
 
 
-def test_plain_cluster_forwards_between_releases_and_then_refuses_the_old_token(tmp_path):
-    old = install_release("0.3.0", tmp_path)
+def test_plain_cluster_forwards_between_releases(tmp_path):
+    old = previous_release(tmp_path)
     with TemporaryClusters() as temporary:
         launcher = temporary.launcher()
 
@@ -74,6 +68,7 @@ def test_plain_cluster_forwards_between_releases_and_then_refuses_the_old_token(
             launcher.start([upgraded])
             cluster.wait_caught_up()
             check_forwarding(cluster)
+            wait_until(lambda: binds_connections(cluster), "the old primary settles forwarded writes")
 
             blocked = [Connection(address) for address in cluster.addresses]
             for client in blocked:
@@ -84,7 +79,7 @@ def test_plain_cluster_forwards_between_releases_and_then_refuses_the_old_token(
                 client.rpush("jobs", "a", "a", "a")
             assert [client.read() for client in blocked] == [[b"jobs", b"a"]] * 3
             check_forwarding(cluster)
-            assert accepts_legacy_token(cluster, upgraded) and not binds_connections(cluster)
+            wait_until(lambda: binds_connections(cluster), "the new primary settles forwarded writes")
 
             with ThreadPoolExecutor(1) as pool:
                 upgrade = pool.submit(run, AZIMUTH, "upgrade")
@@ -93,14 +88,11 @@ def test_plain_cluster_forwards_between_releases_and_then_refuses_the_old_token(
             with cluster.node_client(upgraded) as client:
                 assert acknowledged and acknowledged <= client.smembers("written")
             check_forwarding(cluster)
-            assert not any(accepts_legacy_token(cluster, node) for node in launcher.node_ids())
 
-            wait_until(lambda: binds_connections(cluster), "the primary has seen all members")
-            check_forwarding(cluster)
             launcher.kill(launcher.node_ids())
             launcher.start(launcher.node_ids())
             cluster.wait_caught_up()
             with cluster.node_client(upgraded) as client:
-                assert acknowledged <= client.smembers("written") and client.get("n") == "36"
+                assert acknowledged <= client.smembers("written") and client.get("n") == "27"
         finally:
             cluster.close()

@@ -1,7 +1,7 @@
-"""The ordinary programs that release 0.5.0 serves on small machines are served today, with default settings.
+"""The ordinary programs that the previous release serves on small machines are served by default today.
 
 Each node runs in a cgroup of 512 MB, and the router in one of 128 MB or 4 GB. The run against
-release 0.5.0 shows that the programs do not ask for more than that release could do.
+the previous release shows that the programs do not ask for more than that release could do.
 """
 
 import os
@@ -21,7 +21,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.router import THIS_RELEASE, TemporaryRouter
 from tests.support.cgroups import command_in_cgroup, memory_cgroups, oom_kills, parent_cgroup, start_in_cgroup
-from tests.support.releases import install_release
+from tests.support.releases import previous_release
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -127,7 +127,7 @@ def command_with_many_arguments(connect: Connect, count: int) -> None:
     assert connect().call("SREM", "{b}absent", *["member:1234"] * count) == 0
 
 
-PROGRAMS = (  # the writes come first, because release 0.5.0 keeps the memory of earlier programs
+PROGRAMS = (
     ("primary", consumer_without_count, 16_000),
     ("primary", script_that_writes_much, 30),
     ("sidecar", connection_pool, 1000),
@@ -207,13 +207,11 @@ def stack() -> Iterator[ExitStack]:
 
 
 @pytest.mark.parametrize("is_plain", [True, False], ids=["plain", "shards-tls-user"])
-@pytest.mark.parametrize("version", ["0.5.0", "current"])
+@pytest.mark.parametrize("version", ["previous", "current"])
 def test_ordinary_programs_are_served(stack, tmp_path, version, is_plain) -> None:
-    release = THIS_RELEASE if version == "current" else install_release(version, tmp_path)
+    release = THIS_RELEASE if version == "current" else previous_release(tmp_path)
     machines, failures = SmallMachines(stack, release, is_plain=is_plain), []
     for place, program, size in PROGRAMS:
-        if version == "0.5.0" and not is_plain and program is broadcast_of_500_kb and place != "ample router":
-            continue  # with TLS, that release runs out of memory
         try:
             with machines.clients_of(place) as connect:
                 program(connect, size)

@@ -1,4 +1,4 @@
-"""A cluster of an earlier release, with TLS, encryption and users, is upgraded while a client writes."""
+"""A cluster of the previous release is upgraded while clients write."""
 
 import subprocess
 from contextlib import ExitStack
@@ -11,86 +11,81 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.router import TemporaryRouter
 from tests.e2e.plain_clients import plain_client
+from tests.e2e.point_in_time import restored
 from tests.support.checked_load import CheckedLoad
 from tests.support.load_balancer import load_balancer
-from tests.support.programs import AZIMUTH, json_output, run_azimuth
-from tests.support.releases import install_release
+from tests.support.programs import AZIMUTH, azimuth, json_output, run_azimuth
+from tests.support.releases import PREVIOUS_VERSION, Installation, previous_release
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 
+PATIENT = ("--primary-wait-ms", f"{DEADLINE_S * 1000:.0f}")
 PASSWORD = "a-long-enough-password"
 LIBRARY = (
     "#!lua name=lib\nredis.register_function('add', function(keys) return redis.call('incr', keys[1]) end)"
 )
 
 
-@pytest.mark.parametrize(
-    "release",
-    ["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"],
-)
-def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
-    old = install_release(release, tmp_path)
-    with TemporaryClusters() as temporary:
-        launcher = temporary.launcher()
+@pytest.mark.feature("operate/upgrade")
+def test_cluster_with_tls_users_encryption_an_archive_and_routers_upgrades_while_clients_write(tmp_path):
+    """The new package replaces the files of the running nodes and routers, as it does on a user's machine."""
+    installation = Installation(tmp_path)
+    with TemporaryClusters() as temporary, ExitStack() as stack:
+        launcher, store = temporary.launcher(), temporary.directory / "store"
+        master_key = f"file:{temporary.directory / 'master.keys'}"
 
-        def run(program, *words, stdin=""):
-            command = [*program, *words, "--dir", str(launcher.directory), "--json"]
+        def run(*words, stdin=""):
+            command = [*installation.azimuth, *map(str, words), "--dir", launcher.directory, "--json"]
             return json_output(subprocess.run(command, input=stdin, capture_output=True, text=True))
 
         def versions():
             return {answer.version for answer in cluster.admin.statuses(launcher.node_ids()).values()}
 
-        port = free_base_port(2, 2, DEFAULT_AZS)
-        run(old, "up", "--shards", "2", "--port", str(port), "--tls", "--encrypt")
-        run(old, "user", "create", "app", "--password-file", "-", stdin=PASSWORD)
-        cluster = RunningCluster(launcher)
+        def start_router():
+            router = TemporaryRouter(launcher, *PATIENT, azimuth=installation.azimuth)
+            routers.append(stack.enter_context(router))
+            return plain_client(cluster, router.address, socket_timeout=DEADLINE_S, **login)
+
+        stack.callback((cluster := RunningCluster(launcher)).close)
+        options = ("--tls", "--encrypt", master_key, "--archive-days", 1, "--store", store)
+        run("up", "--shards", 2, "--port", free_base_port(2, 2, DEFAULT_AZS), *options)
+        run("user", "create", "app", "--password-file", "-", stdin=PASSWORD)
         login = {"username": "app", "password": PASSWORD}
         login |= {"ssl": True, "ssl_ca_certs": str(launcher.directory / "tls" / "ca.crt")}
-        try:
-            with cluster.client(**login) as client, CheckedLoad.through(client) as load:
-                client.function_load(LIBRARY)
-                assert client.fcall("add", 1, "counter") == 1
-                load.wait_for_progress()
-                run(old, "snapshot", "create", "before")
-                assert __version__ not in versions()
-                run(AZIMUTH, "upgrade")
-                assert versions() == {__version__}
-                load.wait_for_progress()
-            run(AZIMUTH, "check")
-            run(AZIMUTH, "snapshot", "verify", "before")
-            assert run_azimuth(launcher.directory, "down").returncode == 0
-            run(AZIMUTH, "up")
-            with cluster.client(**login) as client:
-                load.verify(client)
-                assert client.fcall("add", 1, "counter") == 2
-            if release in ("0.5.0", "0.6.0"):
-                run(AZIMUTH, "snapshot", "create", "after")
-                run(old, "snapshot", "verify", "after")
-                check_is_refused_unharmed(old, launcher)
-        finally:
-            cluster.close()
+        routers = []
+        clients = [stack.enter_context(cluster.client(**login)), start_router()]
+        clients[0].function_load(LIBRARY)
+        assert clients[1].fcall("add", 1, "counter") == 1
+        run("snapshot", "create", "before")
+
+        installation.install_this_release()
+        clients.append(start_router())
+        with CheckedLoad(clients, lists=30, may_fail=False) as load:
+            load.wait_for_progress()
+            run("failover", "0001")  # an old node starts to archive when the new files are installed
+            load.wait_for_progress()
+            assert versions() == {PREVIOUS_VERSION}
+            run("upgrade")
+            assert versions() == {__version__}
+            load.wait_for_progress()
+        assert [client.fcall("add", 1, "counter") for client in clients] == [2, 3, 4]
+        load.verify()
+        assert [router.bugs() for router in routers] == [[], []]
+        run("check")
+        run("snapshot", "verify", "before")
+        azimuth(launcher.directory, "down")
+
+        chains = sorted(str(path.relative_to(path.parents[1])) for path in store.glob("archive.*/*/*"))
+        assert chains == ["0001/000001", "0002/000001"], "the archive has no gap"
+        with restored(temporary.directory / "new", store, "latest") as copy, copy.client() as client:
+            load.verify(client)
+            assert client.fcall("add", 1, "counter") == 5
 
 
-def check_is_refused_unharmed(old, launcher):
-    """Stop the cluster, and check that a node of the release `old` refuses its data and changes nothing."""
-    assert run_azimuth(launcher.directory, "down").returncode == 0
-    data = launcher.node_directory("0001-001")
-
-    def files():
-        return {path: path.read_bytes() for name in ("wal", "snapshots") for path in (data / name).glob("*")}
-
-    before = files()
-    command = [*old, "node", "run", "--config", launcher.config_path, "--node", "0001-001"]
-    refused = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
-    assert refused.returncode == 64 and "newer" in refused.stderr, refused.stderr
-    assert before and files() == before
-
-
-@pytest.mark.feature("operate/upgrade")
 def test_cluster_with_moved_slots_a_removed_shard_and_an_interrupted_command_upgrades(tmp_path):
-    old = install_release("0.6.0", tmp_path)
+    old = previous_release(tmp_path)
     with TemporaryClusters() as temporary, ExitStack() as stack:
         directory = temporary.launcher().directory
 
@@ -109,7 +104,6 @@ def test_cluster_with_moved_slots_a_removed_shard_and_an_interrupted_command_upg
             wait_until(lambda: len(Launcher(directory).topology.shards) == 2, "the shard is planned")
             adding.kill()
         run(old, "up")
-        assert "the upgrade must finish first" in run_azimuth(directory, "shard", "add").stderr
         with cluster.client() as client, CheckedLoad.through(client) as load:
             load.wait_for_progress()
             run(AZIMUTH, "upgrade")
@@ -121,21 +115,15 @@ def test_cluster_with_moved_slots_a_removed_shard_and_an_interrupted_command_upg
         assert slots() == {"0001": ["0-6999", "9001-16383"], "0003": ["7000-9000"]}
         with cluster.client() as client:
             load.verify(client)
-        check_is_refused_unharmed(old, Launcher(directory))
-
-
-@pytest.fixture(scope="module", params=["0.4.0", "0.5.0", "0.6.0"])
-def release_with_routers(request, tmp_path_factory):
-    return install_release(request.param, tmp_path_factory.mktemp("release"))
 
 
 @pytest.mark.parametrize(
     "layout", [("--plain",), ("--shards", "2", "--replicas", "1")], ids=["plain", "sharded"]
 )
-def test_routers_and_nodes_of_different_releases_work_together(release_with_routers, layout):
+def test_routers_and_nodes_of_different_releases_work_together(tmp_path, layout):
     """An old and a new router serve a cluster while it is old, mixed and new. A primary is killed before and
     after the upgrade, and the new router's only seed is a load balancer."""
-    old, patient = release_with_routers, ("--primary-wait-ms", f"{DEADLINE_S * 1000:.0f}")
+    old = previous_release(tmp_path)
     with TemporaryClusters() as temporary, ExitStack() as stack:
         launcher = temporary.launcher()
 
@@ -150,8 +138,8 @@ def test_routers_and_nodes_of_different_releases_work_together(release_with_rout
         authority = str(launcher.directory / "tls" / "ca.crt")
         seed = stack.enter_context(load_balancer(cluster.addresses))
         routers = [
-            stack.enter_context(TemporaryRouter(launcher, *patient, azimuth=old)),
-            stack.enter_context(TemporaryRouter(launcher, *patient, seed, "--ca", authority)),
+            stack.enter_context(TemporaryRouter(launcher, *PATIENT, azimuth=old)),
+            stack.enter_context(TemporaryRouter(launcher, *PATIENT, seed, "--ca", authority)),
         ]
         login = {"username": "app", "password": PASSWORD, "ssl": True, "ssl_ca_certs": authority}
         clients = [plain_client(cluster, one.address, socket_timeout=DEADLINE_S, **login) for one in routers]

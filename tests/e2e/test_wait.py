@@ -12,7 +12,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.e2e.raw import Connection
 from tests.support.programs import AZIMUTH, json_output
-from tests.support.releases import install_release
+from tests.support.releases import previous_release
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = pytest.mark.e2e
@@ -80,8 +80,8 @@ def test_wait_through_a_follower_of_a_plain_cluster_counts_applied_writes(data_p
     check_stopped_engine_is_not_counted(cluster, replicas[0], replicas[0])
 
 
-def test_upgraded_primary_counts_replicas_of_both_releases(tmp_path):
-    old = install_release("0.3.0", tmp_path)
+def test_primaries_of_both_releases_count_replicas_of_the_other(tmp_path):
+    old = previous_release(tmp_path)
     with TemporaryClusters() as temporary:
         launcher = temporary.launcher()
 
@@ -96,7 +96,7 @@ def test_upgraded_primary_counts_replicas_of_both_releases(tmp_path):
                 launcher.kill([node])
                 launcher.start([node])
                 cluster.wait_caught_up()
-            check_reads_after_wait(cluster, cluster.primary(), [], rounds=3)
+            check_reads_after_wait(cluster, cluster.primary(), upgraded, rounds=3)
             run(AZIMUTH, "failover", "0001", "--to", upgraded[0])
             cluster.wait_caught_up()
             check_reads_after_wait(cluster, upgraded[0], replicas_of(cluster), rounds=20)

@@ -1,5 +1,10 @@
-"""Installs an earlier release from the repository's history, for tests of upgrades."""
+"""The previous release, built from the repository's history for tests of rolling upgrades.
 
+Older releases are not built. Their data are stored in tests/stored/.
+"""
+
+import fcntl
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -9,38 +14,53 @@ from pathlib import Path
 import pytest
 
 REPOSITORY = Path(__file__).parents[2]
-COMMITS = {
-    "0.1.0": "5243b7a",
-    "0.2.0": "47e1f45",
-    "0.3.0": "c4b164e",
-    "0.4.0": "7004ee66",
-    "0.5.0": "8e9b66f4",
-    "0.6.0": "08ca7c60",
-}
+PREVIOUS_VERSION, PREVIOUS_COMMIT = "0.7.0", "9523a311"
+CACHE = Path(sys.prefix, "previous-release", PREVIOUS_COMMIT)
 
 
-def install_release(version: str, directory: Path) -> tuple[str, ...]:
-    """Build the release in `directory`, and return the words that run its `azimuth` command. It uses the
-    libraries of the current environment. Skips the test if the checkout lacks that commit."""
-    archive = subprocess.run(["git", "-C", REPOSITORY, "archive", COMMITS[version]], capture_output=True)
-    if archive.returncode != 0:
-        pytest.skip(f"this checkout lacks the commit of release {version}")
-    source, environment = directory / "source", directory / "venv"
-    source.mkdir()
-    subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
-    if version == "0.1.0":  # has no C extension, and its packages are at the top level
-        import_path, main_module = source, "cli.main"
-        metadata = source / "azimuth-0.1.0.dist-info"  # from which it reads its version
-        metadata.mkdir()
-        (metadata / "METADATA").write_text("Name: azimuth\nVersion: 0.1.0\n")
-        install = [sys.executable, "-m", "pip", "install", "--quiet", "--target", source, "structlog>=24"]
-        subprocess.run(install, check=True)  # its only dependency that later releases have dropped
-    else:
-        import_path, main_module = source / "src", "azimuth.cli.main"
-        subprocess.run([sys.executable, "setup.py", "-q", "build_ext", "--inplace"], cwd=source, check=True)
-    subprocess.run([sys.executable, "-m", "compileall", "-q", "cluster", "cli"], cwd=source, check=True)
-    venv.create(environment, symlinks=True)
-    packages = Path(sysconfig.get_path("purelib", "venv", {"base": environment}))
-    libraries = [path for path in sys.path if Path(path).name == "site-packages"]
-    (packages / "release.pth").write_text("\n".join([str(import_path), *libraries]))
-    return (str(environment / "bin" / "python"), "-P", "-m", main_module)
+class Installation:
+    """A Python environment with the previous release, and with the libraries of the current environment."""
+
+    def __init__(self, directory: Path) -> None:
+        """Create the environment in `directory`. Skips the test if the checkout lacks the commit."""
+        environment, self._package_link = directory / "venv", directory / "installed"
+        self._package_link.symlink_to(_build_once() / "src")
+        venv.create(environment, symlinks=True)
+        packages = Path(sysconfig.get_path("purelib", "venv", {"base": environment}))
+        libraries = [path for path in sys.path if Path(path).name == "site-packages"]
+        (packages / "release.pth").write_text("\n".join([str(self._package_link), *libraries]))
+        self.azimuth = (str(environment / "bin" / "python"), "-P", "-m", "azimuth.cli.main")
+
+    def install_this_release(self) -> None:
+        """Replace the package's files, as `pip install` does. Running processes of the previous release then
+        find this release when they import a module or start a child."""
+        link = self._package_link.with_suffix(".new")
+        link.symlink_to(REPOSITORY / "src")
+        link.replace(self._package_link)
+
+
+def previous_release(directory: Path) -> tuple[str, ...]:
+    """Install the previous release in `directory`, and return the words that run its `azimuth` command."""
+    return Installation(directory).azimuth
+
+
+def _build_once() -> Path:
+    """Return the built source tree of the previous release. Parallel test runs wait for the first one."""
+    CACHE.mkdir(parents=True, exist_ok=True)
+    source, unfinished = CACHE / "source", CACHE / "unfinished"
+    with (CACHE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if source.exists():
+            return source
+        archive = subprocess.run(["git", "-C", REPOSITORY, "archive", PREVIOUS_COMMIT], capture_output=True)
+        if archive.returncode != 0:
+            pytest.skip(f"this checkout lacks the commit of release {PREVIOUS_VERSION}")
+        shutil.rmtree(unfinished, ignore_errors=True)
+        unfinished.mkdir()
+        subprocess.run(["tar", "-x", "-C", unfinished], input=archive.stdout, check=True)
+        for step in (
+            ["setup.py", "-q", "build_ext", "--inplace"],
+            ["-m", "compileall", "-q", "cluster", "cli"],
+        ):
+            subprocess.run([sys.executable, *step], cwd=unfinished, check=True)
+        return unfinished.rename(source)

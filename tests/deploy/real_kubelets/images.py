@@ -12,10 +12,10 @@ from functools import cached_property
 from pathlib import Path
 
 from tests.deploy.kubernetes.tools import ROOT, program
-from tests.support.releases import COMMITS
+from tests.support.releases import PREVIOUS_COMMIT, PREVIOUS_VERSION
 
 REPOSITORY = "localhost/azimuth"
-CURRENT, PREVIOUS = "current", "0.6.0"  # the tags of this checkout and of the release before it
+CURRENT, PREVIOUS = "current", PREVIOUS_VERSION  # the tags of this checkout and of the previous release
 PAUSE_IMAGE = "localhost/pause:1"
 DEBIAN = "bookworm"  # has Python 3.11, as does the Containerfile's base image
 AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
@@ -34,7 +34,7 @@ class Images:
             return ROOT
         directory, archive = self._scratch / tag, self._scratch / f"{tag}-source.tar"
         if not directory.exists():
-            self._run("git", "-C", ROOT, "archive", "--output", archive, COMMITS[tag])
+            self._run("git", "-C", ROOT, "archive", "--output", archive, PREVIOUS_COMMIT)
             directory.mkdir()
             self._run("tar", "--extract", "--file", archive, "--directory", directory)
         return directory

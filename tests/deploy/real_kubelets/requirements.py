@@ -9,7 +9,7 @@ from tests.deploy.kubernetes.tools import CONTROL_PLANE, ROOT, SEARCH_PATH
 from tests.deploy.real_kubelets.images import PREVIOUS
 from tests.deploy.real_kubelets.local_cluster import CNI_PLUGINS
 from tests.deploy.real_kubelets.sandbox import NAMESPACES, Cgroup
-from tests.support.releases import COMMITS
+from tests.support.releases import PREVIOUS_COMMIT
 
 # Debian's package for each program.
 FOR_IMAGES = {"buildah": "buildah", "debootstrap": "debootstrap", "git": "git", "unshare": "util-linux"}
@@ -35,7 +35,7 @@ def missing_requirements(*, starts_kubelets: bool) -> list[str]:
     if missing:
         return [f"{name} is not installed: {remedies[name]}." for name in missing]
     problems = []
-    if not _succeeds("git", "-C", str(ROOT), "cat-file", "-e", COMMITS[PREVIOUS]):
+    if not _succeeds("git", "-C", str(ROOT), "cat-file", "-e", PREVIOUS_COMMIT):
         problems.append(f"This clone lacks the commit of release {PREVIOUS}: run `git fetch --unshallow`.")
     if os.geteuid() != 0 or not _succeeds("unshare", *NAMESPACES, "--fork", "true"):
         problems.append("Creating namespaces needs root, and in a container the capability SYS_ADMIN.")
