@@ -5,14 +5,11 @@ BIN := $(VENV)/bin
 
 SEED ?= 42
 SEEDS ?= 0..300
-MINUTES ?= 10
-FUZZ_SECONDS ?= 120
-BATCH := 1000
+MINUTES ?= 60
 C_FILES = $(filter-out $(shell grep -v '^\#' .clang-format-ignore),$(shell git ls-files '*.c' '*.h'))
-STATEFUL_TESTS = $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
 VALKEY := $(VENV)/valkey/bin/valkey-server
 
-.PHONY: demo test test-ci test-release test-sample test-processes test-stories test-features test-operations test-kubernetes tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes coredns clean
+.PHONY: demo test test-ci test-release test-sample test-processes test-stories test-features test-kubernetes tools test-python test-in-venv check cross-compile docs lock bench sim sweep soak soak-retry compat proto wheels modules valkey helm redis8 kubernetes coredns clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -52,6 +49,10 @@ $(VENV)/.installed-test: $(VENV)/.installed
 	$(PIP_INSTALL) 'azimuth-db[test]'
 	touch $@
 
+# Atheris has no wheel for some platforms. The fuzzers then report that they cannot run.
+$(VENV)/.installed-fuzz: $(VENV)/.installed
+	-$(PIP_INSTALL) 'azimuth-db[fuzz]' && touch $@
+
 $(VENV)/.installed-docs: $(VENV)/.installed
 	$(PIP_INSTALL) 'azimuth-db[docs]'
 	touch $@
@@ -66,7 +67,8 @@ lock:
 demo: $(VENV)/.installed
 	$(BIN)/azimuth demo
 
-# Tests have three tiers: `test` before each commit, `test-ci` in CI, and `test-release` before a release.
+# Tests have four tiers: `test` before each commit, `test-ci` in CI, `test-release` before a release, and `soak`
+# whenever a machine is free.
 
 # The tests that start no process, and the few that are marked `quick`. Each further worker would import them again.
 test: $(VENV)/.installed-test
@@ -75,23 +77,33 @@ test: $(VENV)/.installed-test
 # .ci/run installs Debian's packages before this target, and runs `test-python` after it.
 test-ci: tools
 	$(MAKE) -j 2 check cross-compile
-	$(MAKE) test test-processes test-sample test-features test-operations PYTEST_OPTIONS=--no-skips
+	$(MAKE) test test-processes test-sample test-features PYTEST_OPTIONS=--no-skips
+	@# `azimuth chaos --operations` needs two cores, so no other test runs beside it.
+	$(BIN)/pytest --suite=operations tests/live/test_operations_chaos.py
 
-# The long checks of tests/release/checks.py. Repeat it to resume, or choose some with CHECKS="upgrades kubelets".
-test-release: tools
+# The checks of tests/release/checks.py, within two hours. Repeat it to resume, or choose some with CHECKS="upgrade fuzz".
+test-release: tools coredns $(VENV)/.installed-fuzz
 	$(BIN)/python -m tests.release $(CHECKS)
+
+# The searches of tests/release/searches.py: make soak MINUTES=180. Choose some with SEARCHES="seeds mutants".
+soak: tools coredns $(VENV)/.installed-fuzz
+	$(BIN)/python -m tests.release.soak --minutes $(MINUTES) $(SEARCHES)
+
+# Repeats the open failures of the soak, and closes those that pass.
+soak-retry: tools coredns $(VENV)/.installed-fuzz
+	$(BIN)/python -m tests.release.soak --retry
 
 # The following test targets are the parts of these tiers.
 
 # A sample of each file's long tests (tests/support/selection.py), and of the mutants.
 test-sample: $(VENV)/.installed-dev
-	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e and not extended" --sample --cpu-report
+	$(BIN)/pytest -n 2 --dist loadgroup --suite=sample --cpu-report
 	$(BIN)/python -m tests.mutants sim_wal --simulator --one-per-test --seeds 0
 
 # The tests that start an engine, a command or another process, and those marked `ci`. They often wait, so there are
 # more workers.
 test-processes: $(VENV)/.installed-test
-	$(BIN)/pytest -n 3 --dist loadgroup --no-loadscope-reorder -m "process and not nightly" --cpu-report
+	$(BIN)/pytest -n 3 --dist loadgroup --no-loadscope-reorder --suite=processes --cpu-report
 
 # Naming the files saves importing all others.
 test-stories: $(VENV)/.installed-test
@@ -102,11 +114,7 @@ tools: $(VENV)/.installed-dev modules valkey helm redis8 kubernetes
 
 # Each feature of the manual on real nodes, with conda-forge's build of Valkey.
 test-features: tools
-	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup -m "feature or story" --durations 15 $(PYTEST_OPTIONS)
-
-# A few minutes of `azimuth chaos --operations`. It needs two cores, so no other test runs beside it.
-test-operations: $(VENV)/.installed-test
-	$(BIN)/pytest -m e2e tests/live/test_operations_chaos.py
+	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup --suite=features --durations 15 $(PYTEST_OPTIONS)
 
 # The native, TLS and story tests on another interpreter: make test-python PYTHON=python3.15. Each version gets an
 # environment of its own inside .venv. Needs a C compiler.
@@ -120,26 +128,6 @@ test-in-venv: $(VENV)/.installed-test
 		tests/system/security/test_tls.py tests/runtime/net/test_peer_transport.py \
 		tests/runtime/net/test_listener.py tests/runtime/net/test_admin_proxy.py
 	AZIMUTH_NATIVE=1 $(MAKE) test-stories
-
-# The test suites of `test-release`, on any work tree and up to the first failure.
-nightly: nightly-pure nightly-extended mutants fuzz nightly-nodes
-	AZIMUTH_NATIVE=0 $(MAKE) test test-processes test-stories
-	$(MAKE) test-kubernetes
-
-# The long tests without real nodes.
-nightly-pure: $(VENV)/.installed-dev
-	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e and not extended" $(PYTEST_OPTIONS)
-	AZIMUTH_EXAMPLES=30 $(STATEFUL_TESTS)
-	$(BIN)/python -m tests.mutants sim_raft sim_wal --simulator --one-per-test --seeds 0
-
-# The same random tests with further seeds and examples, and the native tests with sanitizers.
-nightly-extended: $(VENV)/.installed-dev
-	$(BIN)/pytest -n 2 --dist loadgroup -m "extended and not e2e" $(PYTEST_OPTIONS)
-	AZIMUTH_EXAMPLES=150 $(STATEFUL_TESTS)
-
-# The tests on real nodes that `make test` leaves out. Run them before a release.
-nightly-nodes: tools
-	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup -m "nightly and e2e" $(PYTEST_OPTIONS)
 
 # Builds the image, and runs the Helm chart under real kubelets. Needs root; docs/internals/testing.md has the options.
 test-kubernetes: $(VENV)/.installed-dev valkey kubernetes coredns
@@ -173,10 +161,6 @@ docs: $(VENV)/.installed-docs
 bench: $(VENV)/.installed
 	$(BIN)/azimuth bench
 
-# Real processes, broken at random for a while: make chaos MINUTES=10 SEED=7.
-chaos: $(VENV)/.installed
-	$(BIN)/azimuth chaos --minutes $(MINUTES) --seed $(SEED)
-
 # One run of the simulator: make sim SEED=42.
 sim: $(VENV)/.installed
 	$(BIN)/azimuth sim run --seed $(SEED)
@@ -184,24 +168,6 @@ sim: $(VENV)/.installed
 # Many: make sweep SEEDS=0..10000.
 sweep: $(VENV)/.installed
 	$(BIN)/azimuth sim sweep --seeds $(SEEDS)
-
-# Ever new seeds, in batches, until Ctrl-C. The commands that repeat failing ones gather in failing-seeds.txt.
-soak: $(VENV)/.installed
-	@first=$$(date +%s)000; while true; do \
-		$(BIN)/azimuth sim sweep --keep-going --failures-to failing-seeds.txt \
-			--seeds $$first..$$((first + $(BATCH))); \
-		code=$$?; if [ $$code -gt 1 ]; then exit $$code; fi; \
-		first=$$((first + $(BATCH))); \
-	done
-
-# Breaks one rule after another in scratch copies, and shows that its regression script and the random sweep notice.
-mutants: $(VENV)/.installed-dev
-	$(BIN)/python -m tests.mutants
-
-# Coverage-guided fuzzers for the command parsers and the C front. Needs clang with libFuzzer.
-fuzz: $(VENV)/.installed-dev
-	$(PIP_INSTALL) --no-build-isolation --editable '.[fuzz]'
-	$(BIN)/python -m tests.fuzz --seconds $(FUZZ_SECONDS)
 
 # Every family of commands through four stock clients, a stock Valkey's replies beside ours, and redis-py's own
 # published tests, against real clusters. About six minutes.
@@ -235,7 +201,7 @@ redis8: $(VENV)/redis8/bin/redis-server
 $(VENV)/redis8/bin/redis-server: | $(VENV)/.installed
 	$(CONDA_CREATE) $(abspath $(VENV))/redis8 'redis-server=8.8'
 
-# A control plane, for the nightly tests that operate a cluster through Helm. They also need root.
+# A control plane, for the tests that operate a cluster through Helm. They also need root.
 kubernetes: helm $(VENV)/kubernetes/bin/kube-apiserver
 $(VENV)/kubernetes/bin/kube-apiserver: | $(VENV)/.installed
 	$(CONDA_CREATE) $(abspath $(VENV))/kubernetes etcd 'kubernetes-server=1.34' 'kubernetes-client=1.34'

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.release.runner import SKIP_LINE
+from tests.release.commands import SKIP_LINE
 from tests.support.selection import SLOW_FILE
 
 ROOT = Path(__file__).parents[1]
@@ -61,7 +61,7 @@ def test_the_quick_run_fails_unmarked_tests_that_start_a_process_and_reports_cpu
 
 @pytest.mark.process
 def test_the_target_for_processes_runs_marked_tests_and_those_with_a_listed_fixture(tmp_path):
-    output, outcomes = run_examples(tmp_path, "-m", "process and not nightly")
+    output, outcomes = run_examples(tmp_path, "--suite=processes")
     assert outcomes == {"process": "PASSED", "listed_fixture": "PASSED"}, output
 
 
@@ -77,7 +77,7 @@ def test_root(): pytest.skip("needs root")
     (tmp_path / "tests/sim").mkdir(parents=True)
     (tmp_path / "tests/sim/test_runs.py").write_text(source)
     (tmp_path / "test_other.py").write_text(source)
-    output, _ = run_examples(tmp_path, "-m", "nightly and not extended", "--sample")
+    output, _ = run_examples(tmp_path, "--suite=sample")
     assert re.findall(r"PASSED \S*test_seed\[(\d)", output) == ["1", "8", "1", "8"], output
     assert SKIP_LINE.findall(output) == ["needs root"] and " 1 skipped: " in output
 

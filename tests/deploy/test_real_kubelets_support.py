@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.real_kubelets.counting import Attempt, History, Pause, longest_pause, wrong_values
+from tests.release.commands import EXIT_CANNOT_RUN
 
 ROOT = Path(__file__).parents[2]
 CLOSED, REFUSED = "ConnectionError: Connection closed by server.", "ClusterDownError: no primary"
@@ -69,5 +70,5 @@ def test_tests_under_real_kubelets_are_collected_only_if_their_folder_is_named()
 )
 def test_missing_tool_ends_the_run_and_is_named(tmp_path: Path) -> None:
     done = run_pytest("tests/deploy/real_kubelets", PATH=str(tmp_path))
-    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert done.returncode == EXIT_CANNOT_RUN
     assert "buildah is not installed: install Debian's package buildah." in done.stdout + done.stderr

@@ -3,7 +3,7 @@ multiplexed connection and of the peer port's HTTP/2 stream, each for a limited 
 
 The Python targets need atheris (`pip install atheris`), the C targets clang with libFuzzer (Debian: `clang`
 and `libclang-rt-dev`). Exits with 1 if a fuzzer finds a failing input, which it saves in the current
-directory, and with 2 if a tool is missing.
+directory, and with 77 if a tool is missing.
 """
 
 import argparse
@@ -18,6 +18,7 @@ from pathlib import Path
 
 from azimuth.cluster.front.protocol.resp import encode_command
 from tests.fuzz import SPLIT_BYTES, compiler_arguments
+from tests.release.commands import EXIT_CANNOT_RUN
 from tests.support.command_streams import random_values
 
 ROOT = Path(__file__).parents[2]
@@ -110,14 +111,17 @@ def main() -> int:
     options = parser.parse_args()
     if options.seconds < 1:
         parser.error("--seconds must be at least 1")
-    try:
-        passed = [
-            fuzz(name, options.seconds, options.seed) for name in FUZZERS if options.only in (None, name)
-        ]
-    except MissingToolError as error:
-        print(error, file=sys.stderr)
-        return 2
-    return 0 if all(passed) else 1
+    passed, missing = [], set()
+    for name in [options.only] if options.only else FUZZERS:
+        try:
+            passed.append(fuzz(name, options.seconds, options.seed))
+        except MissingToolError as error:
+            missing.add(f"{error}.")
+    if missing:
+        print("Some fuzzers cannot run:", *sorted(missing), file=sys.stderr)
+    if not all(passed):
+        return 1
+    return EXIT_CANNOT_RUN if missing else 0
 
 
 if __name__ == "__main__":

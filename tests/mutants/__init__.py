@@ -16,7 +16,8 @@ Each module of this folder holds the mutants of one area in a tuple `MUTANTS`, a
 
 A *simulator mutant* names a regression scenario, as in `test=regression(13)`, or a test in one of the
 simulator's files that are named below, such as `ROUTER_TESTS`. The random sweep must find it as well,
-unless `not_swept` says why it cannot.
+unless `not_swept` says why it cannot. seeds.json has the seed that found each mutant, which the next
+sweep tries first.
 
 `python -m tests.mutants` runs them. tests/test_mutant_quotes.py checks quickly that the quotes are current.
 """
@@ -25,6 +26,7 @@ import importlib
 import pkgutil
 from dataclasses import dataclass
 
+SEEDS_FILE = "tests/mutants/seeds.json"  # relative to the repository
 REGRESSION_TEST = "tests/sim/test_regressions.py::test_regression["
 ARRIVAL_ORDER_TESTS = "tests/sim/test_arrival_order.py::"
 DATA_LOOP_TESTS = "tests/sim/test_data_loop.py::"
@@ -81,3 +83,8 @@ def mutants_by_area() -> dict[str, tuple[Mutant, ...]]:
     """Imports every module of this folder and returns its mutants by the module's name."""
     areas = sorted(module.name for module in pkgutil.iter_modules(__path__) if module.name[0] != "_")
     return {area: tuple(importlib.import_module(f"{__name__}.{area}").MUTANTS) for area in areas}
+
+
+def mutants_by_label() -> dict[str, Mutant]:
+    """Returns every mutant by its label, which is "AREA: WHY"."""
+    return {f"{area}: {it.why}": it for area, mutants in mutants_by_area().items() for it in mutants}

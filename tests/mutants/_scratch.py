@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from azimuth.cluster.control.local import port_range
 from tests.mutants import Mutant
 from tests.mutations.operators import Mutation
 from tests.native.rebuild import build_extension
@@ -42,9 +43,14 @@ class ScratchCopies:
                         build_extension(tree / "cluster" / "native", Path(self._objects.name))
             yield tree
 
-    def run_module(self, tree: Path, arguments: Sequence[str], memory_bytes_max: int = 0) -> tuple[int, str]:
-        """Runs `python -m` with these arguments in a copy, and returns its exit code and output."""
+    def run_module(
+        self, tree: Path, arguments: Sequence[str], memory_bytes_max: int = 0, ports: range | None = None
+    ) -> tuple[int, str]:
+        """Runs `python -m` with these arguments in a copy, and returns its exit code and output. Its clusters
+        take their ports from `ports`."""
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(tree / "src"), str(tree)))}
+        if ports is not None:
+            environment[port_range.VARIABLE] = port_range.format_port_range(ports)
         with self._lock:
             if self._is_stopped:
                 raise KeyboardInterrupt

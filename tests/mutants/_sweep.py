@@ -1,4 +1,7 @@
-"""Runs the seeds of `azimuth sim sweep` in a mutated copy until one fails. Exit code 1 if all pass."""
+"""Runs the seeds of `azimuth sim sweep` in a mutated copy until one fails. Exit code 1 if all pass.
+
+The arguments are the seeds, the path that the mutant changes, and optionally a seed to try first.
+"""
 
 import faulthandler
 import sys
@@ -40,8 +43,8 @@ def failure_of(seed: int, path: str) -> str:
     return next((str(violation.kind) for violation in outcome.violations), "")
 
 
-def main(seeds: Sequence[int], path: str) -> int:
-    for seed in choose_seeds(seeds, path):
+def main(seeds: Sequence[int], path: str, first: Sequence[int]) -> int:
+    for seed in chain(first, choose_seeds(seeds, path)):
         faulthandler.dump_traceback_later(2 * SEED_LIMIT_S, exit=True)  # no signal ends a loop in C
         if failure := failure_of(seed, path):
             print(f"seed {seed} fails: {failure}")
@@ -51,4 +54,4 @@ def main(seeds: Sequence[int], path: str) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(parse_seeds(sys.argv[1]), sys.argv[2]))
+    sys.exit(main(parse_seeds(sys.argv[1]), sys.argv[2], [int(seed) for seed in sys.argv[3:]]))

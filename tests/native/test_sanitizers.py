@@ -24,7 +24,7 @@ def library(name: str) -> str:
     return found.stdout.strip()
 
 
-@pytest.mark.extended
+@pytest.mark.nightly
 @pytest.mark.timeout(1_000)
 @pytest.mark.skipif(native.core is None, reason="the native path is not built")
 @pytest.mark.parametrize(

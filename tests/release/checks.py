@@ -1,57 +1,64 @@
-"""The checks of a release. The endurance test of two hours is not one of them."""
+"""The checks of a release, and their budgets on two cores, which add up to two hours.
+
+The checks run after CI has passed, so they leave out CI's tests. The exceptions are Spin and the power cut,
+which are short, and which a release must not skip.
+"""
 
 import sys
 from pathlib import Path
 
-from tests.release.runner import Check, progress_file
+from tests.release.runner import Check, progress_file, results_directory
+from tests.support.selection import SANITIZER_TESTS, UPGRADE_TESTS
 
-SWEEPS, SEEDS_PER_SWEEP = 4, 500  # an interruption repeats only one sweep
-UPGRADES = (
-    "tests/e2e/test_upgrade_from_release.py",
-    "tests/e2e/test_plain_upgrade.py",
-    "tests/e2e/test_forked_snapshots.py",  # has the data of 0.1.0
-)
-POWER_CUT = "tests/live/faults/test_real_power_cut.py"
-ENDURANCE = "tests/e2e/test_endurance.py"
+AZIMUTH = str(Path(sys.executable).with_name("azimuth"))
+PYTEST = (sys.executable, "-m", "pytest")
+IN_PARALLEL = ("-n", "2", "--dist", "loadgroup")
+# The first words of a command that sets the environment of its tests.
+WITH_VALKEY = ("env", f"AZIMUTH_ENGINE={sys.prefix}/valkey/bin/valkey-server")
+WITHOUT_C = ("env", "AZIMUTH_NATIVE=0")
+WITH_DEFAULT_TIMEOUTS = ("env", "AZIMUTH_SLOWNESS=1")
 # The reasons for skipping a combination of parameters that no machine can run.
 INAPPLICABLE = ("the model has no", "only jemalloc delays", "required for a plain cluster")
 NEEDS_C = ("native path", "C extension", "OpenSSL")
 
+SIMULATOR_SEEDS = 500
+KUBELETS = "tests/deploy/real_kubelets"
+KUBELET_TESTS = (
+    f"{KUBELETS}/test_faults.py::test_installed_cluster_is_healthy_and_reaps_orphans",
+    f"{KUBELETS}/test_faults.py::test_deleted_primary_causes_no_error",
+    f"{KUBELETS}/test_upgrade.py::test_upgrade_from_the_previous_release_causes_no_error",
+)
+POWER_CUT = "tests/live/faults/test_real_power_cut.py::test_power_cut_of_ext4_loses_no_acknowledged_write"
 
-def release_checks(commit: str) -> list[Check]:
-    """Return the checks of `commit`. Its hash chooses the seeds, so each commit gets new ones."""
-    azimuth = str(Path(sys.executable).with_name("azimuth"))
-    make = ["make", f"VENV={sys.prefix}"]
-    seed = int(commit[:8], 16) * SWEEPS * SEEDS_PER_SWEEP
 
-    def sweep(number: int) -> Check:
-        first = seed + number * SEEDS_PER_SWEEP
-        seeds = f"{first}..{first + SEEDS_PER_SWEEP}"
-        return Check(f"seeds-{number + 1}", [azimuth, "sim", "sweep", "--keep-going", "--seeds", seeds])
+def release_checks(version: str, commit: str) -> list[Check]:
+    """Return the checks of a release, with the short ones first. The three numbers of `version` choose all
+    seeds, so a fix is checked with the inputs that failed. `commit` only names the results' directory."""
+    major, minor, patch = map(int, version.split(".")[:3])
+    seed = major * 10_000 + minor * 100 + patch
+    seeds = f"{seed * SIMULATOR_SEEDS}..{(seed + 1) * SIMULATOR_SEEDS}"
 
     def resume(name: str) -> str:
         return f"--resume={progress_file(commit, name)}"
 
-    def suite(name: str, target: str, *options: str) -> Check:
-        return Check(
-            name, [*make, target, f"PYTEST_OPTIONS={' '.join((resume(name), *options))}"], INAPPLICABLE
-        )
+    def tests(name: str, budget_minutes: int, environment: tuple[str, ...], *options: str) -> Check:
+        records = (resume(name), f"--durations-to={results_directory(commit) / name}.durations")
+        inapplicable = INAPPLICABLE + (NEEDS_C if environment == WITHOUT_C else ())
+        return Check(name, budget_minutes, [*environment, *PYTEST, *records, *options], inapplicable)
 
-    def on_nodes(name: str, *options: str) -> Check:
-        return suite(name, "nightly-nodes", *options)
-
-    without_c = ["env", "AZIMUTH_NATIVE=0", *make, "test", "test-processes", "test-stories"]
+    properties = ("-m", "hypothesis", f"--hypothesis-seed={seed}")
+    mutants = ("-m", "tests.mutants", "--seeds=0", f"--changed-or-part={major + minor + patch}")
     return [
-        suite("long-tests", "nightly-pure"),
-        Check("spin", [sys.executable, "-m", "pytest", "tests/spin"]),
-        *map(sweep, range(SWEEPS)),
-        Check("operations", [azimuth, "chaos", "--operations", "--minutes", "30", "--seed", str(seed)]),
-        on_nodes("upgrades", *UPGRADES),
-        on_nodes("power-cut", POWER_CUT),
-        Check("kubelets", [*make, "test-kubernetes"]),
-        on_nodes("real-nodes", *(f"--ignore={path}" for path in (*UPGRADES, POWER_CUT, ENDURANCE))),
-        Check("python-path", without_c, (*INAPPLICABLE, *NEEDS_C)),
-        suite("extended", "nightly-extended"),
-        Check("fuzz", [*make, "fuzz"]),
-        Check("mutants", [sys.executable, "-m", "tests.mutants", resume("mutants")]),
+        tests("spin", 1, (), "-n", "2", "tests/spin"),
+        tests("power-cut", 1, WITH_VALKEY, POWER_CUT),
+        Check("fuzz", 3, [sys.executable, "-m", "tests.fuzz", "--seconds=20", f"--seed={seed}"]),
+        tests("without-c", 3, WITHOUT_C, *IN_PARALLEL, "-m", "story"),
+        tests("properties", 3, ("env", "AZIMUTH_EXAMPLES=30"), *IN_PARALLEL, *properties),
+        tests("upgrade", 6, WITH_VALKEY, "-n", "2", "--suite=upgrade", *UPGRADE_TESTS),
+        tests("sanitizers", 6, (), "-n", "2", "--suite=sanitizers", SANITIZER_TESTS),
+        Check("seeds", 12, [AZIMUTH, "sim", "sweep", "--keep-going", "--seeds", seeds]),
+        tests("long-tests", 20, (), *IN_PARALLEL, "--suite=long"),
+        tests("real-nodes", 40, WITH_VALKEY, *IN_PARALLEL, "--suite=real-nodes"),
+        Check("mutants", 15, [sys.executable, *mutants, resume("mutants")]),
+        tests("kubelets", 10, WITH_DEFAULT_TIMEOUTS, *KUBELET_TESTS),
     ]

@@ -5,33 +5,23 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from tests.release.checks import release_checks
-from tests.release.runner import Check, ReleaseError, ReleaseRun, clean_commit, progress_file
+from tests.release.clones import COMMIT
+from tests.release.commands import ROOT, ReleaseError, Result, clean_commit
+from tests.release.runner import Check, ReleaseRun, progress_file
 
 pytestmark = pytest.mark.process
 
-ROOT = Path(__file__).parents[2]
-COMMIT = "git -c user.name=test -c user.email=test@example.com commit -q --allow-empty -m change"
 
-
-@pytest.fixture
-def clone(tmp_path):
-    (tmp_path / ".gitignore").write_text(".release/\n")
-    subprocess.run(f"git init -q && git add . && {COMMIT}", shell=True, cwd=tmp_path, check=True)
-    return tmp_path
-
-
-def run(clone, *names, **scripts):
-    checks = [Check(name, ["sh", "-c", script], ["no allocator"]) for name, script in scripts.items()]
-    return ReleaseRun(clone, clean_commit(clone), checks).run(names)
+def run(clone, *names, budget_minutes=60, **scripts):
+    checks = [Check(name, budget_minutes, ["sh", "-c", it], ["no allocator"]) for name, it in scripts.items()]
+    return ReleaseRun(clone, clean_commit(clone), checks, Result("passed")).run(names)
 
 
 def outcomes(capsys):
-    return re.findall(r"(?m)^\w+ +(passed|failed|skipped|not run) ", capsys.readouterr().out)
+    return re.findall(r"(?m)^\w +(passed|failed|skipped|not run) ", capsys.readouterr().out)
 
 
 def test_only_checks_that_have_not_passed_on_this_commit_are_repeated(clone, capsys):
@@ -96,11 +86,14 @@ def test_second_run_in_a_work_tree_is_refused(clone):
             run(clone, a="true")
 
 
-def test_checks_name_existing_targets_and_files():
-    for check in release_checks("0123abcd"):
-        assert all((ROOT / path).exists() for path in re.findall(r"tests/\S+", " ".join(check.command)))
-        if "make" in check.command:
-            subprocess.run([*check.command, "-n"], cwd=ROOT, check=True, capture_output=True)
+def test_check_that_cannot_run_has_not_passed_and_the_table_names_the_reason(clone, capsys):
+    assert not run(clone, a="echo needs root; exit 77")
+    assert re.search(r"(?m)^a +skipped .* needs root$", capsys.readouterr().out)
+
+
+def test_check_over_its_budget_is_reported_and_passes(clone, capsys):
+    assert run(clone, a="true", budget_minutes=0)
+    assert re.search(r"(?m)^a +passed +[\d.]+ +0  over budget$", capsys.readouterr().out)
 
 
 SUITE = """
@@ -122,6 +115,7 @@ def test_resumed_suite_repeats_only_the_tests_whose_call_or_teardown_has_failed(
     def run_suite():
         plugins = ["--disable-plugin-autoload", "-p", "xdist", "-p", "tests.support.resume"]
         command = [sys.executable, "-m", "pytest", *plugins, "-n1", "--dist=loadgroup", "--resume=passed"]
+        command.append("--durations-to=durations")
         variables = {"PYTHONPATH": str(ROOT)}
         return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True).stdout
 
@@ -132,6 +126,10 @@ def test_resumed_suite_repeats_only_the_tests_whose_call_or_teardown_has_failed(
     assert progress.count("has failed:") == 2 and "assert not fails" in progress
     (tmp_path / "broken").unlink()
     assert "= 2 passed in" in run_suite() and not (tmp_path / "passed").exists()
+    durations = re.findall(
+        r"(?m)^ *[\d.]+ test_suite.py::test_case\[(\w+)", (tmp_path / "durations").read_text()
+    )
+    assert durations == ["never", "call", "teardown", "call", "teardown"]
 
 
 def test_tests_that_passed_in_a_changed_work_tree_are_forgotten(clone):

@@ -1,6 +1,6 @@
 """Every regression scenario passes and has a mutant.
 
-`make mutants`, which takes minutes, shows that the mutants make the scenarios fail.
+`python -m tests.mutants` shows that the mutants make the scenarios fail.
 """
 
 from pathlib import Path

@@ -1,7 +1,7 @@
 """Seeds and scenario files that must pass.
 
-`make nightly-pure` runs a few short seeds that have every kind of fault and workload, an eighth of the other
-seeds, and all files. `make nightly-extended` runs the rest.
+The long tests have a few short seeds that have every kind of fault and workload, an eighth of the other
+seeds, and all files. `make soak` runs the rest.
 """
 
 from dataclasses import replace

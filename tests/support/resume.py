@@ -1,5 +1,6 @@
-"""A pytest plugin with which a run of several hours continues after an interruption or a failure."""
+"""A pytest plugin for long runs: it resumes after an interruption or a failure, and records durations."""
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -9,11 +10,29 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--resume", type=Path, metavar="FILE", help="leave out the tests in FILE, and add those that pass"
     )
+    parser.addoption("--durations-to", type=Path, metavar="FILE", help="append each test's seconds to FILE")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if (path := config.getoption("--resume")) is not None:
         config.pluginmanager.register(ResumedRun(path, is_worker=hasattr(config, "workerinput")))
+    if (path := config.getoption("--durations-to")) is not None and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(DurationLog(path))
+
+
+class DurationLog:
+    """A file with one line for each finished test: its seconds, with setup and teardown, and its node id."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path.absolute()
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        self._seconds: Counter[str] = Counter()
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._seconds[report.nodeid] += report.duration
+        if report.when == "teardown":
+            with self._path.open("a", encoding="utf-8") as file:
+                file.write(f"{self._seconds.pop(report.nodeid):8.2f} {report.nodeid}\n")
 
 
 class ResumedRun:

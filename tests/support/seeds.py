@@ -1,4 +1,4 @@
-"""Divides the seeds or cases of a test among `make test`, `make nightly-pure` and `make nightly-extended`."""
+"""Divides the seeds or cases of a test among `make test`, the long tests and the soak."""
 
 from collections.abc import Iterable, Sequence
 

@@ -1,16 +1,7 @@
-"""A pytest plugin that decides which `make` target runs a test, and reports what a run has left out.
+"""A pytest plugin that puts each test into one suite, and reports what a run has left out.
 
-| markers                        | tier                        | target                  |
-|--------------------------------|-----------------------------|-------------------------|
-| none, or `quick`               | commit                      | `make test`             |
-| `process` or `ci`              | CI                          | `make test-processes`   |
-| `e2e` and `feature` or `story` | CI                          | `make test-features`    |
-| `nightly`                      | CI, only those of a sample  | `make test-sample`      |
-| `nightly`                      | release                     | `make nightly-pure`     |
-| `extended`                     | release                     | `make nightly-extended` |
-| `e2e`                          | release                     | `make nightly-nodes`    |
-
-Only `make test-kubernetes` collects tests/deploy/real_kubelets (see tests/deploy/conftest.py).
+`--suite NAME` selects a suite, and `suite_of` has the rules. tests/test_selection.py checks that a tier runs
+each suite. Only a command that names tests/deploy/real_kubelets collects that folder.
 
 `make test` passes `--quick`. A test that starts a process then fails, unless it is marked `quick`.
 That target installs only the extra `test`. A test that imports a package of `dev` is then skipped.
@@ -20,10 +11,12 @@ import os
 import re
 import subprocess
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Collection, Generator
 from pathlib import Path
 
 import pytest
+
+from tests.release.real_nodes import RELEASE_TESTS
 
 TESTS = Path(__file__).parents[1]
 # The tests that use one of these fixtures get the marker `process`.
@@ -37,12 +30,54 @@ ENGINE_FOLDERS = {TESTS / "engine", TESTS / "runtime" / "valkey", TESTS / "sim" 
 DEV_PACKAGES = {"celery", "glide", "moto", "numpy", "playwright", "redisvl", "requests", "rq"}
 OTHER_TARGETS = {
     "test-ci": "start a process or check a feature on real nodes, and a sample of the long ones",
-    "test-release": "take long",
+    "test-release": "take long, or check a guarantee on real nodes",
+    "soak": "remain, and searches with new seeds",
 }
+# CI's sample of the long tests has the first case of each function, and every seventh case after it.
 # The stride is a prime, so that a sample has different values of a parameter with two or three values.
 SAMPLE_STRIDE = 7
-# Most long tests in these folders run whole simulations.
+# Most long tests in these folders run whole simulations, so the cases of a file are counted together.
 SIMULATION_FOLDERS = ("tests/sim/", "tests/cli/sim/", "tests/cli/testing/")
+
+SUITES = (
+    *("quick", "processes", "sample", "features", "operations"),  # `make test-ci`
+    *("long", "sanitizers", "upgrade", "real-nodes"),  # `make test-release`
+    *("extended", "other-real-nodes", "endurance"),  # `make soak`
+)
+OPERATIONS_TESTS = "tests/live/test_operations_chaos.py"
+SANITIZER_TESTS = "tests/native/test_sanitizers.py"
+UPGRADE_TESTS = ("tests/e2e/test_upgrade_from_release.py", "tests/e2e/test_plain_upgrade.py")
+ENDURANCE_TESTS = "tests/e2e/test_endurance.py"
+# The files whose tests on real nodes have a suite of their own.
+SUITE_OF_FILE = {
+    OPERATIONS_TESTS: "operations",
+    ENDURANCE_TESTS: "endurance",
+    **dict.fromkeys(UPGRADE_TESTS, "upgrade"),
+}
+
+
+def suite_of(test: str, markers: Collection[str], earlier_cases: Counter[tuple[str, str]]) -> str:
+    """Return the suite of the test with the node id `test`. Some suites take only certain cases of a
+    function, so the caller passes all tests in their order, with one counter `earlier_cases`."""
+    path, function = test.partition("::")[0], re.split(r"[\[@]", test)[0]  # xdist appends "@GROUP"
+
+    def count(*key: str) -> int:
+        earlier_cases[key] += 1
+        return earlier_cases[key] - 1
+
+    if "feature" in markers or "story" in markers:
+        return "features"
+    if "nightly" not in markers:
+        return "processes" if "process" in markers else "quick"
+    if "e2e" in markers:
+        is_chosen = function in RELEASE_TESTS and count("e2e", function) == 0
+        return SUITE_OF_FILE.get(path, "real-nodes" if is_chosen else "other-real-nodes")
+    if path == SANITIZER_TESTS:
+        return "sanitizers"
+    if "extended" in markers or "valkey-json" in test:  # no package has that module
+        return "extended"
+    number = count("long", path if path.startswith(SIMULATION_FOLDERS) else function)
+    return "long" if number % SAMPLE_STRIDE else "sample"
 
 
 def needs_tool(name: str) -> str:
@@ -53,14 +88,14 @@ def needs_tool(name: str) -> str:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail the run if a test is skipped")
     parser.addoption("--quick", action="store_true", help="run only the tests of `make test`")
-    parser.addoption("--sample", action="store_true", help="run only CI's sample of the selected tests")
+    parser.addoption("--suite", action="append", choices=SUITES, help="run only this suite; may be repeated")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--quick"):
         config.pluginmanager.register(QuickRun(config))
-    if config.getoption("--sample"):
-        config.pluginmanager.register(SampleRun())
+    if suites := config.getoption("--suite"):
+        config.pluginmanager.register(SuiteRun(suites))
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
@@ -82,20 +117,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("process")
 
 
-class SampleRun:
-    """The rule of `--sample`: run the first case of each test function, and every seventh case after it.
-    In the folders with simulations, the cases of a whole file are counted together."""
+class SuiteRun:
+    """The rule of `--suite`."""
 
-    @pytest.hookimpl(trylast=True)  # after -m selects
+    def __init__(self, suites: Collection[str]) -> None:
+        self._suites = suites
+
+    @pytest.hookimpl(trylast=True)  # after the markers have been added
     def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
-        counts: Counter[tuple[Path, str]] = Counter()
-        sample = []
-        for item in items:
-            function = "" if item.nodeid.startswith(SIMULATION_FOLDERS) else item.name.partition("[")[0]
-            if counts[item.path, function] % SAMPLE_STRIDE == 0:
-                sample.append(item)
-            counts[item.path, function] += 1
-        items[:] = sample
+        earlier_cases: Counter[tuple[str, str]] = Counter()
+        items[:] = [
+            item
+            for item in items
+            if suite_of(item.nodeid, {it.name for it in item.iter_markers()}, earlier_cases) in self._suites
+        ]
 
 
 class QuickRun:

@@ -15,6 +15,7 @@ from tests.deploy.real_kubelets.images import CURRENT, PREVIOUS, Images
 from tests.deploy.real_kubelets.local_cluster import LocalCluster, Machine
 from tests.deploy.real_kubelets.release import Release, new_namespace
 from tests.deploy.real_kubelets.requirements import missing_requirements
+from tests.release.commands import EXIT_CANNOT_RUN
 
 REPORT = pytest.StashKey[list[str]]()
 
@@ -62,7 +63,7 @@ def requirements(pytestconfig: pytest.Config) -> None:
     if is_given != bool(pytestconfig.getoption("--load-image")):
         problems.append("Pass --kubeconfig together with --load-image, such as 'kind load image-archive'.")
     if problems:
-        pytest.exit("\n".join(["the Kubernetes tests cannot run.", *problems]), pytest.ExitCode.USAGE_ERROR)
+        pytest.exit("\n".join(["the Kubernetes tests cannot run.", *problems]), EXIT_CANNOT_RUN)
 
 
 @pytest.fixture(scope="session")
