@@ -6,28 +6,44 @@ A breach is a sentence with file and line. The walk itself is tested on planted 
 
 import ast
 import random
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-from azimuth.cli.sim.coverage.python_lines import PURE_PACKAGES
+from azimuth.cli.sim.coverage.python_lines import IO_FOLDERS, PURE_PACKAGES
 
 ROOT = Path(__file__).resolve().parent.parent
-PURE = tuple(f"cluster.{package}" for package in PURE_PACKAGES)
+IO = tuple(f"cluster.{folder.replace('/', '.')}" for folder in IO_FOLDERS)
 ADMIN_MESSAGES = "cluster.runtime.pb.admin_pb2"  # generated data classes, without gRPC
 NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks", "cluster.lua_files")
 
+
+def in_cluster(*names: str) -> tuple[str, ...]:
+    return tuple(f"cluster.{name}" for name in names)
+
+
+FEATURES = in_cluster("access", "archive", "backups", "migration", "search", "slot_moves")
+# The pure code that runs in a node. The operator's pure code is in cluster/operations/ and beside each feature.
+OPERATIONS = in_cluster("operations", "access.operations", "archive.operations", "slot_moves.operations")
+PURE = (*in_cluster(*PURE_PACKAGES), *OPERATIONS)
+IN_NODE = (*(it for it in PURE if it not in ("cluster.router", *OPERATIONS)), ADMIN_MESSAGES)
+PROCESSES = (*PURE, "cluster.system", "cluster.runtime", *(f"{feature}.process" for feature in FEATURES))
+COMMANDS = (*PROCESSES, "cluster.control", *(f"{feature}.commands" for feature in FEATURES))
+PROOF = in_cluster("scenario", "sim")
+# What every session needs of logins, at a node and at a router.
+LOGINS = in_cluster("access.acl", "access.engine_users", "access.node_tokens", "access.tickets.protocol")
+ROUTER = (
+    *in_cluster("front", "forwarder", "engine.protocol", "shard.ledger", "shard.routing.slots"),
+    *LOGINS,
+)
+
 # What each of our packages may import, besides itself and the neutral modules. A longer name counts first.
-# The front needs two interfaces without behaviour: the topology's types and the Protocol of an
-# engine.
+# The front needs two interfaces without behaviour: the topology's types and the Protocol of an engine.
 LAYERS: dict[str, tuple[str, ...]] = {
-    "cluster.types": (),
-    "cluster.errors": (),
-    "cluster.strict_toml": (),
-    "cluster.ticks": (),
-    "cluster.lua_files": (),
+    **dict.fromkeys(NEUTRAL, ()),
     "cluster.raft": (),
     "cluster.wal": ("cluster.raft",),
     "cluster.az": (),
@@ -35,61 +51,45 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.value_types": (),
     "cluster.rdb": ("cluster.value_types",),
     "cluster.shard": (
-        "cluster.raft",
-        "cluster.wal",
-        "cluster.az",
-        "cluster.engine",
-        "cluster.rdb",
-        "cluster.value_types",
+        *in_cluster("raft", "wal", "az", "engine", "rdb", "value_types"),
+        *in_cluster("slot_moves.effects", "slot_moves.messages"),
     ),
     "cluster.front": (
-        "cluster.shard.routing.slots",
-        "cluster.shard.routing.health",
-        "cluster.shard.routing.shard_map",
-        "cluster.shard.acl",
-        "cluster.shard.ledger",
-        "cluster.shard.publications",
-        "cluster.az.topology",
-        "cluster.engine.protocol",
-        "cluster.rdb",
+        *in_cluster("shard.routing.slots", "shard.routing.health", "shard.routing.shard_map"),
+        *in_cluster("shard.ledger", "shard.publications", "az.topology", "engine.protocol", "rdb"),
+        *in_cluster("search.queries.definitions", "slot_moves.foreign_keys"),
+        *LOGINS,
     ),
-    "cluster.forwarder": ("cluster.front", "cluster.engine.protocol", "cluster.shard.ledger"),
-    "cluster.node": (
-        *(it for it in PURE if it not in ("cluster.router", "cluster.operations")),
-        ADMIN_MESSAGES,
-    ),
-    "cluster.operations": (*PURE, ADMIN_MESSAGES),
-    "cluster.router": (
-        "cluster.front",
-        "cluster.engine.protocol",
-        "cluster.shard.acl",
-        "cluster.shard.ledger",
-        "cluster.shard.routing.slots",
-        "cluster.forwarder",
-    ),
+    "cluster.forwarder": (*in_cluster("front", "engine.protocol", "shard.ledger"), *LOGINS),
+    "cluster.node": IN_NODE,
+    **dict.fromkeys(FEATURES, IN_NODE),
+    **{f"{feature}.process": PROCESSES for feature in FEATURES},
+    **{f"{feature}.commands": COMMANDS for feature in FEATURES},
+    **dict.fromkeys(OPERATIONS, (*PURE, ADMIN_MESSAGES)),
+    "cluster.router": (*ROUTER, "cluster.access.router"),
+    "cluster.access.router": (*ROUTER, "cluster.router"),
+    "cluster.router.process": (*PROCESSES, "cluster.native"),
     "cluster.native": ("cluster.front", "cluster.engine.protocol", "cluster.shard.ledger"),
-    "cluster.sim": (*PURE, "cluster.native", ADMIN_MESSAGES),
+    "cluster.scenario": (*PURE, "cluster.sim.model"),
+    "cluster.sim": (*PURE, *PROOF, "cluster.native", ADMIN_MESSAGES),
     # The native path speaks gRPC's bytes.
     "cluster.sim.native.frames": (*PURE, "cluster.runtime.net.codec"),
     "cluster.sim.native.peer_links": (*PURE, "cluster.sim", "cluster.native", "cluster.runtime.net.codec"),
     "cluster.sim.model": ("cluster.engine",),
-    "cluster.runtime": (*PURE, "cluster.native"),
-    "cluster.control": (*PURE, "cluster.runtime"),
-    "cluster.control.router": (*PURE, "cluster.runtime", "cluster.native"),
-    "cluster.live": ("cluster.native", *PURE, "cluster.runtime", "cluster.control", "cluster.sim"),
-    "cluster.service": (*PURE, "cluster.runtime", "cluster.control", "cluster.sim", "cluster.live"),
-    "cli": (
-        *PURE,
-        "cluster.runtime",
-        "cluster.control",
-        "cluster.sim",
-        "cluster.live",
-        "cluster.service",
-    ),
+    "cluster.system": PURE,
+    "cluster.runtime": (*PROCESSES, "cluster.native"),
+    "cluster.control": COMMANDS,
+    "cluster.live": (*COMMANDS, *PROOF, "cluster.native"),
+    "cluster.service": (*COMMANDS, *PROOF, "cluster.live"),
+    "cli": (*COMMANDS, *PROOF, *in_cluster("live", "service", "router.process")),
     # It compiles the extension with counters.
-    "cli.sim.coverage": ("cli", "cluster.sim", "cluster.native"),
+    "cli.sim.coverage": ("cli", *PROOF, "cluster.native"),
     "cluster": (),
 }
+# Importing a pure package gives no right to these parts of it.
+NOT_INCLUDED = (*IO, *OPERATIONS)
+# These import single modules of features, which must not bring the node with them.
+BELOW_NODE = in_cluster("shard", "front", "forwarder", "router")
 
 BANNED_IN_PURE = {
     "asyncio": "the shell drives, the core decides",
@@ -140,12 +140,16 @@ def within(module: str, package: str) -> bool:
     return module == package or module.startswith(package + ".")
 
 
+def within_any(module: str, packages: Iterable[str]) -> bool:
+    return any(within(module, package) for package in packages)
+
+
 def layer_of(module: str) -> str:
     return max((layer for layer in LAYERS if within(module, layer)), key=len)
 
 
 def is_pure(module: str) -> bool:
-    return any(within(module, package) for package in (*PURE, "cluster.sim.model"))
+    return within_any(module, (*PURE, "cluster.sim.model")) and not within_any(module, IO)
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
@@ -181,9 +185,10 @@ def imports(tree: ast.Module, module: str, *, package: bool) -> Iterator[tuple[i
 
 def may_import(module: str, target: str) -> bool:
     layer = layer_of(module)
-    if layer != "cluster" and within(target, layer):
-        return True
-    return any(within(target, allowed) for allowed in (*NEUTRAL, *LAYERS[layer]))
+    allowed = (*NEUTRAL, *LAYERS[layer], *([] if layer == "cluster" else [layer]))
+    if within_any(target, NOT_INCLUDED):
+        allowed = tuple(name for name in allowed if within_any(name, NOT_INCLUDED))
+    return within_any(target, allowed)
 
 
 def import_breaches(module: str, where: str, tree: ast.Module, *, package: bool) -> Iterator[str]:
@@ -223,11 +228,21 @@ def late_load_breaches(where: str, tree: ast.Module) -> Iterator[str]:
             yield f"{where}:{node.lineno}: a pure package loads Lua files only at module level"
 
 
-def cycle_breaches(imported: dict[str, set[str]]) -> Iterator[str]:
-    graph = {
-        module: {name if name in imported else name.rpartition(".")[0] for name in names} - {module}
-        for module, names in imported.items()
-    }
+def node_breaches(graph: dict[str, set[str]]) -> Iterator[str]:
+    """Find the modules through which a layer below the node would load it."""
+    pending = [module for module in graph if is_pure(module) and within_any(module, BELOW_NODE)]
+    seen = set(pending)
+    while pending:
+        module = pending.pop()
+        for target in sorted(graph.get(module, set()) - seen):
+            if within(target, "cluster.node"):
+                yield f"{module} is used below the node, and may not import {target}"
+            else:
+                seen.add(target)
+                pending.append(target)
+
+
+def cycle_breaches(graph: dict[str, set[str]]) -> Iterator[str]:
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
@@ -252,7 +267,11 @@ def breaches(root: Path) -> list[str]:
                 if any(name in source for name in LUA_LOADERS):  # the walk is slow
                     found += late_load_breaches(where, tree)
             imported[module] = {name for _, name in imports(tree, module, package=package)}
-    return [*found, *cycle_breaches(imported)]
+    graph = {
+        module: {name if name in imported else name.rpartition(".")[0] for name in names} - {module}
+        for module, names in imported.items()
+    }
+    return [*found, *node_breaches(graph), *cycle_breaches(graph)]
 
 
 @pytest.mark.ci
@@ -274,9 +293,20 @@ def test_the_manuals_table_names_every_layer() -> None:
     table = page.partition("# Layers\n")[2].partition("\n|")[2].partition("\n\n")[0]
     first_column = " ".join(row.split("|")[1] for row in table.splitlines()[2:])
     for layer in LAYERS:
-        path = layer.replace(".", "/")
-        if layer != "cluster" and ((ROOT / path).exists() or (ROOT / f"{path}.py").exists()):
+        # One row describes the parts of the same name in all features.
+        path = (layer.rpartition(".")[2] if layer.rpartition(".")[0] in FEATURES else layer).replace(".", "/")
+        if layer != "cluster":
             assert f"`{path}" in first_column, f"{layer} is not in the layer table"
+
+
+@pytest.mark.parametrize("package", [*FEATURES, "cluster.scenario", "cluster.system"])
+def test_reading_order_names_every_file_of_its_folder_and_no_other(package: str) -> None:
+    for index in (ROOT / package.replace(".", "/")).rglob("__init__.py"):
+        named = set(re.findall(r"(?<![\w/])\w+(?:\.py\b|/(?!\w))", index.read_text(encoding="utf-8")))
+        present = {path.name for path in index.parent.glob("[a-z]*.py")}
+        present |= {f"{path.parent.name}/" for path in index.parent.glob("*/__init__.py")}
+        if named or index.parent.parent.name == "cluster":  # a small subfolder needs no order
+            assert named == present, index
 
 
 def test_the_runtime_holds_only_what_a_node_process_loads() -> None:
@@ -316,7 +346,20 @@ PLANTED = {
     "cluster/front/late.py": ("def f(): load_lua(__file__, 'x.lua')", "Lua files only at module level"),
     "cluster/front/both.py": ("import socket as s, grpc", "both is pure and may not import grpc"),
     "cluster/sim/model/engine.py": ("from azimuth.cluster import raft", "may not import cluster.raft"),
-    "cluster/runtime/daily_snapshot.py": (
+    "cluster/archive/writer.py": ("import os", "writer is pure and may not import os"),
+    "cluster/archive/plan.py": (
+        "from azimuth.cluster.archive.commands import store",
+        "cluster.archive may not import cluster.archive.commands.store",
+    ),
+    "cluster/node/admin.py": (
+        "from azimuth.cluster.slot_moves.operations import move_slots",
+        "cluster.node may not import cluster.slot_moves.operations",
+    ),
+    "cluster/backups/process/daily_snapshot.py": (
+        "from azimuth.cluster.backups.commands import create",
+        "cluster.backups.process may not import cluster.backups.commands.create",
+    ),
+    "cluster/runtime/health.py": (
         "from azimuth.cluster.control import launcher",
         "cluster.runtime may not import cluster.control.launcher",
     ),
@@ -359,7 +402,7 @@ def test_planted_breach_is_found(name: str, tmp_path: Path) -> None:
 CLEAN = {
     "cluster/raft/node.py": "import random\nfrom azimuth.cluster.types import Term\ndef f(rng: random.Random): ...",
     "cluster/shard/replica.py": "from azimuth.cluster.raft.messages import Entry\nfrom . import slots",
-    "cluster/front/engine/lane.py": "from azimuth.cluster.engine.protocol import Engine\nfrom azimuth.cluster.shard.routing import slots",
+    "cluster/front/lanes/lane.py": "from azimuth.cluster.engine.protocol import Engine\nfrom azimuth.cluster.shard.routing import slots",
     "cluster/runtime/main.py": "import os, time, asyncio\nfrom azimuth.cluster.node import Node\nopen('x')",
     "cluster/live/faults/links.py": "import socket\nfrom azimuth.cluster.control import up\nfrom azimuth.cluster.sim import history",
     "cli/main.py": "from azimuth.cluster.runtime.config import load\nfrom azimuth.cluster.live.faults.links import Links",
@@ -375,6 +418,18 @@ def test_an_import_cycle_is_found(tmp_path: Path, back: str) -> None:
     (tmp_path / "cli" / "a.py").write_text("from azimuth.cli.b import f")
     (tmp_path / "cli" / "b.py").write_text(back)
     assert breaches(tmp_path) == ["import cycle: cli.a, cli.b"]
+
+
+def test_a_feature_may_not_bring_the_node_into_the_front(tmp_path: Path) -> None:
+    for name, source in {
+        "front/session.py": "from azimuth.cluster.access.acl import User",
+        "access/acl.py": "from azimuth.cluster.node.part import Part",
+    }.items():
+        (tmp_path / "cluster" / name).parent.mkdir(parents=True)
+        (tmp_path / "cluster" / name).write_text(source)
+    assert breaches(tmp_path) == [
+        "cluster.access.acl is used below the node, and may not import cluster.node.part"
+    ]
 
 
 def test_what_is_allowed_passes(tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ from azimuth.cluster.front.protocol.resp import (
     strict_integer,
 )
 
+HOLDS_SHARED_STATE = False
+
 KEPT: Final = 128  # as in the engine
 # Of a user's name and a client's line. Entries outlive their clients, so no memory budget covers them.
 TEXT_LENGTH_MAX: Final = 16 << 10

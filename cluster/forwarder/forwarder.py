@@ -115,8 +115,8 @@ class ClusterView(Protocol):
         ...
 
     def ticket_for(self, session: Session, node: NodeId) -> bytes:
-        """Return the ticket with which a client logs in at `node` (access/tickets/protocol.py). Returns b"" if
-        the client has none, or the node does not accept tickets."""
+        """Return the ticket with which a client logs in at `node` (access/tickets/protocol.py). Returns b""
+        if the client has none, or the node does not accept tickets."""
         ...
 
     def farewell(self, token: bytes) -> bytes:

@@ -1,9 +1,10 @@
 """Opens a forwarder's connections to a primary for one client.
 
-Each connection begins with a check of the leader's identity (front/forwarding/identity.py), and an introduction
-of the client, which needs a node's token (access/node_tokens.py). One command carries both, unless the
-leader is too old (front/forwarding/opening.py). No data command is sent until the handshake is answered, so a
-command is in doubt only if the leader may have seen it. Only C sends commands behind a pipelined opening.
+Each connection begins with a check of the leader's identity (front/forwarding/identity.py), and an
+introduction of the client, which needs a node's token (access/node_tokens.py). One command carries both,
+unless the leader is too old (front/forwarding/opening.py). No data command is sent until the handshake is
+answered, so a command is in doubt only if the leader may have seen it. Only C sends commands behind a
+pipelined opening.
 """
 
 from collections import deque

@@ -232,7 +232,7 @@ class UpstreamBinding(Guarded):
         if upstream := lib.upstream_find(self._front, number):
             upstream.delivery = lib.DELIVERY_DIRECT if is_direct else lib.DELIVERY_PYTHON
 
-    # -- batches of messages (cluster/front/forwarding/message_batches.py) -------------------------------------
+    # -- batches of messages (cluster/front/forwarding/message_batches.py) -----------------------------------
 
     @locked
     def unpack_batches(self, number: int, position: bytes) -> None:

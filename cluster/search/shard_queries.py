@@ -3,9 +3,9 @@
 1. A query runs on a gated lane. So its answer shows only committed data, and every write that this shard
    acknowledged before the query arrived.
 2. The answer names the shard's slots, and holds exactly their documents. While the engine has keys of other
-   slots too, queries are filtered (search/queries/slot_filter.py). These run one at a time, so that they leave
-   the engine to other commands in between. A query that cannot be filtered is postponed until the foreign
-   keys are gone, and the next part of a move waits for it.
+   slots too, queries are filtered (search/queries/slot_filter.py). These run one at a time, so that they
+   leave the engine to other commands in between. A query that cannot be filtered is postponed until the
+   foreign keys are gone, and the next part of a move waits for it.
 3. No documents are deleted during the last pause of a slot move, because the target would keep its copies.
 4. With valkey-search, a new primary reports an index as being filled until its queue of writes has been empty
    once. Later writes are acknowledged only after they are indexed.

@@ -10,7 +10,8 @@ operation once:
 | `INDOUBT`, `EXECUTED`, a lost connection or a timeout | DOUBT |
 | any other error | a violation: nothing in the workloads may cause one |
 
-A pipeline (scenario/workloads/pipelines.py) is never resent, and the reply to each of its commands is recorded.
+A pipeline (scenario/workloads/pipelines.py) is never resent, and the reply to each of its commands is
+recorded.
 
 Connections behave like TCP: bytes arrive in order, delayed and possibly split. When the node's process dies,
 a connection is either reset or goes silent. Both directions carry RESP through the product's own parser and

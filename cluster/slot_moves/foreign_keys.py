@@ -1,8 +1,8 @@
 """The filters that hide foreign keys: those that a slot move has copied to this shard before its decision,
 or has left behind after it. slot_moves/foreign_slots.py decides when the filters change.
 
-Scripts read the foreign slots from their user's ACL rules (front/rules/lua/script/one_key.lua). That is the only
-state of an engine that every user's function can read, in Valkey and in Redis, and that is not data. The
+Scripts read the foreign slots from their user's ACL rules (front/rules/lua/script/one_key.lua). That is the
+only state of an engine that every user's function can read, in Valkey and in Redis, and that is not data. The
 rules allow invalid first arguments of FAILOVER, which neither a client nor a script can call.
 """
 

@@ -24,12 +24,31 @@ PURE_PACKAGES: Final = (
     "node",
     "router",
     "operations",
+    "access",
+    "archive",
+    "migration",
+    "search",
+    "slot_moves",
+)
+# The parts of these packages that do I/O, in a process that serves or on the operator's side.
+IO_FOLDERS: Final = (
+    "access/process",
+    "archive/commands",
+    "archive/process",
+    "migration/commands",
+    "migration/process",
+    "router/process",
+    "slot_moves/process",
 )
 
 
 def pure_files() -> list[Path]:
     """Return the Python files of the pure packages."""
-    return sorted(file for package in PURE_PACKAGES for file in (CLUSTER_DIRECTORY / package).rglob("*.py"))
+    return sorted(_files_of(PURE_PACKAGES) - _files_of(IO_FOLDERS))
+
+
+def _files_of(folders: tuple[str, ...]) -> set[Path]:
+    return {file for folder in folders for file in (CLUSTER_DIRECTORY / folder).rglob("*.py")}
 
 
 def check_tools() -> None:

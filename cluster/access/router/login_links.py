@@ -1,7 +1,7 @@
-"""Checks a client's first login by opening its link to the first shard's primary (front/forwarding/opening.py).
+"""Checks a client's first login by opening its link to the first shard's primary.
 
-One AZIMUTH.OPEN then answers the login, yields the ticket, and begins the connection for the client's
-commands.
+One AZIMUTH.OPEN (front/forwarding/opening.py) then answers the login, yields the ticket, and begins the
+connection for the client's commands.
 
 1. The session gets the link only after it has accepted the same login, because HELLO can still fail.
 2. WRONGPASS is final, because that primary checks a login in this way only under its lease. After any other

@@ -1,7 +1,7 @@
 """Checks a log archive before a command deletes a shard's nodes, or the archive itself.
 
-A primary (archive/process/runner.py) runs this module as a child process with the arguments of `verify_shard`,
-because the command may have no access to the store or the master key.
+A primary (archive/process/runner.py) runs this module as a child process with the arguments of
+`verify_shard`, because the command may have no access to the store or the master key.
 """
 
 import sys

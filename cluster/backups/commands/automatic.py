@@ -1,8 +1,8 @@
 """Takes the daily snapshot, and deletes the expired ones.
 
 Automatic snapshots are taken once a day from `daily_at` (UTC) on, and are named `automatic.CLUSTER-DATE`. A
-running cluster does this by itself (cluster/backups/process/daily_snapshot.py). Once today's exists and is complete,
-one of the cluster's automatic snapshots expires if all of this holds:
+running cluster does this by itself (cluster/backups/process/daily_snapshot.py). Once today's exists and is
+complete, one of the cluster's automatic snapshots expires if all of this holds:
 
 1. It is older than `retention_days`.
 2. There are that many newer ones, so that a wrong clock cannot expire them all at once.

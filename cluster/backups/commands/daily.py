@@ -1,8 +1,8 @@
 """The subprocess that takes a cluster's daily snapshot, like `azimuth snapshot create --automatic`.
 
-backups/process/daily_snapshot.py starts it as `python -m azimuth.cluster.backups.commands.daily CONFIG SCRATCH
-NODE DAILY_AT RETENTION_DAYS STORE IDENTITY`. The last four are the settings in effect, which may differ
-from those in CONFIG. It prints one JSON object, or a one-line error with exit code 1. Before that it
+backups/process/daily_snapshot.py starts it as `python -m azimuth.cluster.backups.commands.daily CONFIG
+SCRATCH NODE DAILY_AT RETENTION_DAYS STORE IDENTITY`. The last four are the settings in effect, which may
+differ from those in CONFIG. It prints one JSON object, or a one-line error with exit code 1. Before that it
 prints empty lines, which show the node that it makes progress.
 """
 

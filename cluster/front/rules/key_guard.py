@@ -1,8 +1,8 @@
 """Edits Lua scripts so that their calls get the same checks as clients' commands.
 
 Keys of other shards are rejected, since the local engine would silently miss them. Cursors are marked
-(front/commands/cursors.py), writes that would differ on replicas are rewritten (determinism.py), and limits are
-applied (script_limits.py).
+(front/commands/cursors.py), writes that would differ on replicas are rewritten (determinism.py), and limits
+are applied (script_limits.py).
 
 `redis.call` is wrapped (front/protocol/lua.py) unless the source shows that a call needs none of this. If the
 source hides its calls, or is too long to analyse, `redis` itself is replaced, along with everything that

@@ -5,12 +5,12 @@ Confirmations may wait for a commit, so consecutive commands are pipelined. Cele
 await its confirmations, and would miss a result if earlier UNSUBSCRIBE commands delayed its SUBSCRIBE.
 
 A command whose connection is lost is sent again, and then also gets the messages that the new primary has
-published in the meantime (front/forwarding/message_batches.py). If it cannot be executed in the end, the client
-gets an error and is disconnected (state_commands.py), because most clients subscribe again only on a new
-connection.
+published in the meantime (front/forwarding/message_batches.py). If it cannot be executed in the end, the
+client gets an error and is disconnected (state_commands.py), because most clients subscribe again only on a
+new connection.
 
-After AZIMUTH.SUBSCRIBE, the client is a forwarder. It gets whole batches (front/forwarding/message_batches.py),
-and its connection ends when this node stops serving as the primary.
+After AZIMUTH.SUBSCRIBE, the client is a forwarder. It gets whole batches
+(front/forwarding/message_batches.py), and its connection ends when this node stops serving as the primary.
 """
 
 from collections import deque

@@ -17,8 +17,8 @@ has definitely failed only if each command before `EXEC` was queued or refused.
 The client also works with a stock Valkey Cluster, where the error codes mean the same: `processCommand`
 returns each of them before the command is executed, and inside `MULTI` it makes `EXEC` fail.
 
-A pipeline (`cluster/scenario/workloads/pipelines.py`) is sent once, often in several pieces, and its answer holds
-every reply that arrived.
+A pipeline (`cluster/scenario/workloads/pipelines.py`) is sent once, often in several pieces, and its answer
+holds every reply that arrived.
 
 Left out: reads from replicas, and a slot map (the client learns each shard's primary from `MOVED`).
 """

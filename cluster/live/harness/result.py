@@ -1,9 +1,9 @@
 """The record of a run as JSON: what `scenario run` prints and the report shows.
 
-The verdict and the figures come from `cluster/scenario/result/`. This module adds the timeline and the description
-of the cluster. The **recovery time** runs from the end of the last fault until every shard served and every
-node had caught up. `acked`, `failed` and `in_doubt` include the operations of the clients' startup and of the
-probe clients; the timeline and the throughput do not.
+The verdict and the figures come from `cluster/scenario/result/`. This module adds the timeline and the
+description of the cluster. The **recovery time** runs from the end of the last fault until every shard served
+and every node had caught up. `acked`, `failed` and `in_doubt` include the operations of the clients' startup
+and of the probe clients; the timeline and the throughput do not.
 """
 
 import json

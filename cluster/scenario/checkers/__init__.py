@@ -1,7 +1,7 @@
 """The checkers decide whether a correct system could have produced the history that clients saw.
 
-They are pure functions of a history (cluster/scenario/workloads/history.py). Each workload is designed so that its
-replies reveal the order of operations, which makes checking a sort and a sweep instead of a search:
+They are pure functions of a history (cluster/scenario/workloads/history.py). Each workload is designed so
+that its replies reveal the order of operations, which makes checking a sort and a sweep instead of a search:
 
 | workload | module | needs | cost |
 |---|---|---|---|

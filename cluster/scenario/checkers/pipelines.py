@@ -1,7 +1,7 @@
 """The checker for the `pipeline` workload: only what a client intended may be executed.
 
-The commands and replies of a pipeline (cluster/scenario/workloads/pipelines.py) decide for each value whether it
-must, may or must not be in the final list. The connection state that counts is the one that the client
+The commands and replies of a pipeline (cluster/scenario/workloads/pipelines.py) decide for each value whether
+it must, may or must not be in the final list. The connection state that counts is the one that the client
 requested, regardless of the reply:
 
 1. A command with a definite error is not executed. Neither is a transaction whose EXEC got one, or null.

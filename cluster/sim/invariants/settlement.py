@@ -2,8 +2,9 @@
 
 The node must not disconnect such a client, give it an error for an outage, or leave it without a reply,
 unless a limit has applied since the client sent its command. The limits are the excuses whose names begin
-with LIMIT (scenario/excuses.py). The check finds them by itself: it reads the connections between the nodes, and
-samples the faults. For a disconnect, only the limits count that confirm the reason which the node has stated.
+with LIMIT (scenario/excuses.py). The check finds them by itself: it reads the connections between the nodes,
+and samples the faults. For a disconnect, only the limits count that confirm the reason which the node has
+stated.
 
 The run's `marks` count what was checked: `settlement_recorded`, `settlement_absent` and `settlement_in_doubt`
 are the primaries' answers, and `settlement_resent` is the writes that were sent again.
