@@ -18,7 +18,10 @@ from azimuth.cli.sim.coverage.python_lines import IO_FOLDERS, PURE_PACKAGES
 ROOT = Path(__file__).resolve().parent.parent
 IO = tuple(f"cluster.{folder.replace('/', '.')}" for folder in IO_FOLDERS)
 ADMIN_MESSAGES = "cluster.runtime.pb.admin_pb2"  # generated data classes, without gRPC
-NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks", "cluster.lua_files")
+NEUTRAL = tuple(
+    f"cluster.{name}"
+    for name in ("types", "errors", "strict_toml", "ticks", "lua_files", "version", "previous_release")
+)
 
 
 def in_cluster(*names: str) -> tuple[str, ...]:

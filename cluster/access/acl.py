@@ -34,7 +34,7 @@ ALL_PERMISSIONS: Final = "~* &* +@all"  # an access string
 ALL_USERS: Final = "all-users"  # built-in ACL that admits every user
 USERS_MAX, PASSWORDS_MAX, ACCESS_CHARS_MAX, RECORD_BYTES_MAX = 1_000, 2, 4_096, 512 << 10
 # Stored instead of a password hash for a user who logs in with tokens (access/process/iam.py). No password
-# has this hash, so a node of an older version just refuses the user.
+# has this hash.
 BY_TOKEN: Final = b"iam".hex().ljust(64, "0")
 _LIST_FIELDS: Final = ("passwords", "users")  # the other arguments of a change are strings
 _NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,39}")

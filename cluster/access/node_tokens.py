@@ -5,14 +5,10 @@ connection, which TLS authenticates and encrypts, and presents it in AZIMUTH.CLI
 
 A router presents a random token of its own choice in AZIMUTH.CLIENT. That proves nothing, so a node does not
 take the client's host from it, and takes the client's id only from a range that is reserved for routers.
-
-Releases before 0.4.0 use a hash of the cluster id, which is public. That token is presented only to such a
-node, and accepted only while one of them is a member.
 """
 
 import hashlib
 import hmac
-from collections.abc import Callable, Collection
 from typing import Final
 
 from azimuth.cluster.types import NodeId
@@ -24,44 +20,22 @@ ROUTER_CLIENT_IDS: Final = range(1 << 42, 1 << 43)  # no node uses these (node/c
 
 
 def farewell_for(token: bytes) -> bytes:
-    """Return `NodeTokens.farewell` for a secret token."""
+    """Return the special reply that means "disconnect this client", for a connection that has presented
+    `token`. No client can forge it, and it does not reveal the token."""
     return b"-%b\r\n" % hashlib.sha256(token).hexdigest().encode()
-
-
-def legacy_token(cluster_id: str) -> bytes:
-    """Return the public token that releases before 0.4.0 use."""
-    return hashlib.sha256(f"{cluster_id}/clients".encode()).hexdigest().encode()
 
 
 class NodeTokens:
     """One node's own token, and those of its peers."""
 
-    def __init__(self, own: bytes, cluster_id: str, legacy_members: Callable[[], Collection[NodeId]]) -> None:
-        """Create the tokens. `legacy_members` returns the members that are known to need the public token."""
+    def __init__(self, own: bytes) -> None:
         self.own = own
-        self.legacy = legacy_token(cluster_id)
-        self._legacy_members = legacy_members
         self._of_peers: dict[NodeId, bytes] = {}
 
     def on_hello(self, peer: NodeId, token: bytes) -> None:
         """Record the token of the process that now runs `peer`."""
         self._of_peers[peer] = token
 
-    def is_legacy(self, peer: NodeId | None) -> bool:
-        """Return whether `peer` is known to need the public token."""
-        return peer in self._legacy_members()
-
-    def to_present(self, peer: NodeId) -> bytes:
-        """Return the token that this node presents to `peer`."""
-        return self.legacy if self.is_legacy(peer) else self.own
-
     def accepts(self, token: bytes) -> bool:
         """Return whether a connection that presents `token` may act as a node."""
-        if token == self.legacy:
-            return bool(self._legacy_members())
         return any(known and hmac.compare_digest(token, known) for known in self._of_peers.values())
-
-    def farewell(self, token: bytes) -> bytes:
-        """Return the special reply that means "disconnect this client", for a connection that has presented
-        `token`. No client can forge it, and it does not reveal the token."""
-        return b"-%b\r\n" % token if token == self.legacy else farewell_for(token)

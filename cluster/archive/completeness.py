@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from azimuth.cluster.migration.completeness import why_ended_incomplete
 from azimuth.cluster.migration.record import decode
-from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
+from azimuth.cluster.node.stored_formats import NoopRecord, record_in_noop
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.types import Index
 

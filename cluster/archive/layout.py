@@ -226,7 +226,7 @@ class SegmentHeader:
             "start": asdict(self.start),
             "end": asdict(self.end),
             "initial_slots": self.initial_slots,
-            # A restore needs no newer field, so the commands of earlier releases can read the archive too.
+            # A restore needs no field that the second format of the slot record has added.
             "changes": [[offset, record.in_old_format().encode().hex()] for offset, record in self.changes],
             "timeline": asdict(self.timeline),
             "engines": self.engines,

@@ -2,7 +2,7 @@
 
     SPUBLISH azimuth.time.CLUSTER_ID "SECONDS MICROSECONDS KIND INDEX OFFSET ARCHIVED_MS"
 
-A mark is an ordinary effect, so the native path replicates it, and older releases apply it. A script reads
+A mark is an ordinary effect, so the native path replicates it. A script reads
 the time inside the engine, so every effect before a mark was executed before the mark's time. Sharded
 channels have no pattern subscribers, so clients do not receive marks. The last three numbers tell the
 shard's other members how far the archive reaches.

@@ -24,13 +24,11 @@ from azimuth.cluster.archive.layout import BaseHeader
 from azimuth.cluster.archive.takeover import (
     FLUSHES_OVERDUE,
     OTHER_COPY,
-    has_older_nodes,
     is_successor,
     own_record,
 )
 from azimuth.cluster.archive.time_marker import TimeMarker
 from azimuth.cluster.archive.writer import ArchiveEnd, ArchivePolicy, LastWriter, Progress, ShardWriter
-from azimuth.cluster.archive.writer_records import OWNER_CHANGED
 from azimuth.cluster.migration.completeness import incomplete_reason_of
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft.messages import Entry
@@ -111,7 +109,7 @@ class Session:
         self.is_waiting = False  # the archive's owner may be another running copy
         self._writes: frozenset[tuple[int, int]] | None = None  # `last_writes`, when they were first read
         self._writes_read_us = 0
-        self._have_writers_stopped = self._ignores_owner = False
+        self._have_writers_stopped = False
         self._last_writer: LastWriter | None = None  # set until this session takes over
         self._node = node
         self._context = node.context
@@ -156,9 +154,6 @@ class Session:
             return
         if self._last_writer is not None:
             self._take_over_or_wait(self._last_writer)
-            return
-        if self._ignores_owner and self._upload is None and not has_older_nodes(self._context):
-            self._on_failed(OWNER_CHANGED)
             return
         if self._defective_end is not None:
             self._compare_with_log(self._defective_end)
@@ -246,9 +241,7 @@ class Session:
         node, known = self._node, self._node.copy_ids.known
         if self._marker.confirmed_us < self._resumed_us:  # a later mark proves that this log is the newest
             return
-        if has_older_nodes(self._context):
-            self._take_over(0)
-        elif last.owner_id in known:
+        if last.owner_id in known:
             self._take_over(last.owner_id)
         elif (
             self._have_writers_stopped
@@ -263,7 +256,7 @@ class Session:
             self._run(ShardWriter.resume, self._on_resumed)
 
     def _take_over(self, copy_id: int) -> None:
-        self._last_writer, self.is_waiting, self._ignores_owner = None, False, not copy_id
+        self._last_writer, self.is_waiting = None, False
         record, origin_id = own_record(self._context, self._node.wall_ms(), copy_id), self._node.origin_id()
         self._run(partial(ShardWriter.take_over, record=record, origin_id=origin_id), self._on_taken_over)
 

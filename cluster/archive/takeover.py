@@ -5,8 +5,6 @@ shards. It may do so at once if it is the owner's successor, as after a restart 
 what the owner has recorded and archived of this shard, and the members have their addresses. If not, the
 owner may be another running copy. The primary then waits until the next segments of all shards are overdue,
 unless an operator has accepted the loss of the shard's data since its last one.
-
-Earlier releases know no owner, so the archive has none until the cluster is upgraded.
 """
 
 from contextlib import closing
@@ -15,7 +13,6 @@ from typing import Final
 from azimuth.cluster.archive.writer import LastWriter
 from azimuth.cluster.archive.writer_records import WriterRecord
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.shard.log_reader import DataReplaced, LogPositionGone, OtherLog
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
 
@@ -29,11 +26,6 @@ OTHER_COPY: Final = (
     "another running copy of this cluster writes the archive: stop one of them, or give it another store "
     "with `azimuth snapshot schedule --store`"
 )
-
-
-def has_older_nodes(context: NodeContext) -> bool:
-    """Return whether a node of the cluster is known to run a release that ignores the archive's owner."""
-    return bool(context.features.known_to_lack([context.node_id, *context.peers], Feature.COPY_IDS))
 
 
 def own_record(context: NodeContext, time_ms: int, copy_id: int) -> WriterRecord:

@@ -22,6 +22,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
+from azimuth.cluster.access.node_tokens import farewell_for
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ClientRefused, ClusterDown, Loading
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane, ScriptObserver
@@ -67,6 +68,11 @@ class ClusterView(Protocol):
         ...
 
     @property
+    def token(self) -> bytes:
+        """The token to present to the nodes (access/node_tokens.py)."""
+        ...
+
+    @property
     def primaries(self) -> Mapping[ShardId, Primary]:
         """The primaries of the shards that have one, which may include `own_node`."""
         ...
@@ -109,26 +115,8 @@ class ClusterView(Protocol):
 
     def identity_of(self, node: NodeId) -> NodeIdentity: ...
 
-    def token_for(self, node: NodeId | None) -> bytes:
-        """Return the token to present to `node` (access/node_tokens.py). None stands for any node of
-        this release."""
-        ...
-
     def ticket_for(self, session: Session, node: NodeId) -> bytes:
-        """Return the ticket with which a client logs in at `node` (access/tickets/protocol.py). Returns b""
-        if the client has none, or the node does not accept tickets."""
-        ...
-
-    def farewell(self, token: bytes) -> bytes:
-        """Return the special reply with which a node disconnects a client that came with `token`."""
-        ...
-
-    def accepts_opening(self, node: NodeId) -> bool:
-        """Return whether `node` knows AZIMUTH.OPEN. An older node also sends its farewell for a failure."""
-        ...
-
-    def settles_database_writes(self, node: NodeId) -> bool:
-        """Return whether `node` accepts a number for FLUSHALL, FLUSHDB and SWAPDB."""
+        """Return the ticket with which a client logs in at `node` (access/tickets/protocol.py), or b""."""
         ...
 
     def new_secret(self) -> bytes:
@@ -162,7 +150,6 @@ class _ShardView:
     def __init__(self, host: Scheduler, view: ClusterView, shard: ShardId, pauses: PauseDetector) -> None:
         self.now_us, self.call_soon, self.call_later = host.now_us, host.call_soon, host.call_later
         self.known_commit_index = partial(view.commit_index, shard)
-        self.settles_database_writes = view.settles_database_writes
         self._view, self._shard, self._pauses = view, shard, pauses
 
     @property
@@ -204,8 +191,7 @@ class Forwarder:
         self._view = view
         self._sessions = sessions
         self._turns = turns
-        self._native_token = view.token_for(None)
-        self._native_farewell = view.farewell(self._native_token)
+        self._farewell = farewell_for(view.token)
         self._settlers: dict[ShardId, Settler] = {}
         self._links: dict[Session, list[Link]] = {}  # includes closed ones, until they are reviewed
         self._shards_used: dict[Session, set[ShardId]] = {}  # only at a router
@@ -231,18 +217,16 @@ class Forwarder:
         return {shard: view.commit_index(shard) for shard in (view.first_shard, *view.primaries)}
 
     def update_native_path(self) -> None:
-        """Let the native path forward new commands only to the current primary. It knows only one farewell,
-        so Python does the forwarding to a primary that needs the legacy token."""
+        """Let the native path forward new commands only to the current primary."""
         if self.upstreams is None:
             return
         view, shard = self._view, self._view.first_shard
         if self.has_shards:
             nodes = {shard: primary.node for shard, primary in view.primaries.items()}
-            self.upstreams.set_primaries(nodes, view.commit_index, self._native_farewell)
+            self.upstreams.set_primaries(nodes, view.commit_index, self._farewell)
             return
         node = None if (primary := view.primaries.get(shard)) is None else primary.node
-        is_native = node != view.own_node and view.token_for(node) == self._native_token
-        self.upstreams.set_leader(node if is_native else None, self._native_farewell)
+        self.upstreams.set_leader(None if node == view.own_node else node, self._farewell)
         self.upstreams.set_commit_index(view.commit_index(shard))
 
     def _set_native_deadline(self, until_us: int) -> None:
@@ -370,35 +354,23 @@ class Forwarder:
         has_sent_handshake: bool = False,
         new_login: LoginRequest | None = None,
     ) -> LeaderFront:
-        view, token = self._view, self._view.token_for(node)
+        view = self._view
         return LeaderFront(
             node,
             connect,
             guest,
-            lambda: greeting_for(
-                session, token, view.ticket_for(session, node), may_open=view.accepts_opening(node)
-            ),
+            lambda: greeting_for(session, view.token, view.ticket_for(session, node)),
             partial(self._on_unreached, node),
-            view.farewell(token),
+            self._farewell,
             lambda settling: greeting_for_settlement(
                 session, view.ticket_for(session, settling), session.lanes.settings_for_settlement()
             ),
             view.identity_of,
             on_refused=lambda refusal: call_for(session, self._on_refused, session, node, kind, refusal),
-            on_farewell=partial(call_for, session, self._on_farewell, session, node),
+            on_farewell=partial(call_for, session, session.give_up, CloseReason.KILLED),
             has_sent_handshake=has_sent_handshake,
             new_login=new_login,
         )
-
-    def _on_farewell(self, session: Session, node: NodeId) -> None:
-        """Give up on a client that `node` has disconnected. If the farewell may only mean that the node's
-        engine has failed during the client's reads, they are sent again first."""
-        lanes = [link.lane for link in self.open_links(session) if link.primary.node == node]
-        is_reading = any(
-            lane.has_only_reads and (lane.busy or self.has_commands_in_c(session)) for lane in lanes
-        )
-        may_be_failure = is_reading and not self._view.accepts_opening(node)
-        session.give_up(CloseReason.READS_INTERRUPTED if may_be_failure else CloseReason.KILLED)
 
     def _on_refused(
         self, session: Session, node: NodeId, kind: UpstreamKind | None, refusal: Refusal
@@ -465,7 +437,7 @@ class Forwarder:
     def replace_unbound_links(self, can_bind: Callable[[NodeId], bool]) -> None:
         """Begin to replace the links that cannot settle writes, if their node `can_bind` new ones by now.
 
-        A primary binds none until all members are known to read completion records.
+        Only a primary of release 0.7.0 leaves a link unbound (cluster/previous_release.py).
         """
         for session, links in self._links.items():
             for link in links:

@@ -13,10 +13,9 @@ from azimuth.cluster.forwarder.handshake import LeaderFront
 from azimuth.cluster.forwarder.states import Event
 from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.clients.work_budget import Turns
-from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind, has_database_write
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind
 from azimuth.cluster.front.lanes.lane import Blocking, PushingLane, Queued, Receiver
 from azimuth.cluster.front.settlement.protocol import Bound
-from azimuth.cluster.types import NodeId
 
 HOLDS_SHARED_STATE = True
 
@@ -68,7 +67,6 @@ class LaneSettler(Protocol):
 
     def new_key(self) -> bytes: ...
     def known_commit_index(self) -> int: ...
-    def settles_database_writes(self, node: NodeId) -> bool: ...
     def settle(self, loss: Loss) -> Cancellable: ...
 
 
@@ -124,7 +122,6 @@ class ForwardingLane(PushingLane):
             on_returned=self._on_returned,
         )
         self._settler = settler
-        self._is_at_old_node = not settler.settles_database_writes(front.node)
         self._on_read = on_read
         self._maybe_delay = maybe_delay
         self._notify_owner = on_lost
@@ -183,8 +180,6 @@ class ForwardingLane(PushingLane):
     def _add(self, request: Request) -> None:
         if request.kind is RequestKind.READ:
             self._on_read()
-        elif request.kind.is_write and self._is_at_old_node and has_database_write(request.raw):
-            request.kind = RequestKind.UNSETTLED
         self.connection.add(request)
 
     def submit_and_discard(self, raw: bytes) -> None:

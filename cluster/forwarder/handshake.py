@@ -1,23 +1,21 @@
 """Opens a forwarder's connections to a primary for one client.
 
 Each connection begins with a check of the leader's identity (front/forwarding/identity.py), and an
-introduction of the client, which needs a node's token (access/node_tokens.py). One command carries both,
-unless the leader is too old (front/forwarding/opening.py). No data command is sent until the handshake is
-answered, so a command is in doubt only if the leader may have seen it. Only C sends commands behind a
-pipelined opening.
+introduction of the client, which needs a node's token (access/node_tokens.py). One command carries both
+(front/forwarding/opening.py), except for a settlement and for a client with a long name. No data command is
+sent until the handshake is answered, so a command is in doubt only if the leader may have seen it. Only C
+sends commands behind a pipelined opening.
 """
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
-from functools import partial
 from typing import NamedTuple, Protocol
 
 from azimuth.cluster.access.tickets.protocol import NO_PASSWORD, RESUME
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ClientRefused
-from azimuth.cluster.front.commands.routes import ROUTES, decode_report
-from azimuth.cluster.front.forwarding.identity import CONFIRMED, Check, Identify, NodeIdentity
+from azimuth.cluster.front.forwarding.identity import CONFIRMED, Identify
 from azimuth.cluster.front.forwarding.opening import Opening, split_ticket
 from azimuth.cluster.front.forwarding.protocol import (
     ACCEPTS_RETURNS,
@@ -59,7 +57,6 @@ class Greeting(NamedTuple):
     login: list[bytes]  # empty if the client needs none
     introduction: list[bytes]  # empty for the temporary connection of a settlement
     settings: Sequence[bytes] = ()  # further commands, already encoded. Each must have a one-line reply.
-    may_open: bool = False  # the node knows AZIMUTH.OPEN
 
 
 def greeting_for_settlement(client: ForwardedClient, ticket: bytes, settings: Sequence[bytes]) -> Greeting:
@@ -71,17 +68,17 @@ def greeting_for_settlement(client: ForwardedClient, ticket: bytes, settings: Se
     return Greeting([*command, *credentials] if credentials else [], [], [*selects, *settings])
 
 
-def greeting_for(client: ForwardedClient, token: bytes, ticket: bytes, *, may_open: bool) -> Greeting:
+def greeting_for(client: ForwardedClient, token: bytes, ticket: bytes) -> Greeting:
     """Return the commands that give a connection the client's user, identity and database."""
     library = [client.library.get(field, b"") for field in (b"lib-name", b"lib-ver")]
     identity = [ACCEPTS_RETURNS + b"%d" % client.client_id, client.address.encode(), client.name, *library]
     greeting = greeting_for_settlement(client, ticket, ())
-    return greeting._replace(introduction=[INTRODUCTION, token, *identity], may_open=may_open)
+    return greeting._replace(introduction=[INTRODUCTION, token, *identity])
 
 
 class BindRequest(NamedTuple):
     """The request to bind a connection with `key`. At the end of the handshake, `on_reply` gets the line of
-    the node's answer, which is an error if the node is too old."""
+    the node's answer."""
 
     key: bytes
     on_reply: Callable[[bytes], None]
@@ -132,14 +129,6 @@ def _judge_confirmation(line: bytes) -> _Verdict:
     return _Verdict.ACCEPTED if line + b"\r\n" == CONFIRMED else _Verdict.UNREACHED
 
 
-def _judge_report(expected: NodeIdentity, line: bytes) -> _Verdict:
-    try:
-        found = NodeIdentity.of(decode_report(line))
-    except ValueError:
-        return _Verdict.UNREACHED
-    return _Verdict.UNREACHED if found.mismatch(expected.words) else _Verdict.ACCEPTED
-
-
 def _judge_greeting(line: bytes) -> _Verdict:
     # The node lacks this node's hello, or is starting and cannot check a login yet, or a script is running,
     # or the node was removed from the cluster. REFUSED comes from a node that forwards, and so does not lead.
@@ -152,13 +141,12 @@ def _judge_greeting(line: bytes) -> _Verdict:
 def _judge_opening(line: bytes) -> _Verdict:
     if line.startswith((b"+bound ", UNBOUND.rstrip(), CONFIRMED.rstrip())):
         return _Verdict.ACCEPTED
-    # Any other reply may come from another server, or from a node that now runs an older release.
+    # Any other reply may come from another server.
     return _Verdict.CLIENT_REFUSED if line.startswith((b"-WRONGPASS ", b"-NOPERM ")) else _Verdict.UNREACHED
 
 
 def _judge_binding(line: bytes) -> _Verdict:
-    does_not_lead = line[:1] == b"-" and not line.startswith(_UNKNOWN)
-    return _Verdict.UNREACHED if does_not_lead else _Verdict.ACCEPTED
+    return _Verdict.UNREACHED if line[:1] == b"-" else _Verdict.ACCEPTED
 
 
 class Guest(Protocol):
@@ -258,8 +246,6 @@ class LeaderFront:
             early += data
             while steps and b"\r\n" in early:
                 line, _, early = early.partition(b"\r\n")
-                if line[:1] == b"$":  # the length of a report, which is on the next line
-                    continue
                 verdict = _Verdict.CLIENT_REFUSED if line.startswith(_FULL) else steps[0].judge(line)
                 if verdict is _Verdict.ACCEPTED:
                     binding = line if steps.popleft().binds else binding
@@ -308,12 +294,9 @@ class LeaderFront:
         settings = [_Step(command, _judge_greeting) for command in greeting.settings]
         opening = Opening(expected.words, greeting.introduction, key, greeting.login).args
         fits = max(map(len, opening)) <= BEFORE_AUTH.bulk_bytes_max  # a client's name may be longer
-        if greeting.may_open and expected.check is Check.EXPECT and fits:
+        if greeting.introduction and fits:
             return [_Step(encode_command(opening), _judge_opening, binds=True), *settings]
         commands = filter(None, [greeting.login, greeting.introduction])
-        steps = [*(_Step(encode_command(words), _judge_greeting) for words in commands), *settings]
-        if expected.check is Check.EXPECT:
-            steps.insert(0, _Step(expected.command, _judge_confirmation))
-        elif expected.check is Check.REPORT:
-            steps.append(_Step(encode_command([ROUTES, b"-"]), partial(_judge_report, expected)))
+        greetings = (_Step(encode_command(words), _judge_greeting) for words in commands)
+        steps = [_Step(expected.command, _judge_confirmation), *greetings, *settings]
         return [*steps, _Step(encode_command([SESSION, key]), _judge_binding, binds=True)] if key else steps

@@ -10,7 +10,7 @@ class State(Enum):
     """The state of a `Connection`."""
 
     CONNECTING = auto()  # the handshake is not answered yet, so no command of the client is sent
-    UNBOUND = auto()  # the primary records no replies, so a write in flight cannot be settled
+    UNBOUND = auto()  # a primary of release 0.7.0 records no replies, so a write in flight cannot be settled
     BOUND = auto()  # the primary records the replies to writes, and serves only in its current term
     OUTDATED = auto()  # it must be replaced; the node gets no new command, but may still reply
     SETTLING = auto()  # the connection is lost, and a `Resumption` answers its requests

@@ -11,12 +11,9 @@
 | `cross_shard` | committed effects that concern other shards |
 | `data_directory` | the start with an intact, missing or corrupt log |
 | `disk_guard` | the refusal of writes while disks are full |
-| `features` | the features that each peer has announced |
 | `gossip` | periodic exchange of leaders, health and record versions, and side messages |
 | `grace` | grace periods for large commands |
 | `history` | the history id, and the stored versions of functions and indexes |
-| `legacy` | the encodings of releases without feature lists |
-| `member_features` | the durable record of the log formats that each member can read |
 | `native_handoff` | handing the log to the native path and reclaiming it |
 | `parameters` | engine settings, including CONFIG SET |
 | `psync` | PSYNC clients, such as outside replicas |
@@ -25,6 +22,7 @@
 | `search` | search across shards |
 | `setting_names` | the names of the settings that the node reads |
 | `shard_memory` | the automatic `maxmemory` of the shard's members |
+| `shard_version` | the record of the lowest version among the shard's members |
 | `snapshot_copies` | requests for another member's snapshot |
 | `users` | logins |
 | `shard_host` | the node's services for functions and slot moves |

@@ -13,13 +13,14 @@ from functools import partial
 from typing import Any, Final
 
 from azimuth import __version__
+from azimuth.cluster import previous_release
 from azimuth.cluster.access import acl as users
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
 from azimuth.cluster.node.health.monitor import ClockAhead, HealthMonitor
 from azimuth.cluster.node.host import Sleep
 from azimuth.cluster.node.layout_store import LayoutStore
 from azimuth.cluster.node.node import Node
-from azimuth.cluster.node.setting_names import FEATURES_PREFIX, UNFINISHED_PREFIX
+from azimuth.cluster.node.setting_names import SHARD_VERSION_PREFIX, UNFINISHED_PREFIX
 from azimuth.cluster.node.settings import SettingsConflict
 from azimuth.cluster.node.shard_changes import check_introduction, take_step
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -35,6 +36,7 @@ from azimuth.cluster.shard.stream import first_keys_in
 from azimuth.cluster.slot_moves.manager import HOLD_US_MAX
 from azimuth.cluster.slot_moves.size_report import measure_sizes
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot
+from azimuth.cluster.version import OLDEST_RELEASE, VERSION
 
 CONFIRMED_S: Final = 0.5
 CHANGE_TIMEOUT_S: Final = 5.0
@@ -93,7 +95,7 @@ class NodeAdmin:
                 if name.startswith(UNFINISHED_PREFIX)
             },
             move=_running_move(node),
-            tells_slots=True,
+            tells_slots=previous_release.TELLS_SLOTS,
             slots=[str(slots) for slots in node.shard_map.slots_of(node.shard.id)],
             voters=sorted(node.raft.membership.voters),
             learners=sorted(node.raft.membership.learners),
@@ -216,7 +218,9 @@ class NodeAdmin:
         """Learn of an added or removed shard. Raises ConfigError or ValueError to refuse it."""
         record = MembersRecord(ShardId(request.shard), request.version, request.members)
         decode_nodes(request.members)
-        check_introduction(self._node, record, is_committed=request.is_committed)
+        if not request.is_committed:  # the steps in the logs keep a removed shard from getting slots
+            raise ConfigError(f"the command is older than {OLDEST_RELEASE}: upgrade it, and run it again")
+        check_introduction(self._node, record)
         self._node.on_members_record(record)
         return admin_pb2.IntroduceReply()
 
@@ -308,7 +312,7 @@ def settings_reply(
     public = {
         name: change._replace(value=without_secret(name, change.value))
         for name, change in node.cluster_settings.record.changes.items()
-        if not name.startswith(FEATURES_PREFIX)
+        if not name.startswith(SHARD_VERSION_PREFIX)
     }
     return admin_pb2.SettingsReply(
         accepted=True,
@@ -343,7 +347,9 @@ def _counters(node: Node) -> dict[str, int]:
         "users_in_engine": int(node.replica.engine is None or node.users.lanes_open),
         "awaits_router_leases": int(node.router_leases.is_waiting),
         "writes_stopped": int(node.write_stop.is_confirmed),
-        "has_settings": 1,
+        "cluster_version": VERSION,
+        "shard_version": node.shard_version.committed,
+        **previous_release.STATUS_COUNTERS,
         "shards_known": len(node.topology.shards),
         "shards_numbers_used": max(node.roster.shard_numbers_used, node.moves.shard_numbers_named),
         "members_numbers_used": node.roster.members(node.raft.membership).numbers_used,

@@ -9,9 +9,6 @@ the commit, and has fed the entry to its engine. So the primary asks, in side me
    then on no read on that replica returns older data, because a rebuilding replica refuses reads until it has
    caught up.
 3. The primary also asks twice a second, for the forms of WAIT that return at once.
-
-A replica without the feature cannot answer. It is assumed to have applied an entry `ASSUMED_LAG_US` after it
-has logged the entry, so that WAIT does not block for a whole upgrade.
 """
 
 from collections.abc import Callable
@@ -22,14 +19,13 @@ from typing import Final
 import msgpack
 
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.shard.envelope import Tag
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Index, NodeId, Subscribers
 
 RESEND_US: Final = 100_000
 POLL_US: Final = 1_000  # a replica's first pause between two checks; it doubles up to RESEND_US
-ASSUMED_LAG_US: Final = 200_000  # such a replica feeds its engine at least every 150 ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +65,7 @@ class AppliedIndexes(Part):
         try:
             is_answer, index = _decode(body)
         except ValueError:
-            self._context.log.warning("side_message_not_understood", peer=sender, tag=Feature.APPLIED.value)
+            self._context.log.warning("side_message_not_understood", peer=sender, tag=Tag.APPLIED.value)
             return
         if not is_answer:
             self._received = _ReceivedRequest(sender, index)
@@ -94,12 +90,8 @@ class AppliedIndexes(Part):
         """Ask the replicas that are not known to have applied the committed entry `index` to report when they
         have. The caller must repeat the call while it waits, and after each answer."""
         for peer in self._responsive_replicas():
-            if self._applied.get(peer, 0) >= index:
-                continue
-            if self._context.features.has(peer, Feature.APPLIED):
+            if self._applied.get(peer, 0) < index:
                 self._ask(peer)
-            else:
-                self._assume(peer)
 
     def _responsive_replicas(self) -> list[NodeId]:
         responsive = self._context.raft.answering()
@@ -115,17 +107,6 @@ class AppliedIndexes(Part):
             self._sent[peer] = _SentRequest(index, now_us)
             context.announce_commit()
             self._send(peer, msgpack.packb([False, index]))
-
-    def _assume(self, peer: NodeId) -> None:
-        """Advance the applied index of a replica that cannot report it, to an entry that the replica has had
-        in its log for `ASSUMED_LAG_US`."""
-        context = self._context
-        now_us, sent = context.host.now_us(), self._sent.get(peer)
-        if sent is not None and now_us >= sent.at_us + ASSUMED_LAG_US:
-            self._record(peer, sent.index)
-        logged = min(context.raft.match_indexes()[peer], context.raft.commit_index)
-        if peer not in self._sent and logged > self._applied.get(peer, 0):
-            self._sent[peer] = _SentRequest(logged, now_us)
 
     def _record(self, peer: NodeId, index: Index) -> None:
         self._applied[peer] = max(index, self._applied.get(peer, index))

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.host import HistoryStore
-from azimuth.cluster.node.member_features import has_had_leader
 from azimuth.cluster.node.settings import ClusterSettings
+from azimuth.cluster.node.shard_version import has_had_leader
 from azimuth.cluster.raft.bootstrap import NOT_STARTED, ShardHistory
 from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.shard.routing.gossip import Gossip

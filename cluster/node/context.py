@@ -8,9 +8,8 @@ from typing import Protocol
 from azimuth.cluster.access.authentication import Admission
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.front.commands.script_cache import ScriptCache
-from azimuth.cluster.front.forwarding.identity import Check, NodeIdentity
+from azimuth.cluster.front.forwarding.identity import NodeIdentity
 from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES
-from azimuth.cluster.node.features import Feature, PeerFeatures
 from azimuth.cluster.node.host import Host, NodeSettings
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.shard.functions import ClusterFunctions
@@ -63,7 +62,7 @@ class NodeContext(ABC):
         self.spec = topology.node(node_id)
         self.shard_map = ShardMap(topology)
         self.roster = Roster(topology, node_id, log)
-        self.features = PeerFeatures(node_id, settings.features)
+        self.peer_versions: dict[NodeId, int] = {}  # from each peer's last handshake
         self.gossip_received_us: dict[NodeId, int] = {}  # when each peer last sent gossip
         self.handshake_received_us: dict[NodeId, int] = {}  # when each peer last connected
         self.script_budget_bytes = settings.client_budget_bytes  # the client manager updates it
@@ -115,22 +114,6 @@ class NodeContext(ABC):
         raft, applied = self.raft, self.replica.stream.index
         return applied >= raft.first_index - 1 and raft.term_at(applied) == raft.term
 
-    def may_write_new_format(self) -> bool:
-        """Return whether this shard may log records of storage format 5 without a command asking for them.
-
-        `SlotLedger.why_old_format` decides whether its members can read them. A shard with data also waits
-        for all other nodes, so that an unfinished upgrade can be undone. One without data may be new, and
-        must not depend on nodes that have not started yet.
-        """
-        features, needed = self.features, Feature.OPERATIONS
-        if self.moves.record.has_new_format or self.moves.awaits_owners:
-            return True
-        if self.moves.why_old_format():
-            return False
-        if self.replica.commit_offset:
-            return features.all_have(self.peers, needed)
-        return not features.known_to_lack(self.peers, needed)
-
     def has_applied_log(self) -> bool:
         """Return whether this node has applied every entry that its leader is known to have committed."""
         raft = self.raft
@@ -158,11 +141,7 @@ class NodeContext(ABC):
 
     def identity_of(self, member: NodeId) -> NodeIdentity:
         """Return the identity of a member of this node's shard, which may be this node."""
-        if self.features.has(member, Feature.IDENTITY):
-            check = Check.EXPECT
-        else:
-            check = Check.REPORT if self.features.has(member, Feature.COMPLETIONS) else Check.NONE
-        return NodeIdentity(self.topology.cluster_id, self.spec.shard, member, check)
+        return NodeIdentity(self.topology.cluster_id, self.spec.shard, member)
 
     def primary_of(self, shard: ShardId) -> NodeId | None:
         """Return the last known leader of `shard`, or None."""

@@ -7,7 +7,7 @@ has a bug, runs on the wrong data, or is no node at all.
 1. A refused message changes nothing. It is logged, and `azimuth status` reports it while such messages keep
    coming.
 2. An entry of a newer format is refused too, because anybody can claim a newer release. If its sender has
-   announced a feature of a newer release, `azimuth status` advises an upgrade.
+   announced a higher version, `azimuth status` advises an upgrade.
 3. If the leader keeps sending an entry that does not continue the log, an earlier entry of this node may be
    forged. The node then stops its engine, and asks the leader for a snapshot that covers the refused entry.
    The node serves again once it has that snapshot or the entry, or when the refusals have ended.
@@ -29,6 +29,7 @@ from azimuth.cluster.shard.continuity import PieceHasher, StillHashing, find_dis
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.types import Index, NodeId
+from azimuth.cluster.version import VERSION
 
 REPORTED_US: Final = 10_000_000  # how long a refusal is reported, and no further one is logged
 CONFIRMED_US: Final = 1_000_000  # a leader that repeats an entry for this long does not have another one
@@ -118,7 +119,7 @@ class Contradictions(Part):
         try:
             validate()
         except NewerFormat as error:
-            if self._context.features.is_newer(sender):
+            if self._context.peer_versions.get(sender, VERSION) > VERSION:
                 raise _NewerRelease("it sends data of a newer release") from error
             raise Contradiction("it holds data of an unknown format") from error
         except ValueError as error:

@@ -16,7 +16,6 @@ from azimuth.cluster.front.protocol.resp import encode_integer
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.messages.confirmations import Confirmations
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.publication_queue import PublicationQueue
@@ -134,27 +133,16 @@ class CrossShardEffects(Part):
     def _send_from_replica(
         self, channel: bytes, message: bytes, on_done: Callable[[ReplyError | None], None]
     ) -> None:
-        """Have the shard's primary publish a message. `on_done` gets None if the message is committed.
-
-        A primary of an older release neither answers nor relays the message. It is then sent to all shards'
-        primaries, and `on_done` gets None at once.
-        """
+        """Have the shard's primary publish a message. `on_done` gets None if the message is committed."""
         context = self._context
         leader = context.raft.leader
         if leader is None or leader == context.node_id:
             on_done(ClusterDown("The shard has no serving primary"))
-        elif context.features.has(leader, Feature.PUBLICATIONS):
+        else:
             number = self._confirmations.await_answer(on_done)
             context.host.send(
                 leader, Publication(channel, message, number, context.raft.term, is_from_replica=True)
             )
-        else:
-            number = self._confirmations.track(None)
-            for shard in context.topology.shards:
-                if (primary := context.primary_of(shard.id)) is not None:
-                    term = context.shard_map.term(shard.id)
-                    context.host.send(primary, Publication(channel, message, number, term))
-            on_done(None)
 
     def on_publication(self, sender: NodeId, publication: Publication) -> None:
         """Run a PUBLISH that another node forwarded to this primary. The message then reaches the subscribers
@@ -175,9 +163,7 @@ class CrossShardEffects(Part):
 
     def _maybe_record_as_new(self, sender: NodeId, publication: Publication) -> bool:
         """Record that a message has arrived. Returns False if it may have arrived before, in this process or
-        in an earlier one. A message from an older release has no number, and always counts as new."""
-        if not publication.number:
-            return True
+        in an earlier one."""
         key = sender, publication.number
         if key in self._received or publication.term <= self._start_term:
             return False

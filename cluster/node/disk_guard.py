@@ -22,7 +22,6 @@ from typing import Final
 from azimuth.cluster.engine.info import dataset_bytes
 from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft import AppendEntries, Message
 from azimuth.cluster.shard.snapshot.manager import DiskSpace
@@ -126,8 +125,7 @@ class DiskGuard(Part):
 
     def _report(self) -> None:
         for peer in self._context.raft.peers:
-            if self._context.features.has(peer, Feature.DISK):
-                self._send(peer, self.space.encode())
+            self._send(peer, self.space.encode())
 
     def on_message(self, sender: NodeId, body: bytes) -> None:
         now_us = self._context.host.now_us()

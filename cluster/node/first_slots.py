@@ -6,8 +6,6 @@
    slot until the first shard's primary has sent the owners.
 3. After an accepted loss, the shard waits for the primaries of all other shards, because any of them may be
    the only one that knows of a move. It then owns, without keys, the slots that are no other shard's.
-
-A primary of an earlier release does not answer. Its gossip about moved slots is used instead.
 """
 
 from collections.abc import Callable
@@ -16,8 +14,8 @@ from functools import reduce
 from typing import Final
 
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.shard.envelope import Tag
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.routing.slot_ownership import (
@@ -67,7 +65,7 @@ class FirstSlots(Part):
         try:
             answer = decode_record(body)
         except ValueError:
-            context.log.warning("side_message_not_understood", peer=sender, tag=Feature.FIRST_SLOTS)
+            context.log.warning("side_message_not_understood", peer=sender, tag=Tag.FIRST_SLOTS)
             return
         # Two lost shards must not wait for each other.
         if not answer.awaited or moves.record.awaited is Awaited.ALL_SHARDS:
@@ -88,12 +86,8 @@ class FirstSlots(Part):
         return [
             shard.id
             for shard in context.topology.shards[: 1 if awaited is Awaited.FIRST_SHARD else None]
-            if shard.id not in (context.shard.id, *self._answers) and not self._has_old_primary(shard.id)
+            if shard.id not in (context.shard.id, *self._answers)
         ]
-
-    def _has_old_primary(self, shard: ShardId) -> bool:
-        primary = self._context.primary_of(shard)
-        return bool(primary and self._context.features.known_to_lack([primary], Feature.FIRST_SLOTS))
 
     def _advance(self) -> None:
         """Propose the next record, if this node is the primary and the log has no first owners yet."""
@@ -102,13 +96,10 @@ class FirstSlots(Part):
         if record.first_owners or not (self._is_enabled and context.served_term()):
             return
         is_new = not (record.version or context.replica.commit_offset)
-        is_lost = is_new and moves.was_lost() and not moves.why_old_format()
-        if not (is_lost or context.may_write_new_format()):
-            return
         if record.awaited:
             if not (self._missing() or moves.is_changing):
                 self._record_answers()
-        elif is_lost:
+        elif is_new and moves.was_lost():
             moves.await_owners(Awaited.ALL_SHARDS)
         elif is_new and context.shard.id != context.topology.shards[0].id:
             moves.await_owners(Awaited.FIRST_SHARD)

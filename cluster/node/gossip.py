@@ -1,8 +1,8 @@
 """Gossip between nodes, twice a second: each shard's leader, nodes that clients should avoid, and the
 versions of the user, slot and member records.
 
-Gossip also carries the side messages of the node's parts, each in an envelope. A peer gets only those whose
-feature it has. Side messages may be lost, so one with an unknown tag is logged and dropped.
+Gossip also carries the side messages of the node's parts, each in an envelope. Side messages may be lost,
+so one with an unknown tag is logged and dropped.
 
 A message names the leaders of all shards only where that is its purpose: in the periodic gossip, and in the
 first message to a member of the own shard that has connected, because that member may have restarted.
@@ -12,20 +12,17 @@ shards. A cluster of up to `SMALL_CLUSTER_SHARDS_MAX` shards always names all le
 """
 
 from collections.abc import Callable
-from dataclasses import replace
 from random import Random
 from typing import Final
 
 from azimuth.cluster.archive.copy_ids import CopyIds
-from azimuth.cluster.node import legacy
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.modules import ClusterModules
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.script_replication import ScriptReplication
 from azimuth.cluster.node.settings import ClusterSettings
-from azimuth.cluster.shard.envelope import Envelope
+from azimuth.cluster.shard.envelope import Envelope, Tag
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import AccessRecord, Gossip
 from azimuth.cluster.shard.routing.health import SilenceTracker
@@ -58,11 +55,11 @@ class Gossiping(Part):
         self._loading = False  # as last announced
         self._silent: tuple[NodeId, ...] = ()
         self._handlers: dict[str, Callable[[NodeId, bytes], None]] = {
-            Feature.SETTINGS: lambda sender, body: settings.on_update(sender, body),
-            Feature.MEMORY: parameters.memory.on_gossip,
-            Feature.MODULES: modules.on_gossip,
-            Feature.SCRIPTS: self._scripts.on_update,
-            Feature.COPY_IDS: self.copy_ids.on_gossip,
+            Tag.SETTINGS: lambda sender, body: settings.on_update(sender, body),
+            Tag.MEMORY: parameters.memory.on_gossip,
+            Tag.MODULES: modules.on_gossip,
+            Tag.SCRIPTS: self._scripts.on_update,
+            Tag.COPY_IDS: self.copy_ids.on_gossip,
         }
 
     def on_slow_tick(self, now_us: int) -> None:
@@ -92,14 +89,13 @@ class Gossiping(Part):
         if self._is_member(peer):
             self._newly_connected.add(peer)
 
-    def add_handler(self, feature: Feature, handler: Callable[[NodeId, bytes], None]) -> None:
-        """Call `handler` with the sender and the body of each side message of `feature`."""
-        self._handlers[feature] = handler
+    def add_handler(self, tag: Tag, handler: Callable[[NodeId, bytes], None]) -> None:
+        """Call `handler` with the sender and the body of each side message that has `tag`."""
+        self._handlers[tag] = handler
 
-    def send_side_message(self, feature: Feature, peer: NodeId, body: bytes) -> None:
-        """Send gossip with a side message of `feature` to `peer`. The message is left out if the peer could
-        not read it."""
-        self._send(peer, 0, self._periodic_side_messages(peer) | {feature: body})
+    def send_side_message(self, tag: Tag, peer: NodeId, body: bytes) -> None:
+        """Send gossip with a side message to `peer`."""
+        self._send(peer, 0, self._periodic_side_messages(peer) | {tag: body})
 
     def send(self, peer: NodeId, grace_us: int = 0) -> None:
         """Send this node's gossip to `peer`, which replies if it has newer information. A nonzero `grace_us`
@@ -109,66 +105,60 @@ class Gossiping(Part):
     def _is_member(self, peer: NodeId) -> bool:
         return shard_of(peer) == self._context.shard.id
 
-    def _periodic_side_messages(self, peer: NodeId) -> dict[Feature, bytes]:
-        ids = {Feature.COPY_IDS: self.copy_ids.for_gossip()} if self.copy_ids.known else {}
+    def _periodic_side_messages(self, peer: NodeId) -> dict[Tag, bytes]:
+        ids = {Tag.COPY_IDS: self.copy_ids.for_gossip()} if self.copy_ids.known else {}
         if not self._is_member(peer):
             return {
-                Feature.SETTINGS: self._settings.update(),
-                Feature.MODULES: self._modules.for_gossip(),
+                Tag.SETTINGS: self._settings.update(),
+                Tag.MODULES: self._modules.for_gossip(),
                 **ids,
             }
         return {
-            Feature.SETTINGS: self._settings.update(),
-            Feature.MEMORY: self._parameters.memory.for_gossip(),
-            Feature.MODULES: self._modules.for_gossip(),
-            Feature.SCRIPTS: self._scripts.update_for(peer),
+            Tag.SETTINGS: self._settings.update(),
+            Tag.MEMORY: self._parameters.memory.for_gossip(),
+            Tag.MODULES: self._modules.for_gossip(),
+            Tag.SCRIPTS: self._scripts.update_for(peer),
             **ids,
         }
 
     def _send(
-        self, peer: NodeId, grace_us: int, bodies: dict[Feature, bytes], *, with_all_leaders: bool = False
+        self, peer: NodeId, grace_us: int, bodies: dict[Tag, bytes], *, with_all_leaders: bool = False
     ) -> None:
         self._context.host.send(peer, self._build(peer, grace_us, bodies, with_all_leaders=with_all_leaders))
 
     def _build(
-        self, peer: NodeId, grace_us: int, bodies: dict[Feature, bytes], *, with_all_leaders: bool = False
+        self, peer: NodeId, grace_us: int, bodies: dict[Tag, bytes], *, with_all_leaders: bool = False
     ) -> Gossip:
         """Build the next gossip for `peer`, which the caller must send."""
-        context, shard_map, features = self._context, self._context.shard_map, self._context.features
+        context, shard_map = self._context, self._context.shard_map
         is_small = len(context.topology.shards) <= SMALL_CLUSTER_SHARDS_MAX
         names_all = with_all_leaders or is_small or peer in self._newly_connected
         self._newly_connected.discard(peer)
-        envelopes = [Envelope(feature.value, body) for feature, body in bodies.items()]
-        gossip = Gossip(
+        return Gossip(
             shard_map.snapshot(None if names_all else {context.shard.id, shard_of(peer)}),
             context.users.access.version,
             shard_map.ownership.digest,
             context.roster.versions(),
             self._loading,
             self._silent,
-            () if features.has(peer, Feature.SETTINGS) else legacy.write_parameters(self._settings.record),
             grace_us,
             founder_id=self._founder_id,
-            envelopes=tuple([one for one in envelopes if features.has(peer, one.tag)]),
+            envelopes=tuple([Envelope(tag.value, body) for tag, body in bodies.items()]),
         )
-        if features.has(peer, Feature.ENVELOPES):
-            return gossip
-        return legacy.write_side_messages(replace(gossip, envelopes=()), envelopes)
 
     def send_to_all(self) -> None:
-        """Send this node's gossip to all peers. Nodes of another shard that have the same features get the
-        same message, which is built only once."""
+        """Send this node's gossip to all peers. The nodes of another shard get the same message, which is
+        built only once."""
         context = self._context
-        built: dict[tuple[ShardId, frozenset[Feature]], Gossip] = {}
+        built: dict[ShardId, Gossip] = {}
         for peer in context.peers:
             shard = shard_of(peer)
             if shard == context.shard.id:
                 self.send(peer)
                 continue
-            key = shard, context.features.of(peer)
-            if key not in built:
-                built[key] = self._build(peer, 0, self._periodic_side_messages(peer))
-            context.host.send(peer, built[key])
+            if shard not in built:
+                built[shard] = self._build(peer, 0, self._periodic_side_messages(peer))
+            context.host.send(peer, built[shard])
 
     def _send_to_members(self) -> None:
         for peer in self._context.peers:
@@ -201,8 +191,6 @@ class Gossiping(Part):
         memberships are out of date, send it the newer versions."""
         context, shard_map = self._context, self._context.shard_map
         context.gossip_received_us[sender] = context.host.now_us()
-        if context.features.known_to_lack([sender], Feature.ENVELOPES):
-            context.features.set(sender, legacy.derive_features(gossip))
         if gossip.grace_us:
             context.raft.grant_grace(sender, gossip.grace_us, context.host.now_us())
         for shard, term, leader in gossip.leaderships:
@@ -225,9 +213,7 @@ class Gossiping(Part):
             self.send(sender)
 
     def _receive_side_messages(self, sender: NodeId, gossip: Gossip) -> None:
-        if self._context.features.known_to_lack([sender], Feature.SETTINGS):
-            self._settings.merge(legacy.read_parameters(gossip.parameters, self._settings.record))
-        for tag, body in gossip.envelopes or legacy.read_side_messages(gossip):
+        for tag, body in gossip.envelopes:
             if (handler := self._handlers.get(tag)) is not None:
                 handler(sender, body)
             else:

@@ -1,7 +1,7 @@
 """Keeps a shard's history record (shard/history.py) in its log.
 
-1. The first leader that may write the record commits its own random incarnation as the history
-   id. That happens before the first write of a new shard, or at the end of its upgrade.
+1. The first leader of a log without the record commits its own random incarnation as the history id. In a
+   new shard, that happens before the first write.
 2. A sequencer's version is committed here before it is used (shard/sequencer.py).
 3. After the loss of all disks, other shards may hold a member list whose version is an index of the lost log.
    The leader then commits a higher epoch, and its members again, so that its own lists supersede that one.
@@ -15,14 +15,13 @@ from dataclasses import replace
 from typing import Final
 
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.history import TAG, HistoryRecord, Version, decode
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.member_directory import INDEX_BITS
-from azimuth.cluster.types import NodeId, Term
+from azimuth.cluster.types import Term
 
 UPLOAD_PAUSE_US: Final = 5_000_000
 
@@ -46,10 +45,7 @@ class HistoryLog(Part):
     @property
     def is_enabled(self) -> bool:
         """Whether the log has the record already, or may get it."""
-        context = self._context
-        return bool(self.record.history_id) or (
-            bool(context.settings.incarnation) and context.may_write_new_format()
-        )
+        return bool(self.record.history_id or self._context.settings.incarnation)
 
     def origin_id(self) -> int | None:
         """Return the record's `origin_id`, or None while a new log is still waiting for its id."""
@@ -120,9 +116,6 @@ class HistoryLog(Part):
         if self._may_propose():
             self._propose(HistoryRecord(versions=higher))
         return False
-
-    def runs_older_release(self, node: NodeId) -> bool:
-        return bool(self._context.features.known_to_lack([node], Feature.HISTORY))
 
     def _may_propose(self) -> bool:
         context, raft = self._context, self._context.raft

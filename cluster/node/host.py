@@ -12,9 +12,9 @@ from azimuth.cluster.forwarder.caches.option import LostTracking
 from azimuth.cluster.front.clients.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.bootstrap import ShardHistory
+from azimuth.cluster.raft.config import LeaseTiming
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.rdb.exact_copy import KeyDecoder
@@ -23,6 +23,7 @@ from azimuth.cluster.shard.snapshot.manager import MissingLogBytes, SnapshotPoli
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.shard.snapshot.store import Opened, SnapshotFiles
 from azimuth.cluster.types import Index, NodeId
+from azimuth.cluster.version import VERSION
 from azimuth.cluster.wal.format import Directory
 
 CLOCK_SKEW_MS_MAX = 2_000  # a larger offset between two members' wall clocks is a fault
@@ -224,4 +225,12 @@ class NodeSettings:
     # A secret that never leaves the process (tickets/). The simulator has none, and uses `node_token`.
     ticket_seed: bytes = field(default=b"", repr=False)
     incarnation: int = 0  # a random id of this process; 0: it gives its shard no history id (history.py)
-    features: frozenset[Feature] = ALL_FEATURES  # the simulator also runs nodes with fewer
+
+
+@dataclass(frozen=True, slots=True)
+class Handshake:
+    """The part of the peer handshake that describes the sender's process."""
+
+    version: int = VERSION
+    node_token: bytes = field(default=b"", repr=False)
+    timing: LeaseTiming = RaftConfig().lease_timing

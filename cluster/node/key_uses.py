@@ -16,9 +16,9 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.front.commands.config import POLICY
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.shard.envelope import Tag
 from azimuth.cluster.types import NodeId
 
 BATCH_US: Final = 100_000
@@ -72,7 +72,7 @@ class KeyUses(Part):
                 raise ValueError("not a database")
             command = hiredis.pack_command((b"TOUCH", *keys))
         except (TypeError, ValueError):
-            self._context.log.warning("side_message_not_understood", peer=sender, tag=Feature.KEY_USES.value)
+            self._context.log.warning("side_message_not_understood", peer=sender, tag=Tag.KEY_USES.value)
             return
         if self._context.served_term() is not None:
             self._lanes.execute_in(database, command, lambda reply: None)

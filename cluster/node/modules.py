@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection
 from typing import Final, Protocol
 
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.shard import modules
@@ -182,8 +181,6 @@ class ClusterModules(Part):
 
     def _require_common(self, now_us: int) -> None:
         if not self._settings.accepts_changes:  # the list of nodes may be outdated
-            return
-        if not self._context.features.all_have(self._context.peers, Feature.MODULES):
             return
         reports = [self._reports.get(peer, ({}, 0)) for peer in self._context.peers]
         current = [versions if now_us - at_us < REPORT_VALID_US else {} for versions, at_us in reports]

@@ -10,7 +10,7 @@ the first shard's primary grants with each report, a router repeats successful l
    change waits until one node of each shard reports that the earlier leases of both kinds have expired.
 
 Only a primary knows whether it has granted a lease. A new leader assumes that its predecessor has, and a
-follower assumes that its leader has. Earlier releases do not wait, so a shard with such a member grants none.
+follower assumes that its leader has.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,6 @@ from typing import Final
 from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.native.zone import READ_LEASE_US
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX
 
@@ -63,10 +62,8 @@ class RouterLeases(Part):
             self._restart_wait()
 
     def grant_login_lease(self) -> int:
-        """Grant a login lease if all members would wait for it, and return its duration, or else 0. The
-        caller must have confirmed that this node has the current users."""
-        if not self._would_all_wait:
-            return 0
+        """Grant a login lease, and return its duration. The caller must have confirmed that this node has the
+        current users."""
         self._has_granted_login_lease = True
         return READ_LEASE_US
 
@@ -80,14 +77,7 @@ class RouterLeases(Part):
     def _update_granting(self) -> None:
         export = self._context.moves.export
         if (native_path := self._find_native_path()) is not None:
-            native_path.core.zone.set_grants_leases(
-                self._would_all_wait and not (export is not None and export.ends_read_leases)
-            )
-
-    @property
-    def _would_all_wait(self) -> bool:
-        members = (node.id for node in self._context.shard.nodes)
-        return self._context.features.all_have(members, Feature.ZONE_READS)
+            native_path.core.zone.set_grants_leases(export is None or not export.ends_read_leases)
 
     def _take_granted(self) -> bool:
         native_path = self._find_native_path()

@@ -4,8 +4,7 @@ gossip.
 Each node sends each other member the changes of its cache, one batch at a time, and the member acknowledges
 the position that it has reached. A member that restarts has a new incarnation and gets everything again.
 
-Scripts are not in the log: a shard whose nodes all restart has none, like a restarted Redis. A node of
-version 0.2 ignores the updates, and costs one batch and then two small messages a second.
+Scripts are not in the log: a shard whose nodes all restart has none, like a restarted Redis.
 """
 
 from collections import defaultdict

@@ -8,9 +8,9 @@ from typing import Final
 ALLOWED_COMMANDS: Final = "commands.allow"  # full names in lower case, separated by spaces
 AUTO_HANDOVER: Final = "auto_handover"  # "false" keeps a slow primary
 DAILY_LINEAGE: Final = "daily_lineage"  # see backups/commands/lineage.py
-FEATURES_PREFIX: Final = "features."  # see member_features.py; operators do not see these settings
 PARAMETER_PREFIX: Final = "parameters."  # of the settings that are engine parameters
 PREFERRED_REGION: Final = "preferred_region"  # "" means that no region is preferred
+SHARD_VERSION_PREFIX: Final = "features."  # see shard_version.py; operators do not see these settings
 STORE_PREFIX: Final = "stores."  # followed by a location; the value is the identity of the store there
 UNFINISHED_PREFIX: Final = "unfinished."  # see operations/unfinished.py
 WRITE_STOP: Final = UNFINISHED_PREFIX + "deletion"  # see write_stop.py; the value is a time in Unix ms

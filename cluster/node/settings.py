@@ -2,7 +2,7 @@
 
 Rules:
 1. Every leader appends the changes that its shard's log lacks. They are the payload of a NOOP entry
-   (legacy.py).
+   (stored_formats.py).
 2. Commands change settings at the leader of the first shard, and only if the setting has no newer version
    than the command has read. Such a change takes effect when it commits.
 3. CONFIG SET and edits of a file take effect on their node at once, and are then sent to all nodes. An edit

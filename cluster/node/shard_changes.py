@@ -33,8 +33,6 @@ def take_step(context: NodeContext, step: ShardStep, shard: ShardId, expected: b
     moves = context.moves
     if not (context.served_term() and context.has_applied_entry_of_term()):
         return f"a primary in shard {context.shard.id}"
-    if reason := moves.why_old_format():
-        raise ConfigError(reason)
     if moves.record.awaited and context.shard.id != shard:
         return f"shard {context.shard.id} to learn which slots it owns"
     if not moves.is_changing:
@@ -44,16 +42,11 @@ def take_step(context: NodeContext, step: ShardStep, shard: ShardId, expected: b
     return f"a commit in shard {context.shard.id}"
 
 
-def check_introduction(context: NodeContext, record: MembersRecord, *, is_committed: bool) -> None:
-    """Raise ConfigError if a command must not announce the added or removed shard in `record` to this node.
-    `is_committed` is False for the command of an earlier release, which takes no steps in the logs."""
+def check_introduction(context: NodeContext, record: MembersRecord) -> None:
+    """Raise ConfigError if a command must not announce the added or removed shard in `record` here."""
     if record.version == GONE_VERSION and not context.roster.is_removed(record.shard):
         check_has_no_slots(context.shard_map, record.shard)
-        if not is_committed and context.moves.record.has_new_format:
-            raise ConfigError("the command is older than the nodes: upgrade it, and run it again")
     elif record.version == FIRST_VERSION:
-        if not is_committed:
-            _check_same_nodes(context, record.shard, record.data)
         _check_addresses(context, record.shard, record.data)
 
 

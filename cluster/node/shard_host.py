@@ -7,7 +7,6 @@ from functools import partial
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.router_leases import RouterLeases
@@ -60,10 +59,6 @@ class ShardHost:
 
     def are_foreign_keys_hidden(self) -> bool:
         return self._clients.foreign_slots.is_current
-
-    def members_not_upgraded(self) -> list[NodeId]:
-        members, features = sorted(self._context.raft.membership.members), self._context.features
-        return [member for member in members if not features.all_have([member], Feature.OPERATIONS)]
 
     def on_route_changed(self) -> None:
         self._clients.publish_state()

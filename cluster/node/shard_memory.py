@@ -4,7 +4,7 @@ Every member must be able to hold all data of the shard, so the smallest value c
 value in gossip. A member counts from its first message until it leaves the shard.
 
 A member whose heap is fragmented adds a second, lower number. That number counts only while the member keeps
-sending it, because a restart removes the fragmentation. Release 0.4.0 ignores a report with two numbers.
+sending it, because a restart removes the fragmentation.
 """
 
 from collections.abc import Iterable, Mapping

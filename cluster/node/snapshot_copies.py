@@ -2,7 +2,7 @@
 
 A request is a side message with the index of the sender's newest snapshot. A member with a newer one answers
 with a `SnapshotOffer`, and the usual transfer follows (shard/snapshot/transfer.py). A further byte asks the
-member to take such a snapshot if it has none. Release 0.4.0 ignores that byte.
+member to take such a snapshot if it has none.
 
 Files come from the leader, whose data are those that clients see. Only a leader asks other members, and never
 one whose data are known to differ from its own.
@@ -11,7 +11,6 @@ one whose data are known to differ from its own.
 from collections.abc import Callable
 
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId
 
@@ -27,25 +26,12 @@ class SnapshotCopies:
         self._context = context
         self._send = send
 
-    @property
-    def leader_is_too_old(self) -> bool:
-        leader = self._context.raft.leader
-        features = self._context.features
-        return leader is not None and bool(features.known_to_lack([leader], Feature.SNAPSHOT_COPIES))
-
-    @property
-    def leader_checks_files(self) -> bool:
-        leader = self._context.raft.leader
-        return leader is not None and self._context.features.has(leader, Feature.CHECKED_SNAPSHOTS)
-
     def sources(self) -> list[NodeId]:
         context, raft = self._context, self._context.raft
         if raft.is_leader:
             members = [node.id for node in context.shard.nodes if not node.journal_only]
-            members = [node for node in members if node != context.node_id and node not in self.diverged]
-        else:
-            members = [] if raft.leader is None else [raft.leader]
-        return [node for node in members if context.features.has(node, Feature.SNAPSHOT_COPIES)]
+            return [node for node in members if node != context.node_id and node not in self.diverged]
+        return [] if raft.leader is None else [raft.leader]
 
     def request(self, after_index: int) -> None:
         self._request(after_index, b"")

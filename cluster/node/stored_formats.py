@@ -9,6 +9,7 @@
 
 import struct
 from collections.abc import Callable, Mapping
+from enum import Enum
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -17,20 +18,33 @@ import msgpack
 from azimuth.cluster.access import acl
 from azimuth.cluster.errors import AzimuthError, NewerFormat
 from azimuth.cluster.migration import record as migration
-from azimuth.cluster.node.features import ALL_FEATURES
-from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.raft import membership
 from azimuth.cluster.raft.messages import Entry, EntryKind, Membership
 from azimuth.cluster.shard import history, ledger, settings, stream
-from azimuth.cluster.shard.envelope import Envelope, decode_envelope
+from azimuth.cluster.shard.envelope import Envelope, Tag, decode_envelope
 from azimuth.cluster.shard.routing import members, slot_ownership
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode_load
 
+_RECORD_TAGS: Final = (Tag.COMPLETIONS, Tag.HISTORY)
 _FIRST_FIELD_BYTES_MAX: Final = 256
 _DECODING_ERRORS: Final = (
     ValueError, TypeError, LookupError, OverflowError, struct.error, msgpack.UnpackException, AzimuthError,
     stream.StreamDiverged,
 )  # fmt: skip
+
+
+class NoopRecord(Enum):
+    """A kind of record that is stored as the payload of a NOOP entry."""
+
+    SETTINGS = "settings"
+    MIGRATION = "migration"
+
+
+def record_in_noop(entry: Entry) -> NoopRecord | None:
+    """Return the kind of record in `entry`, or None unless it is a NOOP entry with a payload."""
+    if entry.kind is not EntryKind.NOOP or not entry.payload:
+        return None
+    return NoopRecord.MIGRATION if entry.payload.startswith(migration.PREFIX) else NoopRecord.SETTINGS
 
 
 class _Format(NamedTuple):
@@ -129,8 +143,8 @@ def _check_effects(place: str, data: bytes) -> None:
 
 
 def _check_tag(place: str, data: bytes) -> None:
-    if isinstance(tag := _first_field(data), str) and tag not in ALL_FEATURES:
-        raise NewerFormat(f"{place} needs the feature {tag!r}")
+    if isinstance(tag := _first_field(data), str) and tag not in _RECORD_TAGS:
+        raise NewerFormat(f"{place} has a record of the kind {tag!r}")
 
 
 def _check_membership(place: str, data: bytes) -> None:

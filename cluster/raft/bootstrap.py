@@ -20,7 +20,7 @@ member with such evidence reports LOST, and the group does not form until the op
 A **seed** is a snapshot at index 1 and term 1 that a restore gives to new members. It counts as no log. A
 member without the seed votes, but leaves the first election to members that have it.
 
-Learners take no part. Version 0.2.0 reports no phase: a voter of that version in term 0 counts as prepared.
+Learners take no part.
 """
 
 from collections.abc import Callable
@@ -114,7 +114,7 @@ class Bootstrap:
         True if this member and every voter that has answered are in the bootstrap phase EMPTY, PREPARED or
         LOST. A group that has lost all its logs can meet this condition too.
         """
-        return {self.phase, *map(_phase_of, self._answers.values())} <= NOT_STARTED
+        return {self.phase, *(answer.phase for answer in self._answers.values())} <= NOT_STARTED
 
     def missing(self) -> list[NodeId]:
         """Return the other voters that have not reported their bootstrap phase yet, sorted."""
@@ -137,7 +137,7 @@ class Bootstrap:
         if answer.incarnation != self._incarnation:
             return
         self._answers[from_node] = answer
-        if _phase_of(answer) is BootstrapPhase.NONE and answer.term and not answer.recovering:
+        if answer.phase is BootstrapPhase.NONE and answer.term and not answer.recovering:
             self._history.formed_before = True  # still known if that voter loses its disk, too
             if self._node.recovering and self.phase in NOT_STARTED and not self._logged_loss:
                 self._logged_loss = True
@@ -172,7 +172,7 @@ class Bootstrap:
         node, phase = self._node, self.phase
         if phase is BootstrapPhase.NONE:
             return
-        everyone = {phase, *map(_phase_of, self._answers.values())}
+        everyone = {phase, *(answer.phase for answer in self._answers.values())}
         all_answered = not self.missing()
         if node.recovering:
             is_new = all_answered and everyone <= {BootstrapPhase.EMPTY, BootstrapPhase.PREPARED}
@@ -191,7 +191,7 @@ class Bootstrap:
                 node.clock.elapsed_us = node.clock.timeout_us
 
     def _log_progress(self) -> None:
-        phases = {self.phase, *map(_phase_of, self._answers.values())}
+        phases = {self.phase, *(answer.phase for answer in self._answers.values())}
         missing = self.missing()
         is_lost = not missing and BootstrapPhase.LOST in phases and phases <= NOT_STARTED
         if (is_lost, missing) == self._logged:
@@ -204,8 +204,3 @@ class Bootstrap:
 
     def _others(self) -> list[NodeId]:
         return sorted(self._node.membership.voters - {self._node.node_id})
-
-
-def _phase_of(answer: RecoveryResponse) -> BootstrapPhase:
-    is_new_at_0_2 = answer.phase is BootstrapPhase.NONE and answer.term == 0 and not answer.recovering
-    return BootstrapPhase.PREPARED if is_new_at_0_2 else answer.phase

@@ -59,8 +59,6 @@ class RaftConfig:
 
         A lease is renewed one heartbeat interval plus one round trip after it began, so three round trips
         leave more than one for jitter. An election needs two round trips, and gets at least four.
-
-        The formula must not change, because releases before 0.7.0 assume that all members derive the same.
         """
         if not 0 <= round_trip_ms <= ROUND_TRIP_MS_MAX:
             raise ConfigError(f"raft: round_trip_ms must be between 0 and {ROUND_TRIP_MS_MAX}")
@@ -76,11 +74,6 @@ class RaftConfig:
     @property
     def lease_timing(self) -> LeaseTiming:
         return LeaseTiming(self.lease_ms, self.heartbeat_ms)
-
-    @property
-    def unannounced_timing(self) -> LeaseTiming:
-        """The timing for a member that announces none. No longer lease is safe for every timeout."""
-        return LeaseTiming(1, self.heartbeat_ms)
 
     @property
     def round_trip_us(self) -> int:

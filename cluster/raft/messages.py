@@ -28,13 +28,13 @@ class EntryKind(IntEnum):
     SLOTS = 4  # a msgpack record of slots that have moved
     PIECE = 5  # a chunk of a data file
     LOAD = 6  # replaces the shard's data with the file made of the preceding chunks
-    RECORD = 7  # a tagged record of one of the node's features
+    RECORD = 7  # a record in an envelope (shard/envelope.py)
 
 
 class BootstrapPhase(IntEnum):
     """The step that a voter without log entries has reached in bootstrapping a new Raft group."""
 
-    NONE = 0  # the member has entries, is a learner, or runs version 0.2.0
+    NONE = 0  # the member has entries, or is a learner
     EMPTY = 1
     PREPARED = 2
     STARTED = 3

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from random import Random
 
-from azimuth.cluster.access.node_tokens import ROUTER_TOKEN_PREFIX, farewell_for
+from azimuth.cluster.access.node_tokens import ROUTER_TOKEN_PREFIX
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.front.session.session import Session
@@ -39,7 +39,7 @@ class RouterView:
         self._host = host
         self._routes = routes
         self._rng = rng
-        self._token = ROUTER_TOKEN_PREFIX + self.new_secret()
+        self.token = ROUTER_TOKEN_PREFIX + self.new_secret()
 
     @property
     def primaries(self) -> Mapping[ShardId, Primary]:
@@ -65,20 +65,6 @@ class RouterView:
             on_data(data)
 
         return self._host.connect(self._routes.address_of(node), on_node_data, on_closed)
-
-    def token_for(self, node: NodeId | None) -> bytes:
-        return self._token
-
-    def farewell(self, token: bytes) -> bytes:
-        return farewell_for(token)
-
-    def accepts_opening(self, node: NodeId) -> bool:
-        report = self._routes.reports.get(node)
-        return report is not None and report.accepts_opening
-
-    def settles_database_writes(self, node: NodeId) -> bool:
-        report = self._routes.reports.get(node)
-        return report is not None and report.settles_database_writes
 
     def new_secret(self) -> bytes:
         return self._rng.randbytes(16).hex().encode()

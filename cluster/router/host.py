@@ -68,7 +68,7 @@ class RouterSettings:
     zone: str = ""  # in which the router runs; "" if that is unknown
     read_from: ReadFrom = ReadFrom.PRIMARY
     sessions_max: int = 10_000
-    # These two apply until the nodes report their own limits, which those of release 0.4.0 do not.
+    # These two apply until the nodes report their own limits.
     command_bytes_max: int = COMMAND_BYTES_MAX
     client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX
     keeps_memory_limit: bool = False  # the operator has chosen it, so the nodes' limit does not replace it

@@ -41,6 +41,7 @@ from azimuth.cluster.router.host import RouterSettings, format_address, open_con
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.router.running_clock import RunningClock
 from azimuth.cluster.types import Log, NodeId
+from azimuth.cluster.version import too_old
 
 HOLDS_SHARED_STATE = True
 
@@ -285,7 +286,7 @@ class Poller:
     # -- replies ---------------------------------------------------------------------------------------------
 
     def _on_identity(self, poll: _Poll, reply: bytes) -> None:
-        """Handle the reply to AZIMUTH.EXPECT. A node that does not know it is judged by its report."""
+        """Handle the reply to AZIMUTH.EXPECT. A server that does not know it is judged by its report."""
         poll.is_confirmed = reply == CONFIRMED and bool(self.cluster_id)
         if is_wrong_node(reply):
             self._on_wrong_node(poll, OTHER_CLUSTER if OTHER_CLUSTER.encode() in reply else OTHER_NODE)
@@ -464,5 +465,5 @@ def _close_probe(poll: _Poll) -> None:
 
 def _error_text(reply: bytes) -> str:
     if reply.startswith(b"-ERR unknown command"):
-        return "it is not an Azimuth node, or runs a release without routers (`azimuth upgrade`)"
+        return too_old("it is not an Azimuth node, or it")
     return f"it replied {reply[:200].decode(errors='replace').strip()}"

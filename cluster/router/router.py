@@ -6,7 +6,7 @@ from random import Random
 from typing import Final, cast
 
 from azimuth.cluster.access.engine_users import OnReply
-from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS, farewell_for
 from azimuth.cluster.access.router.login_links import LoginLinks
 from azimuth.cluster.access.router.logins import AcceptedLogins
 from azimuth.cluster.access.router.tickets import ClientTickets
@@ -135,7 +135,7 @@ class Router:
             self.turns, host.call_soon, self._open_session_for, self._take_over, self._may_repeat_login
         )
         self._native_clients = NativeClients(self.sessionless, routes, view.new_secret)
-        self._token = view.token_for(None)
+        self._token = view.token
         self.poller = Poller(clock, settings, routes, self.logins, log, self._on_report, self._ticket_command)
         self.login_checker = self.poller.login_checker
         self.login_links = LoginLinks(clock.now_us, routes, self.forwarder, self._adopt_link)
@@ -186,7 +186,7 @@ class Router:
         self._needs_login: bool | None = None
         self._is_plain = self._is_stopping = False
         self._urgent_until_us = self._idle_timeout_s = 0
-        self._own_field = forwarder_field(view.farewell(self._token))
+        self._own_field = forwarder_field(farewell_for(self._token))
         self._command_bytes_max = settings.command_bytes_max
         self._primaries_found = Counter[ShardId]()
         self.sessions_opened = self._commands_of_closed = 0
@@ -442,11 +442,11 @@ class Router:
             self._idle_timeout_s = self.routes.reports[node].idle_timeout_s
         self.memory_budget.flow.links_max = max(1, len(self.routes.shards))
         reports = self.routes.reports.values()
-        memory_bytes_max = max((one.client_memory_bytes_max or 0 for one in reports), default=0)
+        memory_bytes_max = max((one.client_memory_bytes_max for one in reports), default=0)
         self.memory_budget.ceiling_bytes = self._settings.memory_ceiling_bytes(memory_bytes_max)
         if memory_bytes_max:
             self.memory_budget.bytes_max = self._settings.memory_budget_bytes(memory_bytes_max)
-        command_bytes_max = max((one.command_bytes_max or 0 for one in reports), default=0)
+        command_bytes_max = max((one.command_bytes_max for one in reports), default=0)
         if command_bytes_max not in (0, self._command_bytes_max):
             self._command_bytes_max = command_bytes_max
             for session in self.sessions.values():

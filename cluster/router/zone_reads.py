@@ -7,7 +7,7 @@ opens a client's connection to it when C asks for one. docs/internals/zone-reads
    that the read needed. So one that is cut off from its primary delays only the first reads.
 2. A connection to a replica has the client's user, database and RESP version. It is closed when one of them
    changes, and holds no other state.
-3. Without a native path or multiplexed connections, or with nodes of earlier releases, the primaries answer.
+3. Without a native path or multiplexed connections, the primaries answer.
 """
 
 import zlib
@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
+from azimuth.cluster.access.node_tokens import farewell_for
 from azimuth.cluster.forwarder.handshake import LeaderFront, greeting_for_settlement
 from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.clients.client_record import ClientRecord
@@ -181,7 +182,7 @@ class ZoneReads:
     def _choose(self, shard: ShardId, candidates: list[NodeReport]) -> NodeId | None:
         """Return the replica that gets the shard's reads now, or None. Routers spread over the candidates,
         and each keeps its choice, with the connections to it, until there is a better one."""
-        current, token = self._replicas.get(shard), self._view.token_for(None)
+        current, token = self._replicas.get(shard), self._view.token
         ranks = {
             one.node: (self._has_failed(one), one.node != current, zlib.crc32(token + one.node.encode()))
             for one in candidates
@@ -233,7 +234,7 @@ class ZoneReads:
             link,
             lambda: login,
             lambda: None,
-            view.farewell(view.token_for(node)),
+            farewell_for(view.token),
             lambda node: login,
             view.identity_of,
             on_refused=lambda refusal: None,

@@ -115,7 +115,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--node", required=True)
     parser.add_argument("--data", type=Path)
     parser.add_argument("--ready-port", type=int)
-    parser.add_argument("--new", action="store_true", help="accepted for version 0.2.0, and ignored")
     for key, kind in ADDRESS_KEYS.items():
         parser.add_argument(f"--{key.replace('_', '-')}", type=kind)
     options = parser.parse_args(argv)

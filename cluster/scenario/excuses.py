@@ -22,7 +22,6 @@ _RELAYED: Final = "reference/messages.md#several-shards"
 _PHASES: Final = "internals/simulator.md#phases-of-a-run"
 _STARTUP: Final = "internals/architecture.md#node-startup"
 _IN_DOUBT: Final = "use/errors.md#a-write-in-doubt"
-_UPGRADE_FROM_0_3: Final = "reference/upgrade.md#from-030-or-earlier"
 
 
 @unique
@@ -40,11 +39,6 @@ class Excuse(Enum):
     LIMIT_NO_PRIMARY = _CLOSED, "A forwarder waits only for a limited time for a primary that it can reach."
     LIMIT_OWN_ENGINE = _CLOSED, "A node whose engine restarts may refuse a login."
     LIMIT_RESENDS = _CLOSED, "A command is sent again at most twice."
-    LIMIT_UNBOUND = _UPGRADE_FROM_0_3, "Writes are settled only once all members are known to be upgraded."
-    LIMIT_UNBOUND_BUFFER = (
-        _UPGRADE_FROM_0_3,
-        "That also holds for a command in the data thread's send buffer.",
-    )
     LIMIT_FULL_NODE = _REFUSED, "The commands for a primary that has too many clients get an error."
     LIMIT_COMPACTED = _CLOSED, "The primary's log no longer has an entry that shows a command's outcome."
     LIMIT_BROKEN_LINK = (
@@ -107,7 +101,6 @@ class Excuse(Enum):
         "Each shard is cut by its primary's clock, so the cut can be as far off as that clock.",
     )
     FAILED_LOGIN = _BEHIND, "A node that is behind has earlier users, so it may deny a valid login."
-    OLD_RELEASE_IN_WAIT = _UPGRADE_FROM_0_3, "A read after WAIT can be stale beside an old release."
 
     # Published messages (checkers/pubsub.py and client.py).
     CLUSTER_MESSAGE_MISSED = _CLUSTER_SUBSCRIBERS, "A subscriber in cluster mode can miss messages."
@@ -132,10 +125,6 @@ class Excuse(Enum):
     OVERTAKEN_IN_OUTAGE = (
         "internals/native-path.md#order-of-arrival",
         "A command loses its place in an outage, and a pipeline for several shards after 250 ms.",
-    )
-    WRITE_WITHOUT_NUMBER = (
-        _UPGRADE_FROM_0_3,
-        "A write needs no completion record while writes are not settled.",
     )
 
     def __init__(self, section: str, promise: str) -> None:

@@ -1,15 +1,39 @@
-"""The tagged envelope of side messages and log records. The tag is the name of a feature (node/features.py).
+"""The tagged envelope of side messages and log records.
 
 A side message travels in gossip, and a log record is the payload of a RECORD entry.
 """
 
+from enum import StrEnum
 from typing import NamedTuple
 
 import msgpack
 
 
+class Tag(StrEnum):
+    """A kind of side message or log record. The values are sent and stored, so they never change."""
+
+    # Side messages
+    APPLIED = "applied"  # node/applied_indexes.py
+    CONFIRMATIONS = "confirmations"  # access/authority.py
+    COPY_IDS = "copy-ids"  # archive/copy_ids.py
+    DISK = "disk"  # node/disk_guard.py
+    FIRST_SLOTS = "first-slots"  # node/first_slots.py
+    HEALTH = "health"  # node/health/monitor.py
+    KEY_USES = "key-uses"  # node/key_uses.py
+    MEMORY = "memory"  # node/shard_memory.py
+    MODULES = "modules"  # node/modules.py
+    PROBES = "probes"  # node/psync/probes.py
+    PUBLICATIONS = "publications"  # node/messages/confirmations.py
+    SCRIPTS = "scripts"  # node/script_replication.py
+    SETTINGS = "settings"  # node/settings.py
+    SNAPSHOT_COPIES = "snapshot-copies"  # node/snapshot_copies.py
+    # Log records
+    COMPLETIONS = "completions"  # shard/ledger.py
+    HISTORY = "history"  # shard/history.py
+
+
 class Envelope(NamedTuple):
-    """A message or record, whose `body` only the feature named by `tag` can decode."""
+    """A message or record, whose `tag` determines how its `body` is decoded."""
 
     tag: str
     body: bytes

@@ -76,11 +76,10 @@ class VersionStore(Protocol):
 
     @property
     def is_enabled(self) -> bool:
-        """False until all members of the shard are upgraded. Versions are then kept only in memory."""
+        """False if the log can have no history record. Versions are then kept only in memory."""
         ...
 
     def version(self, subject: str) -> Version: ...
-    def runs_older_release(self, node: NodeId) -> bool: ...
     def maybe_store(self, versions: Mapping[str, Version], retry: Callable[[], None]) -> bool:
         """Return True if at least these `versions` of their subjects are committed, or the store is not
         enabled. Otherwise try to propose them, and call `retry` after the next commit of a version."""
@@ -301,7 +300,6 @@ class Sequencer(ABC):
             self._end(task, repeated)
             return
         self._host.call_later(FOLLOW_US, lambda: self._give_up(task))
-        self._has_collected |= self._is_shared  # the end of an upgrade must not undo this task
         shards, before, self._missing = self._shards, self._missing, None
 
         def on_reply(reply: bytes) -> None:  # a shard that was added meanwhile needs the state too
@@ -364,7 +362,7 @@ class Sequencer(ABC):
         for shard in self._missing or ():
             if shard in self._checked or (primary := self._host.primary_of(shard)) is None:
                 continue
-            if self._versions.is_enabled and not self._versions.runs_older_release(primary):
+            if self._versions.is_enabled:
                 term, number = self._base(shard)
                 self._host.send_functions(primary, FunctionsChanged(Term(term), number, b""))
             else:
@@ -533,9 +531,8 @@ class Sequencer(ABC):
             self._replace(self._change, self._end_collection)
 
     def _awaited_primaries(self, collection: _Collection) -> list[NodeId | None]:
-        """Return the primary, or None, of each shard that has yet to report its state and is able to."""
-        primaries = [self._host.primary_of(it) for it in self._shards[1:] if it not in collection.answered]
-        return [node for node in primaries if node is None or not self._versions.runs_older_release(node)]
+        """Return the primary, or None, of each shard that has yet to report its state."""
+        return [self._host.primary_of(it) for it in self._shards[1:] if it not in collection.answered]
 
     def _on_own_state(self, dump: bytes) -> None:
         if dump[:1] != b"$" or self._collection is not None or not self._must_collect:

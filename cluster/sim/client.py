@@ -537,10 +537,9 @@ class SimClient:
 
     def _choose_shard_of_broadcast(self, pending: Pending) -> None:
         """Record whether a PUBLISH may run on another shard than that of its subscribers. In every second
-        run with a router, some do so: in a transaction with a key, or at any node without the router. Runs
-        with old releases have none, because those do not report the loss of a relayed message."""
+        run with a router, some do so: in a transaction with a key, or at any node without the router."""
         op, config = pending.op, self.sim.config
-        relays = config.relays_broadcasts and config.seed % 2 == 0 and not config.old_release_percent
+        relays = config.relays_broadcasts and config.seed % 2 == 0
         op.is_relayed = self.router is None or (relays and op.number % 4 == 0)
         if op.is_relayed and self.router is not None and op.number % 8 == 0:
             nodes = [node for _, nodes in sorted(self.sim.serving_nodes.items()) for node in nodes]

@@ -10,7 +10,6 @@ The committed offset comes from the safety checker, because the node's own view 
 import random
 from functools import partial
 
-from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.scenario.workloads.history import STALE_READ, Op, Violation
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.client import Connection, Pending
@@ -25,10 +24,7 @@ ROLE_SHARE = 0.3
 
 
 def check_wait(sim: SimCluster, primary: Machine, offset: int, count: int) -> Violation | None:
-    """Check that `primary` may now answer `count` to a WAIT that must cover the stream up to `offset`.
-
-    The progress of replicas is only assumed if they or the primary run an old release, so those pass.
-    """
+    """Check that `primary` may now answer `count` to a WAIT that must cover the stream up to `offset`."""
     assert isinstance(primary.node, AzimuthNode)
     node = primary.node.inner
     members = (one for one in node.shard.nodes if not (one.journal_only or one.joining))
@@ -36,9 +32,6 @@ def check_wait(sim: SimCluster, primary: Machine, offset: int, count: int) -> Vi
     stale = [one.id for one in replicas if _is_stale(one, offset)]
     stale_max = max(0, len(replicas) - count)
     if len(stale) <= stale_max:
-        return None
-    stale = [one for one in stale if not (primary.node.is_old or one in primary.node.old_peers)]
-    if Excuse.OLD_RELEASE_IN_WAIT.use_if(len(stale) <= stale_max, sim.trace.marks):
         return None
     text = f"WAIT returned {count}, but reads on {', '.join(stale)} miss writes before offset {offset}"
     return Violation(STALE_READ, primary.id, text)

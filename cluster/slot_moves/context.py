@@ -84,10 +84,6 @@ class SlotsHost(OpensLanes, Protocol):
         """Return whether arriving and left-over keys can be written without clients seeing that."""
         ...
 
-    def members_not_upgraded(self) -> list[NodeId]:
-        """Return the members of this shard that are not known to read slot records of format 2."""
-        ...
-
     def now_us(self) -> int: ...
     def is_primary(self) -> bool: ...
     def wall_ms(self) -> int: ...
@@ -215,11 +211,6 @@ class SlotLedger:
     def recordable_ownership(self) -> Ownership:
         """Return the newest known owners of slots, except for the slots that this shard has yet to claim."""
         return self.record.ownership.merged(self.shard_map.ownership.without(self.unclaimed))
-
-    def why_old_format(self) -> str:
-        """Return why the log cannot take records of storage format 5 yet, or "" if it can."""
-        old = "" if self.record.has_new_format else ", ".join(self.host.members_not_upgraded())
-        return old and f"the upgrade must finish first: upgrade {old}, or replace what cannot start"
 
     def change(self, **fields: Any) -> bool:
         """Propose a Raft entry that updates the shard's slot ownership and the state of its moves. The

@@ -23,7 +23,6 @@ class MoveOffer:
 
     slots: frozenset[Slot]
     closed: frozenset[ShardId] = frozenset()  # the shards to which it must never pass them on
-    is_from_old_release: bool = False  # before 0.7.0, pieces had another form
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +66,7 @@ class MoveAnswer:
     move: MoveId
     number: int
     error: str  # why the target refuses; "" on success
-    replies: Sequence[Any] | None = ()  # to the reads of a piece; None from a release before 0.7.0
+    replies: Sequence[Any] = ()  # to the reads of a piece
     is_temporary: bool = False  # another move may succeed despite the error
 
 

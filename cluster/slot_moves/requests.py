@@ -111,8 +111,6 @@ class Requests:
         self._silent_since_us = self._host.now_us()
         if answer.error:
             raise MoveFailed(f"shard {self._to}: {answer.error}", is_temporary=answer.is_temporary)
-        if answer.replies is None:
-            raise MoveFailed(f"the upgrade must finish first: upgrade the primary of shard {self._to}")
         if asked.on_replies is not None:
             asked.on_replies(answer.replies)
 

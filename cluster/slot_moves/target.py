@@ -135,14 +135,10 @@ class Import:
         record = self._ledger.record
         if record.incoming is not None and record.incoming.move == request.move:
             self._answer("")
-        elif offer.is_from_old_release:
-            self._answer(f"the upgrade must finish first: upgrade the primary of shard {request.move.source}")
         elif self._ledger.refusal:
             self._answer(self._ledger.refusal)
         elif self._ledger.own in record.closed:
             self._answer(being_removed(self._ledger.own))
-        elif offer.closed and (reason := self._ledger.why_old_format()):
-            self._answer(reason)
         elif record.awaited:
             return  # `on_record` repeats the request
         elif self._ledger.missing:

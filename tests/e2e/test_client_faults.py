@@ -7,7 +7,6 @@ import socket
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.access.node_tokens import legacy_token
 from azimuth.cluster.forwarder.resumption import RESENDS_MAX
 from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.forwarding.multiplexing import preface
@@ -71,8 +70,8 @@ def test_info_shows_a_script_error_that_is_not_text(cluster):
     assert b"errorstat_\x9f\x86\xd0:count=1\r\n" in client.call("INFO", "everything")
 
 
-def test_token_from_the_cluster_id_is_refused(cluster):
-    token = legacy_token(cluster.launcher.topology.cluster_id)
+def test_unknown_token_is_refused(cluster):
+    token = b"0" * 64
     for address in cluster.addresses:
         reply = Connection(address).call("AZIMUTH.CLIENT", token, 7, "10.0.0.1:5", "", "", "")
         assert str(reply).startswith("ERR unknown command")

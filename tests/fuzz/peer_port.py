@@ -18,19 +18,20 @@ from google.protobuf.message import Message
 from hpack import Encoder
 
 from azimuth.cluster.node import Node
-from azimuth.cluster.node.features import ALL_FEATURES
 from azimuth.cluster.raft import AppendEntries, AppendResponse, Entry, EntryKind
 from azimuth.cluster.raft import Message as RaftMessage
 from azimuth.cluster.runtime.net.codec import ProtocolError, decode_message, encode_message
 from azimuth.cluster.runtime.net.grpc_stream import INTERNAL, PREFACE, MessageStream
 from azimuth.cluster.runtime.net.peer_transport import PATH
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
+from azimuth.cluster.shard.envelope import Tag
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.machine.process import LinkObserver, SimProcess
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.simulation import Broken, Simulation
 from azimuth.cluster.types import NodeId
+from azimuth.cluster.version import VERSION
 
 REQUEST = {":method": "POST", ":scheme": "http", ":path": PATH, ":authority": "a"}
 REQUEST["content-type"] = "application/grpc"
@@ -38,7 +39,7 @@ HEADER_NAMES = [*REQUEST, ":status", "grpc-status", "grpc-message", "te", "host"
 HEADER_VALUES = [b"", b"0", b"200", b"100", b"caf\xe9", b"\xc2\xb2", b"9" * 5000, b"%ff", b"-1", b"\0\r\n"]
 NUMBERS = [0, 1, 2, 3, 5, 16_383, 16_384, 2**31, 2**32 - 1, 2**62]
 TEXTS = ["", "0001", "0002", "0009", "0001-001", "0001-002", "0002-001", "0001-009", "x", "../x", "é", "1"]
-TEXTS += sorted(ALL_FEATURES)
+TEXTS += sorted(tag.value for tag in Tag)
 VALUES = [None, True, -1, 0, 1, 2**63, 1.5, [], {}, [[]], {"a": 1}, [0, 0], ["a", "b"], *TEXTS[:11]]
 STRANGERS = [NodeId("0001-009"), NodeId("x")]
 BYTES = [b"", b"\0", b"\xff", b"FUNCTION", b"FLUSH", b"LOAD", b"[" * 5000, b"\x91" * 5000, b"9" * 5000]
@@ -241,7 +242,7 @@ def check_messages(rng: random.Random, *, changes_entries: bool = False) -> list
         if changed is not None and (changes_raft or changes_entries or not isinstance(changed, RaftMessage)):
             claimed = sender if changes_entries else rng.choice([sender, sender, *STRANGERS])
             if changes_entries:  # anybody can claim a newer release
-                node.features.set(claimed, [*node.features.of(claimed), "later"])
+                node.peer_versions[claimed] = VERSION + 1
             last[:] = claimed, str(changed)[:300]
             receive(node, claimed, [changed])
         receive(node, sender, messages)

@@ -14,13 +14,6 @@ MUTANTS = (
         test=BALANCED,
     ),
     Mutant(
-        why="a forwarder does not check the identity of a node of release 0.4.0",
-        file="cluster/forwarder/handshake.py",
-        old="elif expected.check is Check.REPORT:",
-        new="elif False:",
-        test=BALANCED,
-    ),
-    Mutant(
         why="a follower does not check the identity of its leader",
         file="cluster/node/clients/follower_view.py",
         old="self.identity_of = context.identity_of",

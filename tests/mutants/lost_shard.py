@@ -61,13 +61,6 @@ MUTANTS = (
         test=NODE_TESTS + "test_history_id_changes_only_with_the_loss_of_all_disks",
     ),
     Mutant(
-        why="the history id is logged before all members can read it",
-        file="cluster/node/history.py",
-        old="context.may_write_new_format()",
-        new="True",
-        test=NODE_TESTS + "test_history_id_is_written_when_the_last_member_is_upgraded",
-    ),
-    Mutant(
         why="a version aborts the upload of a data file",
         file="cluster/node/history.py",
         old=" and context.host.now_us() >= self._paused_until_us",

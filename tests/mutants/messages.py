@@ -122,13 +122,6 @@ MUTANTS = (
         test=TESTS + "test_copy_is_not_relayed_back_by_a_primary_that_has_lost_its_lanes",
     ),
     Mutant(
-        why="a replica acknowledges a relayed message that is in no log",
-        file=CROSS_SHARD,
-        old="elif context.features.has(leader, Feature.PUBLICATIONS):",
-        new="elif False:",
-        test=TESTS + "test_subscriber_is_closed_once_if_a_message_of_another_shard_is_lost[crashed replica]",
-    ),
-    Mutant(
         why="the suspected loss of a relayed message is not logged for a subscriber",
         file=SERVICE,
         old="if is_certain or self._has_had_subscribers else",

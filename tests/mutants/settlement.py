@@ -120,13 +120,6 @@ MUTANTS = (
         test=WATCH_TEST,
     ),
     Mutant(
-        why="a restarted node that does not lead accepts an unbound connection",
-        file="cluster/node/settlement/service.py",
-        old="if not self.can_bind and (has_old_member or self._serves_with_applied_log):",
-        new="if not self.can_bind:",
-        test=SIMULATED + "test_write_does_not_wait_unbound_at_a_primary_that_has_restarted",
-    ),
-    Mutant(
         why="a primary refuses to resume any subscription",
         file="cluster/node/messages/service.py",
         old="if is_notifying and covers_notifications(",

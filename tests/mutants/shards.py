@@ -13,7 +13,7 @@ MUTANTS = (
     Mutant(
         why="a lost shard does not ask the others which slots have moved",
         file="cluster/node/first_slots.py",
-        old="elif is_lost:",
+        old="elif is_new and moves.was_lost():",
         new="elif False:",
         test="tests/node/test_first_slots.py",
     ),
@@ -29,13 +29,6 @@ MUTANTS = (
         file="cluster/slot_moves/context.py",
         old="self.shard_map.ownership.without(self.unclaimed)",
         new="self.shard_map.ownership",
-        test="tests/node/test_first_slots.py",
-    ),
-    Mutant(
-        why="a record is written that an old member cannot read",
-        file="cluster/node/first_slots.py",
-        old="context.may_write_new_format()",
-        new="True",
         test="tests/node/test_first_slots.py",
     ),
     Mutant(

@@ -89,14 +89,6 @@ MUTANTS = (
         not_swept="a log that grows breaks no promise in a short run",
     ),
     Mutant(
-        why="a journal-only node waits for a copy from a leader that offers none",
-        file="cluster/shard/snapshot/manager.py",
-        old="(is_journal and self._copies.leader_is_too_old)",
-        new="False",
-        test=regression(45),
-        not_swept="a log that grows breaks no promise in a short run",
-    ),
-    Mutant(
         why="a node whose forks fail never replays its log",
         file="cluster/shard/snapshot/manager.py",
         old="self._failed_forks >= FAILED_FORKS_MAX if",

@@ -39,11 +39,8 @@ def mixed():
     return world, primary, followers
 
 
-@pytest.mark.parametrize("are_announced", [True, False])
-def test_isolated_primary_with_longer_timeouts_returns_no_stale_value(mixed, are_announced) -> None:
-    world, primary, followers = mixed
-    for member in () if are_announced else followers:
-        primary.node.on_handshake(member.id, replace(member.handshake, timing=None))
+def test_isolated_primary_with_longer_timeouts_returns_no_stale_value(mixed) -> None:
+    world, primary, _ = mixed
     reader = Client(world, primary)
     assert reader.call("SET", "other", "1") == b"OK"
     world.isolate(primary.id)

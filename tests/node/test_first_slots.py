@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
+from azimuth.cluster.node.first_slots import FirstSlots
 from azimuth.cluster.node.shard_changes import ShardStep
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import GONE_VERSION, Members
@@ -13,17 +13,13 @@ from tests.support.memory_storage import MemoryStorage
 from tests.support.node_world import Member, World, text_code
 from tests.support.topologies import make_topology
 
-OLD = ALL_FEATURES - {Feature.OPERATIONS, Feature.FIRST_SLOTS}
-
 
 class FormingWorld(World):
     """A world whose shards log their first slots, as real ones do."""
 
     lost = ()  # the shards whose loss was accepted
-    old = ()  # the prefixes of the nodes that run an earlier release
 
     def start(self, node_id):
-        self.members[node_id].features = OLD if node_id.startswith(self.old) else ALL_FEATURES
         super().start(node_id)
         node = self.members[node_id].node
         node.first_slots._is_enabled, node.moves.was_lost = True, lambda: node_id.startswith(self.lost)
@@ -131,22 +127,14 @@ def test_slot_that_was_moved_to_another_log_of_the_shard_is_served_only_once_its
     assert world.write(SECOND_SHARD, key) == "OK" and not node.moves.problems()
 
 
-@pytest.mark.ci
-def test_new_format_is_written_only_once_all_nodes_are_upgraded(monkeypatch):
+def test_log_with_data_gets_its_first_owners_while_another_shard_is_down(monkeypatch):
     shards = (FIRST, SECOND_SHARD)
-    monkeypatch.setattr(FormingWorld, "old", shards)
-    world = formed(2)
-
-    def restart(*started, old):
+    with monkeypatch.context() as before:
+        before.setattr(FirstSlots, "_advance", lambda self: None)  # as in storage format 4
+        world = formed(2)
+        assert all(world.write(shard, key_of(world, shard)) == "OK" for shard in shards)
+        assert not world.primary(SECOND_SHARD).node.moves.record.first_owners
         stop(world, *shards)
-        world.old = old
-        world.start_shards(*started)
-        assert all(world.write(shard, key_of(world, shard)) == "OK" for shard in started)
-        return [world.primary(shard).node.moves.record.has_new_format for shard in started]
-
-    assert restart(*shards, old=shards) == [False, False]
-    assert restart(FIRST, old=()) == [False]
-    assert restart(*shards, old=("0002-003",)) == [False, False]
-    with pytest.raises(ConfigError, match="the upgrade must finish first"):
-        commit(world, SECOND_SHARD, ShardStep.CLOSE, THIRD)
-    assert restart(*shards, old=()) == [True, True]
+    world.start_shards(SECOND_SHARD)
+    assert world.client(world.primary(SECOND_SHARD)).call("GET", key_of(world, SECOND_SHARD)) == b"1"
+    assert world.primary(SECOND_SHARD).node.moves.record.first_owners

@@ -8,7 +8,7 @@ import pytest
 
 from azimuth.cluster.migration import record as migration
 from azimuth.cluster.node.contradictions import DIVERGED, REPORTED_US
-from azimuth.cluster.node.features import Handshake
+from azimuth.cluster.node.host import Handshake
 from azimuth.cluster.raft import AppendEntries, Entry, EntryKind
 from azimuth.cluster.shard import continuity
 from azimuth.cluster.shard.envelope import Envelope
@@ -17,6 +17,7 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
 from azimuth.cluster.shard.stream import encode_effects, extend_crc
 from azimuth.cluster.sim.model.parser import pack
+from azimuth.cluster.version import VERSION
 from tests.fuzz.peer_port import disable_checks
 from tests.shard.snapshot.follower import LEADER, Follower
 from tests.shard.snapshot.harness import CLUSTER
@@ -95,7 +96,7 @@ def test_effects_must_continue_the_checksum_also_inside_a_message() -> None:
 @pytest.mark.parametrize("content", NEWER.values(), ids=NEWER)
 def test_entry_of_a_newer_release_is_refused_with_the_advice_to_upgrade(content) -> None:
     follower = following()
-    follower.node.on_handshake(LEADER, Handshake(("later",)))
+    follower.node.on_handshake(LEADER, Handshake(VERSION + 1))
     send(follower, content)
     assert "upgrade this node" in follower.node.contradictions.problems()[0]
     assert_refused(follower)
@@ -103,7 +104,7 @@ def test_entry_of_a_newer_release_is_refused_with_the_advice_to_upgrade(content)
 
 def test_snapshot_of_a_newer_release_is_refused_with_the_advice_to_upgrade() -> None:
     follower = following()
-    follower.node.on_handshake(LEADER, Handshake(("later",)))
+    follower.node.on_handshake(LEADER, Handshake(VERSION + 1))
     newer = manifest(b"file", access=msgpack.packb([9]).hex())
     follower.node.on_peer_messages(LEADER, [SnapshotOffer(1, newer.encode())])
     assert "upgrade this node" in follower.node.contradictions.problems()[0]

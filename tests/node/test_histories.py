@@ -12,7 +12,7 @@ from azimuth.cluster.archive.replay import ReplayReader
 from azimuth.cluster.archive.takeover import OTHER_COPY
 from azimuth.cluster.archive.writer import ShardWriter
 from azimuth.cluster.archive.writer_records import list_conflicts
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
+from azimuth.cluster.node.history import HistoryLog
 from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY
 from azimuth.cluster.shard.log_reader import LogPositionGone, LogReader
 from azimuth.cluster.sim.archive.store import MemoryStore
@@ -23,19 +23,16 @@ from tests.support.node_world import text
 KEYS = {"0001": "b", "0002": "a"}  # one of each shard
 
 
-def restart_with(world, features):
-    for member in world.members.values():
-        member.features = features
-    world.restart()
-
-
 @pytest.mark.parametrize("is_upgraded", [False, True])
-def test_follower_continues_after_a_restart_or_upgrade_and_is_refused_by_another_history(is_upgraded):
-    world = FormingWorld()
+def test_follower_continues_after_a_restart_or_upgrade_and_is_refused_by_another_history(
+    is_upgraded, monkeypatch
+):
     if is_upgraded:
-        restart_with(world, ALL_FEATURES - {Feature.HISTORY, Feature.OPERATIONS})
+        monkeypatch.setattr(HistoryLog, "is_enabled", False)  # as in storage format 4
+    world = FormingWorld()
     psync = write(world)
-    restart_with(world, ALL_FEATURES)
+    monkeypatch.undo()
+    world.restart()
     world.history_id()
     assert world.client(world.primary()).call(*psync) == b"CONTINUE"
     world.restart(loses_disks=True)
@@ -172,20 +169,6 @@ def test_restart_of_all_nodes_continues_the_archive_without_waiting_or_doubt(ret
     world.run_until(lambda: world.now > end_us or any(node.archiver.problem() for node in world.nodes("")))
     assert world.now > end_us and has(store, "late 3 in 0002")
     assert {it.incomplete for it in plans_of_all_times(Catalog(store, world.topology.cluster_id))} == {""}
-
-
-@pytest.mark.nightly
-def test_archive_gets_an_owner_when_the_last_node_is_upgraded():
-    world, store = FormingWorld(shards=2), MemoryStore()
-    restart_with(world, ALL_FEATURES - {Feature.COPY_IDS})
-    for shard in KEYS:
-        archive_to(store, world, shard)
-    write_to_shards(world, "mixed")
-    world.run_until(lambda: all(has(store, f"mixed in {shard}") for shard in KEYS))
-    assert not any("/writers/" in name for name in store.objects)
-    restart_with(world, ALL_FEATURES)
-    world.run_until(lambda: any("/writers/owner/" in name for name in store.objects))
-    assert not any(node.archiver.failures for node in world.nodes(""))
 
 
 def test_primary_whose_clock_is_ahead_prunes_by_the_clocks_of_the_others(monkeypatch):

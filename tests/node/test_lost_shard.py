@@ -9,7 +9,6 @@ import pytest
 from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node import admin, bootstrap
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.raft.messages import BootstrapPhase, EntryKind
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import members_of
@@ -35,20 +34,6 @@ def test_history_id_changes_only_with_the_loss_of_all_disks(world) -> None:
     assert world.history_id() == first and history.version("functions") == (1, 1)
     world.lose_and_accept()
     assert world.history_id() != first
-
-
-def test_history_id_is_written_when_the_last_member_is_upgraded() -> None:
-    world = FormingWorld()
-    old = world.members["0001-003"]
-    old.features = ALL_FEATURES - {Feature.HISTORY, Feature.OPERATIONS}
-    world.restart()
-    world.primary()
-    world.run(SECOND)
-    assert not any(node.history.encoded for node in world.nodes())
-    old.features = ALL_FEATURES
-    world.crash(old.id)
-    world.start(old.id)
-    assert world.history_id()
 
 
 def test_lost_shard_admits_nobody_until_it_has_the_users_again(world) -> None:

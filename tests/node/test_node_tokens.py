@@ -4,15 +4,14 @@ import random
 
 import pytest
 
-from azimuth.cluster.access.node_tokens import NodeTokens, legacy_token
+from azimuth.cluster.access.node_tokens import NodeTokens, farewell_for
 from azimuth.cluster.forwarder.handshake import Greeting, LeaderFront
-from azimuth.cluster.front.forwarding.identity import Check, NodeIdentity
-from azimuth.cluster.node import legacy
+from azimuth.cluster.front.forwarding.identity import NodeIdentity
 from azimuth.cluster.types import NodeId
 from tests.support.node_world import Client, Member, World
 
 SECOND = 1_000_000
-OLD, NEW = NodeId("0001-002"), NodeId("0001-003")
+LEADER = NodeId("0001-003")
 IDENTITY = (b"+7", b"10.0.0.1:5", b"name", b"lib", b"1.0")
 
 
@@ -40,9 +39,9 @@ def is_introduced(client: Client, token: bytes, identity: tuple[bytes, ...] = ID
 
 
 def test_only_the_token_of_a_peer_introduces_a_client(world: World) -> None:
-    leader, public = world.primary(), legacy_token(world.topology.cluster_id)
+    leader = world.primary()
     assert is_introduced(world.client(leader), follower_of(world).node.clients.tokens.own)
-    for token in (b"", b"guess", b"\xff" * 64, public):
+    for token in (b"", b"guess", b"\xff" * 64):
         assert not is_introduced(world.client(leader), token)
 
 
@@ -61,35 +60,6 @@ def test_introduction_must_be_the_first_command(world: World) -> None:
     assert not is_introduced(client, follower_of(world).node.clients.tokens.own)
 
 
-def test_legacy_token_is_accepted_only_while_a_member_needs_it() -> None:
-    legacy_members = set()
-    tokens = NodeTokens(b"own", "cluster", lambda: legacy_members)
-    assert not tokens.accepts(tokens.legacy)
-
-    legacy_members.add(OLD)
-    tokens.on_hello(OLD, b"")
-    tokens.on_hello(NEW, b"new")
-    assert tokens.accepts(tokens.legacy) and tokens.accepts(b"new") and not tokens.accepts(b"")
-    assert (tokens.to_present(OLD), tokens.to_present(NEW)) == (tokens.legacy, b"own")
-
-    legacy_members.clear()
-    assert not tokens.accepts(tokens.legacy)
-
-
-def test_old_node_that_is_no_member_does_not_enable_the_legacy_token(world: World) -> None:
-    node = world.primary().node
-    node.on_handshake(NodeId("0001-009"), legacy.HANDSHAKE)
-    assert not is_introduced(world.client(world.primary()), node.clients.tokens.legacy)
-
-
-def test_connection_with_the_legacy_token_is_closed_after_the_upgrade(world: World) -> None:
-    client, node, follower = world.client(world.primary()), world.primary().node, follower_of(world)
-    node.on_handshake(follower.id, legacy.HANDSHAKE)
-    assert is_introduced(client, node.clients.tokens.legacy)
-    node.on_handshake(follower.id, follower.handshake)
-    world.run_until(lambda: client.closed)
-
-
 def test_command_waits_while_the_leader_does_not_know_the_token(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,13 +70,6 @@ def test_command_waits_while_the_leader_does_not_know_the_token(
         world.run(SECOND // 10)
         assert client.replies == [] and not client.closed
     world.run_until(lambda: client.replies == [1])
-
-
-def test_value_that_ends_like_the_legacy_farewell_is_an_ordinary_value(world: World) -> None:
-    value = b"\r\n-" + legacy_token(world.topology.cluster_id)
-    client = world.client(follower_of(world))
-    assert client.call("SET", "k", value) == b"OK"
-    assert world.client(follower_of(world)).call("GET", "k") == client.call("GET", "k") == value
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -120,26 +83,25 @@ def test_farewell_is_recognized_however_it_is_split(seed: int) -> None:
             self.is_killed = True
 
     guest, callbacks, received = Guest(), [], []
-    farewell = NodeTokens(b"own", "cluster", list).farewell(b"own")
+    farewell = farewell_for(b"own")
 
     def connect(node, on_data, on_closed):
         callbacks.append(on_data)
         return guest
 
-    old = NodeIdentity("cluster", check=Check.NONE)
     LeaderFront(
-        NEW,
+        LEADER,
         connect,
         guest,
         lambda: Greeting([b"hello"], []),
         list,
         farewell,
         list,
-        lambda node: old,
+        lambda node: NodeIdentity("cluster"),
         on_refused=pytest.fail,
         on_farewell=guest.kill,
     ).open_lane(received.append, list)
-    stream, rng = b"+OK\r\n:1\r\n" + farewell + b"-INDOUBT\r\n", random.Random(seed)
+    stream, rng = b"+CONFIRMED\r\n+OK\r\n:1\r\n" + farewell + b"-INDOUBT\r\n", random.Random(seed)
     while stream and not guest.is_killed:
         size = rng.randint(1, 30)
         callbacks[0](stream[:size])

@@ -1,15 +1,13 @@
-"""Cluster-wide settings on whole nodes: commands, CONFIG SET, returning nodes and nodes of release 0.2.0."""
-
-from dataclasses import replace
+"""Cluster-wide settings on whole nodes: commands, CONFIG SET and returning nodes."""
 
 import pytest
 
 from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.errors import NotLeader
-from azimuth.cluster.node import legacy
 from azimuth.cluster.node.settings import Proposal, SettingsConflict
 from azimuth.cluster.raft.messages import EntryKind
-from azimuth.cluster.shard.routing.gossip import Gossip, ParameterChange
+from azimuth.cluster.shard.envelope import Envelope, Tag
+from azimuth.cluster.shard.routing.gossip import Gossip
 from tests.support.node_world import Member, World, operator_settings, text_code
 
 pytestmark = pytest.mark.nightly
@@ -170,39 +168,19 @@ def test_settled_cluster_appends_nothing_more() -> None:
     assert [member.node.raft.last_index for member in world.members.values()] == before
 
 
-def test_entry_has_a_kind_whose_payload_older_releases_ignore() -> None:
+def test_change_is_logged_as_a_noop_entry() -> None:
     _, leader = started()
     proposal = propose(leader, {"a": "1"})
     (entry,) = leader.node.raft.entries(proposal.index, proposal.index, 1)
     assert entry.kind is EntryKind.NOOP
 
 
-def test_config_set_is_exchanged_with_a_node_of_the_older_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, leader = started()
-    old = next(member for member in world.members.values() if member is not leader)
-    deliver, received = world.deliver, []
-
-    def as_old_release(sender: Member, to: str, message: object) -> None:
-        if isinstance(message, Gossip) and sender is old:
-            message = replace(message, settings=b"", parameters=(ParameterChange("hz", 1, False, "50"),))
-        if isinstance(message, Gossip) and to == old.id:
-            received.extend(message.parameters)
-        deliver(sender, to, message)
-
-    monkeypatch.setattr(world, "deliver", as_old_release)
-    old.features = legacy.FEATURES_OF_0_3
-    restart_all(world)
-    wait_for_values(world, {"parameters.hz": "50"})
-    propose(leader_of(world), {"parameters.hz": "60"})
-    world.run_until(lambda: ParameterChange("hz", 2, False, "60") in received)
-    world.run(2 * SECOND)
-    wait_for_values(world, {"parameters.hz": "60"})
-
-
 def test_gossip_that_is_not_understood_is_ignored() -> None:
     world, leader = started()
     for data in (b"\xc1", b"\x01", b"\x90", b"\x80", b"\x94\xc4\x00\xc2\xc2\xc4\x01\x02"):
-        leader.node.on_peer_messages(max(world.members), [Gossip((), settings=data)])
+        leader.node.on_peer_messages(
+            max(world.members), [Gossip((), envelopes=(Envelope(Tag.SETTINGS, data),))]
+        )
     assert operator_settings(leader.node.cluster_settings.values) == {}
 
 

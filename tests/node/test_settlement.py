@@ -6,9 +6,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.forwarder.resumption import RESENDS_MAX
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.settlement import record_search, recorder
-from azimuth.cluster.node.settlement.service import SettlementService
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.sim.model.replies import Refused
 from tests.node.plain_world import SECOND, PlainWorld
@@ -23,6 +21,7 @@ from tests.support.node_world import (
     text_code,
     transport_of,
 )
+from tests.support.unbound import leave_connections_unbound
 
 pytestmark = pytest.mark.nightly
 
@@ -346,30 +345,8 @@ def test_directly_connected_clients_leave_no_records():
     assert EntryKind.RECORD not in kinds_in_log(primary)
 
 
-def test_records_are_used_only_once_every_member_knows_them():
-    world, primary, others = started()
-
-    def restart(features: frozenset[Feature]) -> None:
-        world.crash(others[1].id)
-        others[1].features = features
-        world.start(others[1].id)
-        world.converge()
-
-    restart(ALL_FEATURES - {Feature.COMPLETIONS})
-    client = connected(world, others[0])
-    assert client.call("INCR", "n") == 1 and EntryKind.RECORD not in kinds_in_log(primary)
-    restart(ALL_FEATURES)
-    world.run(11 * SECOND)
-    assert client.call("INCR", "n") == 2 and EntryKind.RECORD in kinds_in_log(primary)
-
-
-@pytest.mark.parametrize("is_old", [False, True])
-def test_restarted_nodes_know_the_features_of_a_member_that_is_down(is_old):
-    world, primary, (follower, down) = started()
-    world.crash(down.id)
-    down.features = ALL_FEATURES - {Feature.OPERATIONS} if is_old else ALL_FEATURES
-    world.start(down.id)
-    world.run(SECOND)
+def test_restarted_nodes_settle_writes_while_a_member_is_down():
+    world, primary, (follower, _) = started()
     for member in world.members:
         world.crash(member)
     world.start(primary.id)
@@ -377,7 +354,6 @@ def test_restarted_nodes_know_the_features_of_a_member_that_is_down(is_old):
     if world.primary() is follower:
         primary, follower = follower, primary
     client = connected(world, follower)
-    assert primary.node.features.all_have(world.members, Feature.OPERATIONS) is not is_old
     commit_without_reply(world, primary, client, ("INCR", "n"))
     world.crash(primary.id)
     world.start(primary.id)
@@ -385,11 +361,8 @@ def test_restarted_nodes_know_the_features_of_a_member_that_is_down(is_old):
 
 
 def test_unsent_write_survives_the_loss_of_an_unbound_connection(monkeypatch):
+    leave_connections_unbound(monkeypatch)
     world, _, others = started()
-    world.crash(others[1].id)
-    others[1].features = ALL_FEATURES - {Feature.COMPLETIONS}
-    world.start(others[1].id)
-    world.converge()
     deliver, closed = FrontLane.deliver_reply, []
 
     def close_after_first_greeting(lane: FrontLane, data: bytes) -> None:
@@ -402,11 +375,8 @@ def test_unsent_write_survives_the_loss_of_an_unbound_connection(monkeypatch):
     assert world.client(others[0]).call("INCR", "n") == 1 and closed
 
 
-def test_leader_without_an_engine_accepts_no_unbound_connection(monkeypatch):
-    """The leader does not know the features of a member that is joining, and so cannot bind."""
+def test_leader_without_an_engine_binds_no_connection():
     world, primary, _ = started()
-    monkeypatch.setattr(SettlementService, "can_bind", False)
-    assert world.client(primary).call("AZIMUTH.SESSION", KEY) == b"unbound"
     primary.node.on_died("killed by the test")
     client = world.client(primary)
     send_all(client, ("AZIMUTH.SESSION", KEY))

@@ -12,7 +12,6 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.slot_moves.source import Phase
 from tests.node.sharded_world import (
     FIRST,
-    SECOND,
     SECOND_SHARD,
     THIRD,
     commit,
@@ -49,9 +48,6 @@ def test_id_is_reserved_for_one_set_of_nodes_also_after_a_failover():
         commit(world, FIRST, ShardStep.RESERVE, SECOND_SHARD, THEIRS)
     world.crash(world.primary().id)
     commit(world, FIRST, ShardStep.RESERVE, SECOND_SHARD, OURS)
-    with pytest.raises(ConfigError, match="other nodes"):
-        twin = MembersRecord(SECOND_SHARD, FIRST_VERSION, THEIRS)
-        check_introduction(world.primary().node, twin, is_committed=False)
     commit(world, FIRST, ShardStep.FINISH_ADDING, SECOND_SHARD)
     with pytest.raises(ConfigError, match="added meanwhile"):
         commit(world, FIRST, ShardStep.RESERVE, SECOND_SHARD, THEIRS)
@@ -99,7 +95,7 @@ def test_shard_is_not_closed_while_the_decision_of_a_move_to_it_can_still_commit
     with pytest.raises(ConfigError, match="owns 1 slots"):
         commit(world, FIRST, ShardStep.CLOSE, THIRD)
     with pytest.raises(ConfigError, match="owns 1 slots"):
-        check_introduction(world.primary().node, GONE, is_committed=True)
+        check_introduction(world.primary().node, GONE)
 
 
 def test_shard_that_was_down_during_the_removal_of_its_source_ends_the_incoming_move(world):
@@ -129,11 +125,4 @@ def test_reserved_shard_is_not_announced_after_another_node_has_taken_one_of_its
     with pytest.raises(ConfigError, match=r"already used.*azimuth shard remove 0002"):
         commit(world, FIRST, ShardStep.RESERVE, SECOND_SHARD, members)
     with pytest.raises(ConfigError, match="already used"):
-        check_introduction(node, MembersRecord(SECOND_SHARD, FIRST_VERSION, members), is_committed=True)
-
-
-def test_command_of_an_earlier_release_cannot_remove_a_shard(world):
-    commit(world, FIRST, ShardStep.CLOSE, SECOND_SHARD)
-    world.run(SECOND // 10)
-    with pytest.raises(ConfigError, match="older than the nodes"):
-        check_introduction(world.primary().node, GONE, is_committed=False)
+        check_introduction(node, MembersRecord(SECOND_SHARD, FIRST_VERSION, members))

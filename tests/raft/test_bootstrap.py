@@ -188,17 +188,6 @@ def test_group_of_two_recovers_from_one_lost_disk(lost: NodeId) -> None:
     assert all_have(cluster, b"paid") and cluster.node(lost).has_recovered
 
 
-def test_member_of_0_2_that_is_new_forms_a_group_with_newer_members() -> None:
-    """Without `history` a member behaves as in 0.2.0: it reports no phase, and campaigns at once."""
-    cluster = empty_group()
-    cluster.members[B].history, cluster.members[B].recovering = None, False
-    start(cluster)
-    cluster.run(4000)
-    commit(cluster, b"paid")
-    cluster.run(500)
-    assert all_have(cluster, b"paid") and all(node.has_recovered for node in cluster.running())
-
-
 def test_new_learner_can_vote_although_the_voter_that_it_replaces_is_down() -> None:
     cluster = empty_group(learners=(D,))
     start(cluster, A, B, C)

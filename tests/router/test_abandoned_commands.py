@@ -6,12 +6,12 @@ from azimuth.cluster import native
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 from azimuth.cluster.front.session.dispatcher import Dispatcher
 from azimuth.cluster.front.session.pipeline import Pipeline
-from azimuth.cluster.node.settlement.service import SettlementService
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of
 from tests.router.forwarders import PATHS, Forwarding, every_forwarder, every_router
 from tests.router.multiplexed_world import MultiplexingRouter
 from tests.router.router_world import SECOND, RouterClient, WorldRouter, connected_client, unreplicated_world
 from tests.support.node_world import World
+from tests.support.unbound import leave_connections_unbound
 
 pytestmark = pytest.mark.nightly
 
@@ -122,7 +122,7 @@ def test_commands_of_a_client_that_has_gone_do_not_reach_the_next_primary(kind, 
 def test_former_primary_passes_on_an_unbound_write_only_if_its_client_is_still_there(
     kind, has_gone, monkeypatch
 ):
-    monkeypatch.setattr(SettlementService, "can_bind", False)
+    leave_connections_unbound(monkeypatch)
     setup = Forwarding(kind, monkeypatch)
     world, client, old = setup.world, setup.client(), setup.world.primary()
     assert world.client(old).call("CLIENT", "PAUSE", 600, "WRITE") == b"OK"

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of
 from tests.router.router_world import SECOND, WorldRouter
@@ -16,7 +15,6 @@ from tests.support.node_world import FrontLane, Member, World, text
 pytestmark = pytest.mark.nightly
 
 BALANCER = ("load-balancer", 6379)
-RELEASES = {"current": ALL_FEATURES, "0.4.0": ALL_FEATURES - {Feature.IDENTITY}}
 
 
 class Balanced(WorldRouter):
@@ -54,11 +52,10 @@ class Refused:
         self.is_closed = True
 
 
-def restart_all(world, features=ALL_FEATURES):
+def restart_all(world):
     for member in world.members.values():
         world.crash(member.id)
     for member in world.members.values():
-        member.features = features
         world.start(member.id)
     for shard in world.topology.shards:
         world.primary(shard.id)
@@ -66,15 +63,14 @@ def restart_all(world, features=ALL_FEATURES):
     return world
 
 
-def replace_cluster(world, features=ALL_FEATURES):
+def replace_cluster(world):
     """Let the nodes come back as another cluster at the same addresses."""
     world.topology = replace(world.topology, cluster_id="other")
-    restart_all(world, features)
+    restart_all(world)
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_writes_count_once_if_every_connection_goes_through_a_load_balancer(release):
-    world = restart_all(World(seed=3, shards=2, replicas=1), RELEASES[release])
+def test_writes_count_once_if_every_connection_goes_through_a_load_balancer():
+    world = restart_all(World(seed=3, shards=2, replicas=1))
     router = Balanced(world, is_direct=False)
     world.run_until(lambda: router.router.has_all_primaries)
     clients, tag = [router.client() for _ in range(3)], key_of(world, FIRST)
@@ -133,13 +129,12 @@ def test_node_runs_no_command_of_a_connection_that_expects_another(wrong):
     assert (right.call("AZIMUTH.EXPECT", *words), right.call("INCR", "k")) == (b"CONFIRMED", 1)
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_router_never_serves_another_cluster_and_says_that_it_must_be_restarted(release):
-    world = restart_all(PlainWorld(seed=2), RELEASES[release])
+def test_router_never_serves_another_cluster_and_says_that_it_must_be_restarted():
+    world = restart_all(PlainWorld(seed=2))
     router = WorldRouter(world, primary_wait_us=SECOND)
     client = router.client()
     assert client.call("INCR", "k") == 1
-    replace_cluster(world, RELEASES[release])
+    replace_cluster(world)
     assert "belongs to another cluster" in text(client.call("INCR", "k"))
     assert not router.router.poller.failure
     world.run_until(lambda: router.router.poller.failure)

@@ -14,6 +14,7 @@ from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of
 from tests.router.forwarders import FOLLOWERS, PATHS, ROUTERS, Forwarding, every_forwarder, every_router
 from tests.router.router_world import SECOND, RouterClient
 from tests.support.node_world import text_code
+from tests.support.unbound import leave_connections_unbound
 
 pytestmark = pytest.mark.nightly
 
@@ -152,8 +153,8 @@ OTHER_ERRORS = ["LOADING The shard has no serving primary", "TRYAGAIN later", "C
 def test_script_that_returns_a_refusal_runs_once_behind_a_router_with_shards(
     path, is_bound, failing_script, monkeypatch
 ):
-    if not is_bound:  # as in a shard with a member of release 0.3.0
-        monkeypatch.setattr("azimuth.cluster.node.settlement.service.SettlementService.can_bind", False)
+    if not is_bound:
+        leave_connections_unbound(monkeypatch)
     setup = Forwarding(f"sharded_router-{path}", monkeypatch)
     client, direct, refusals = (
         setup.client(),

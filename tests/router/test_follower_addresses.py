@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import SECOND_SHARD
 from tests.router.forwarders import FOLLOWERS, Forwarding
@@ -15,14 +14,12 @@ from tests.support.node_world import FrontLane, Member, World
 
 pytestmark = pytest.mark.nightly
 
-RELEASES = {"current": ALL_FEATURES, "0.4.0": ALL_FEATURES - {Feature.IDENTITY}}
 STEP_US = 500
 
 
-def restart(world: World, members: list[Member], release: str) -> None:
+def restart(world: World, members: list[Member]) -> None:
     for member in members:
         world.crash(member.id)
-        member.features = RELEASES[release]
         world.start(member.id)
 
 
@@ -30,7 +27,7 @@ class Misrouted(Forwarding):
     """A plain cluster with a `stranger`, which the follower's new connections can be made to reach. The
     stranger has its own world, unless it is the third node of the same shard."""
 
-    def __init__(self, kind: str, wrong: str, release: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, kind: str, wrong: str, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__(kind, monkeypatch)
         self._monkeypatch = monkeypatch
         self.other = World(shards=2) if wrong == "shard" else None
@@ -38,12 +35,12 @@ class Misrouted(Forwarding):
             self.other = PlainWorld(seed=2)
             self.other.topology = replace(self.other.topology, cluster_id="other")
         if self.other is not None:
-            restart(self.other, list(self.other.members.values()), release)
+            restart(self.other, list(self.other.members.values()))
         old = self.world.primary()
-        restart(self.world, [self.successor], release)
+        restart(self.world, [self.successor])
         self.world.converge()
         self.fail_over()
-        restart(self.world, [old], release)
+        restart(self.world, [old])
         self.world.converge()
 
     def stranger_for(self, wanted: Member | None = None) -> Member:
@@ -89,11 +86,10 @@ class Misrouted(Forwarding):
 
 
 @pytest.fixture(params=["node", "shard", "cluster"])
-def setup(request, kind, release, monkeypatch):
-    return Misrouted(kind, request.param, release, monkeypatch)
+def setup(request, kind, monkeypatch):
+    return Misrouted(kind, request.param, monkeypatch)
 
 
-@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("kind", FOLLOWERS)
 def test_follower_sends_and_settles_writes_only_at_the_node_that_it_expects(setup):
     world, key, client = setup.world, "{a}n", setup.world.client(setup.follower)

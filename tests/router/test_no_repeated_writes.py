@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 
 from azimuth.cluster.front.protocol.resp import ParserLimits
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST
 from azimuth.cluster.shard.publications import COPY, publications_in
@@ -128,20 +127,6 @@ def test_flush_takes_effect_once(kind, is_committed, monkeypatch):
         client.send("FLUSHALL")
     assert outcomes(client, 1) == [b"OK"]
     assert client.call("MGET", key + "old", key) == [None, b"1" if is_committed else None]
-
-
-@every_plain_forwarder
-def test_flush_has_no_number_at_an_older_primary(kind, monkeypatch):
-    setup = Forwarding(kind, monkeypatch)
-    world, old = setup.world, setup.successor
-    world.crash(old.id)
-    old.features = ALL_FEATURES - {Feature.DATABASE_WRITES}
-    world.start(old.id)
-    world.run(SECOND)
-    setup.fail_over()
-    client, flush = setup.client(), ("FLUSHDB",)
-    assert client.pipeline(flush, ("MULTI",), flush, ("EXEC",)) == [b"OK", b"OK", b"QUEUED", [b"OK"]]
-    assert not old.node.replica.stream.record_bytes_after(0) and not old.node.ledger.unlogged_bytes
 
 
 @every_plain_forwarder

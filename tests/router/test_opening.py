@@ -1,12 +1,9 @@
 """A forwarder begins a client's connection with one command, unless the primary is too old for that."""
 
-from functools import partial
-
 import pytest
 
 from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.session.dispatcher import Dispatcher
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from tests.node.sharded_world import FIRST, key_of
 from tests.router.forwarders import Forwarding, every_forwarder, every_router
 from tests.router.router_world import (
@@ -17,7 +14,7 @@ from tests.router.router_world import (
     set_passwords,
     unreplicated_world,
 )
-from tests.support.node_world import Member, text_code
+from tests.support.node_world import text_code
 
 CLIENT = f"router-token +{ROUTER_CLIENT_IDS[0]} 10.0.0.1:5 worker  "
 KEY = "k" * 16
@@ -25,11 +22,8 @@ SINGLE_COMMANDS = [b"AZIMUTH.EXPECT", b"AZIMUTH.CLIENT", b"AZIMUTH.SESSION"]
 
 
 @every_forwarder
-@pytest.mark.parametrize("case", ["current", "old_primary", "long_name"])
+@pytest.mark.parametrize("case", ["short_name", "long_name"])
 def test_connection_begins_with_one_command_if_the_primary_accepts_it(kind, case, monkeypatch):
-    if case == "old_primary":
-        old = partial(Member, features=ALL_FEATURES - {Feature.OPENING})
-        monkeypatch.setattr("tests.support.node_world.Member", old)
     cluster = Forwarding(kind, monkeypatch)
     client, name = (
         RouterClient(cluster.world, cluster.acceptor),
@@ -46,7 +40,7 @@ def test_connection_begins_with_one_command_if_the_primary_accepts_it(kind, case
     assert client.call("INCR", cluster.key) == 1
     (link,) = (one for one in cluster.world.primary().node.clients.sessions.values() if one.name == name)
     handshake = [word for word in commands[link] if word.startswith(b"AZIMUTH.")]
-    assert handshake == ([b"AZIMUTH.OPEN"] if case == "current" else SINGLE_COMMANDS)
+    assert handshake == ([b"AZIMUTH.OPEN"] if case == "short_name" else SINGLE_COMMANDS)
     assert link.pipeline.binding is not None
 
 
@@ -189,12 +183,3 @@ def test_password_that_is_too_long_for_a_node_is_refused(routed):
     client = routed.client()
     assert text_code(client.call("AUTH", "app", "x" * 20_000)) == "WRONGPASS"
     assert client.call(*LOGIN) == b"OK"
-
-
-def test_older_primary_gets_the_separate_check(monkeypatch):
-    old = partial(Member, features=ALL_FEATURES - {Feature.OPENING})
-    monkeypatch.setattr("tests.support.node_world.Member", old)
-    world = unreplicated_world()
-    with_users(world, router := WorldRouter(world))
-    names = record_commands(world, monkeypatch)
-    assert router.client().call(*LOGIN) == b"OK" and names == [b"AZIMUTH.CONFIRM", b"AZIMUTH.LOGIN"]

@@ -10,8 +10,6 @@ from redis._parsers import BaseParser
 from azimuth.cluster.errors import Err, NoPermission
 from azimuth.cluster.front.clients.close_reasons import CloseReason, Manner
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.node.clients.follower_view import FollowerView
-from azimuth.cluster.router.cluster_view import RouterView
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
 from tests.router.forwarders import PATHS, Forwarding, every_forwarder, every_router
 from tests.router.router_world import MOMENT, SECOND, RouterClient, WorldRouter
@@ -198,21 +196,16 @@ def on_next_reads(monkeypatch, member, key, action, times):
 
 
 @every_forwarder
-@pytest.mark.parametrize("is_old", [False, True], ids=["current", "old_primary"])
-def test_reads_are_repeated_at_the_next_primary_after_an_engine_crash(kind, is_old, monkeypatch):
+def test_reads_are_repeated_at_the_next_primary_after_an_engine_crash(kind, monkeypatch):
     cluster = Forwarding(kind, monkeypatch)
     world, primary, key = cluster.world, cluster.world.primary(), cluster.key
-    if is_old:  # as in release 0.5.0
-        monkeypatch.setattr(Session, "on_replies_lost", Session._send_farewell)
-        for view in (FollowerView, RouterView):
-            monkeypatch.setattr(view, "accepts_opening", lambda self, node: False)
     on_next_reads(monkeypatch, primary, key + "read", lambda: primary.node.on_died("crashed"), times=1)
     world.run(MOMENT)
     client = cluster.client()
     assert client.call("SET", key, 1) == b"OK"
     assert client.pipeline(("GET", key + "read"), ("GET", key)) == [None, b"1"]
     world.run(MOMENT)
-    assert client.closed == is_old
+    assert not client.closed
 
 
 @every_forwarder

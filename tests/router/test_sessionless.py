@@ -1,7 +1,5 @@
 """C serves a router's clients, and their streams at the primaries, without a session."""
 
-from functools import partial
-
 import pytest
 
 from azimuth.cluster import native
@@ -11,12 +9,12 @@ from azimuth.cluster.front.forwarding.opening import Conditions, Opening
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.protocol import NoReply
 from azimuth.cluster.node import Node
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
 from tests.router.multiplexed_world import MultiplexingRouter
 from tests.router.router_world import SECOND, RouterClient, fail_primary, propose_passwords, set_passwords
-from tests.support.node_world import Member, text_code
+from tests.support.node_world import text_code
+from tests.support.unbound import leave_connections_unbound
 
 pytestmark = [
     pytest.mark.nightly,
@@ -394,10 +392,8 @@ def test_connection_limit_counts_the_clients_without_a_session():
     assert not any(client.closed for client in clients)
 
 
-def test_router_sends_no_pipelined_opening_to_an_older_node(monkeypatch):
-    monkeypatch.setattr(
-        "tests.support.node_world.Member", partial(Member, features=ALL_FEATURES - {Feature.OPENING})
-    )
+def test_router_sends_no_pipelined_opening_to_a_node_that_cannot_bind(monkeypatch):
+    leave_connections_unbound(monkeypatch)
     routed = Routed()
     client = routed.front.client()
     assert client.pipeline(LOGIN, ("INCR", "n")) == [b"OK", 1] and client.connection.session is not None

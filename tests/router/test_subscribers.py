@@ -2,8 +2,6 @@
 
 import pytest
 
-from azimuth.cluster.front.forwarding import message_batches
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.messages import replay
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
@@ -238,32 +236,6 @@ def test_invalid_resumption_is_an_error(plain):
     assert client.call("PING") == b"PONG"
 
 
-def test_subscriber_at_a_primary_of_an_older_release_works_until_the_failover(sharded, monkeypatch):
-    monkeypatch.setattr(message_batches, "SUBSCRIBE", b"AZIMUTH.UNKNOWN")
-    world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
-    world.client(world.primary()).call("PUBLISH", "news", "x")
-    world.run_until(lambda: texts(subscriber) == [b"x"])
-    monkeypatch.undo()
-    sharded.fail_over("planned")
-    world.run_until(lambda: subscriber.closed)
-
-
-def test_subscriber_is_closed_if_the_next_primary_is_of_an_older_release(sharded, monkeypatch):
-    subscriber = sharded.subscriber("SUBSCRIBE news")
-    monkeypatch.setattr(message_batches, "SUBSCRIBE", b"AZIMUTH.UNKNOWN")
-    sharded.fail_over("planned")
-    sharded.world.run_until(lambda: subscriber.closed)
-
-
-@pytest.mark.nightly
-def test_subscriber_is_not_resumed_while_another_shard_has_a_node_of_an_older_release(sharded):
-    subscriber, old = sharded.subscriber("SUBSCRIBE news"), sharded.followers("0002")[0]
-    for member in sharded.followers():
-        member.node.features.set(old.id, ALL_FEATURES - {Feature.PUBLICATIONS})
-    sharded.fail_over("planned")
-    sharded.world.run_until(lambda: subscriber.closed)
-
-
 # -- messages of other shards
 
 
@@ -347,18 +319,6 @@ def test_replica_replies_with_a_definite_error_if_its_message_is_refused(sharded
     assert text_code(world.client(replica).call("PUBLISH", "news", "x")) == "CLUSTERDOWN"
     world.run(100_000)
     assert texts(subscriber) == []
-
-
-def test_replica_of_a_primary_of_an_older_release_sends_a_message_to_all_shards(sharded):
-    world, subscriber, replica = (
-        sharded.world,
-        sharded.subscriber("SUBSCRIBE news"),
-        sharded.followers("0002")[0],
-    )
-    replica.node.features.set(world.primary("0002").id, ALL_FEATURES - {Feature.PUBLICATIONS})
-    assert world.client(replica).call("PUBLISH", "news", "x") == 0
-    world.run(100_000)
-    assert texts(subscriber) == [b"x"] and not subscriber.closed
 
 
 @pytest.mark.parametrize("failovers_before", [0, 1])

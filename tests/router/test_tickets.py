@@ -14,7 +14,6 @@ from azimuth.cluster.access.tickets.revocations import SPARED_MAX
 from azimuth.cluster.access.tickets.service import CONNECTIONS_MAX, Tickets, Validity
 from azimuth.cluster.front.session.local_commands import LOGIN_US
 from azimuth.cluster.node import Node
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, move, with_shards
 from tests.router.forwarders import Forwarding, every_forwarder
@@ -290,18 +289,6 @@ def test_rotation_keeps_the_tickets_of_two_keys_valid(world, wall_clock, monkeyp
         accepted.append(is_accepted(world, ticket))
     assert accepted == [True, False]
     assert is_accepted(world, issue(world))
-
-
-@follower_and_router
-def test_node_without_tickets_gets_the_password(kind, monkeypatch):
-    forwarding = forwarding_with_users(kind, monkeypatch)
-    world, old = forwarding.world, forwarding.successor
-    client = logged_in(world, forwarding.acceptor)
-    old.features = ALL_FEATURES - {Feature.TICKETS}
-    restart(world, [old.id])
-    forwarding.fail_over()
-    assert client.call("INCR", "a") == 1
-    assert logged_in(world, forwarding.acceptor).call("INCR", "a") == 2
 
 
 # -- the ticket serves one client ----------------------------------------------------------------------------

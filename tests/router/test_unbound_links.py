@@ -1,11 +1,11 @@
-"""A connection that was opened while a primary had not heard from all members settles writes later."""
+"""A connection that a primary of the previous release has left unbound settles writes later."""
 
 import pytest
 
-from azimuth.cluster.node.settlement.service import SettlementService
 from tests.node.sharded_world import SECOND
 from tests.router.forwarders import FOLLOWERS, PATHS, Forwarding, with_one_quick
 from tests.router.router_world import WorldRouter
+from tests.support.unbound import leave_connections_unbound
 
 ROUTERS = [f"{kind}_router-{path}" for kind in ("plain", "sharded") for path in PATHS]
 
@@ -15,7 +15,7 @@ def unbound(request, monkeypatch):
     """A cluster whose primary has just become able to bind connections, and a client from before that."""
     monkeypatch.setattr("azimuth.cluster.node.clients.manager.UNBOUND_US", SECOND)
     with pytest.MonkeyPatch.context() as restart:
-        restart.setattr(SettlementService, "can_bind", False)
+        leave_connections_unbound(restart)
         cluster = Forwarding(request.param, monkeypatch)
         return cluster, cluster.client()
 

@@ -13,7 +13,6 @@ from azimuth.cluster.front.native.zone import READ_LEASE_US, Traffic
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.node import Node
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.key_uses import KeyUses
 from azimuth.cluster.router.host import ReadFrom
 from azimuth.cluster.shard.replica_host import Serving
@@ -163,40 +162,19 @@ def test_primary_answers_while_the_replica_loads_its_engine(world):
     router.assert_falls_back(client, b"old", "no_replica")
 
 
-@pytest.mark.parametrize("node", ["journal-only", "absent", "old"])
+@pytest.mark.parametrize("node", ["journal-only", "absent"])
 def test_primary_answers_in_a_zone_without_a_usable_replica(node):
     world = PlainWorld(seed=2, replicas=1 if node == "journal-only" else 2)
     world.client(world.primary()).call("SET", "k", "old")
     replica = world.members[min(world.journal_only)] if world.journal_only else follower_of(world)
     if node != "journal-only":
         world.crash(replica.id)
-    if node == "old":
-        replica.features = ALL_FEATURES - {Feature.ZONE_READS}
-        world.start(replica.id)
     router = ZoneRouter(world, replica=replica)
     client = router.client()
     client.call("GET", "k")
     before = router.router.status().read_fallbacks["no_replica"]
     assert client.call("GET", "k") == b"old"
     assert router.router.status().read_fallbacks["no_replica"] == before + 1
-
-
-@in_both_modes
-def test_primary_of_an_earlier_release_answers_all_reads(world, mode):
-    primary = world.primary()
-    world.crash(primary.id)
-    primary.features = ALL_FEATURES - {Feature.ZONE_READS}
-    world.start(primary.id)
-    leader = world.primary()
-    world.converge()
-    if leader is not primary:
-        leader.node.transfer_on_request(primary.id)
-    assert world.primary(but="" if leader is primary else leader.id) is primary
-    router = ZoneRouter(world, mode)
-    client = router.client()
-    client.call("GET", "k")
-    world.run(SECOND // 4)
-    router.assert_falls_back(client, b"old", "unconfirmed")
 
 
 # -- staleness, expiry and permissions -----------------------------------------------------------------------
@@ -663,16 +641,3 @@ def test_changes_do_not_wait_if_no_router_has_asked_for_a_read_lease(sharded):
     leases = sharded.primary().node.router_leases
     set_rules(sharded, default="~* +@all")
     assert not leases.is_waiting and leases.maybe_end_for_move()
-
-
-def test_shard_with_a_member_of_an_earlier_release_grants_no_read_lease(world):
-    router = ZoneRouter(world, ReadFrom.ZONE_SESSION)
-    old = third_member(world, router)
-    world.crash(old.id)
-    old.features = ALL_FEATURES - {Feature.ZONE_READS}
-    world.start(old.id)
-    world.run(2 * SECOND)
-    client = router.reader("k")
-    cut_off(world, router)
-    world.client(world.primary()).call("SET", "k", "new")
-    router.assert_falls_back(client, b"new", "behind")

@@ -53,7 +53,7 @@ class World:
 
 
 class Place:
-    is_enabled = False  # whether versions are stored, which they are not during an upgrade
+    is_enabled = False  # whether versions are stored
 
     def __init__(self, world: World, name: ShardId) -> None:
         self.world, self.name = world, name
@@ -102,9 +102,6 @@ class Place:
 
     def version(self, subject: str) -> tuple[int, int]:
         return self.stored.get(subject, (0, 0))
-
-    def runs_older_release(self, node: NodeId) -> bool:
-        return False
 
     def maybe_store(self, versions: dict[str, tuple[int, int]], retry: Callable[[], None]) -> bool:
         def commit() -> None:

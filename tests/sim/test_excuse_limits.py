@@ -11,7 +11,6 @@ from azimuth.cluster.front.session import closing
 from azimuth.cluster.front.session.outage_wait import OutageWait
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, Query
-from azimuth.cluster.node.features import PeerFeatures
 from azimuth.cluster.raft.messages import RequestVote
 from azimuth.cluster.router import routing_table
 from azimuth.cluster.scenario.workloads.base import Request
@@ -203,32 +202,6 @@ def test_restarting_engine_of_a_follower_excuses_an_error_only_if_it_must_check_
 
 
 @both
-def test_connection_may_be_unbound_only_beside_a_member_of_an_old_release(has_reason):
-    stage = booted(plain_stage(old_release_percent=100.0 if has_reason else 1e-9))
-    follower = stage.others(stage.primary())[0]
-    link = observed_link(stage, follower, b"unbound")
-    link.on_request(pack([b"INCR", b"k"]))
-    link.on_closed()
-    follower.process.log.debug(closing.EVENT, address="client-9", reason="cannot_settle")
-    stage.sim.settlement.on_disconnected(follower.id, "client-9", None)
-    assert kinds(stage) == [UNSETTLED] * (not has_reason)
-
-
-@both
-def test_write_may_be_sent_again_without_its_number_only_on_an_unbound_connection(has_reason):
-    stage = plain_stage("list")
-
-    def script():
-        primary, write = stage.primary(), pack([b"RPUSH", stage.key("list").encode(), b"v1"])
-        follower = stage.others(primary)[0]
-        observed_link(stage, follower, b"bound 1 1").on_request(pack([NEXT, b"1"]) + write)
-        observed_link(stage, follower, b"unbound" if has_reason else b"bound 1 1").on_request(write)
-        assert stage.acked(stage.rpush(primary)).argument == "v1"
-
-    assert ["behind no record" in line for line in stage.play(script)] == [True] * (not has_reason)
-
-
-@both
 def test_abandoned_write_that_has_not_waited_for_long_may_only_be_sent_for_the_first_time(has_reason):
     sim = Simulation(SimConfig(seed=1, shards=1, plain=True))
     (follower, former, leader), write = sim.machines, [b"SET", b"k", b"v1"]
@@ -316,13 +289,6 @@ def test_watch_may_be_lost_only_with_the_primary_of_its_key(event):
     assert client._may_lose([key]) == event.startswith("own")
 
 
-@both
-def test_wait_may_count_a_stale_replica_only_beside_an_old_release(has_reason, monkeypatch):
-    stage = booted(Stage("counter", old_release_percent=100.0 if has_reason else 0.0))
-    monkeypatch.setattr(PeerFeatures, "has", lambda self, node, feature: False)  # the node's own belief
-    assert (check_wait(stage.sim, stage.primary(), 1 << 30, 2) is None) == has_reason
-
-
 def test_subscriber_in_cluster_mode_may_miss_no_message_while_no_role_changes(monkeypatch):
     on_messages = Subscriber.on_messages
 
@@ -400,3 +366,32 @@ def test_restore_may_be_off_only_as_far_as_a_clock_was(has_reason):
     plan = SimpleNamespace(replays=[replay], time_ms=0, complete_ms=0)
     texts = list(RestoreChecker(histories, None, 5_000, Counter())._check_time(plan))
     assert texts == ["it includes a write to slot 0 at 5001"] * (not has_reason)
+
+
+def test_connection_may_not_be_unbound():
+    stage = booted(plain_stage())
+    follower = stage.others(stage.primary())[0]
+    link = observed_link(stage, follower, b"unbound")
+    link.on_request(pack([b"INCR", b"k"]))
+    link.on_closed()
+    follower.process.log.debug(closing.EVENT, address="client-9", reason="cannot_settle")
+    stage.sim.settlement.on_disconnected(follower.id, "client-9", None)
+    assert kinds(stage) == [UNSETTLED]
+
+
+def test_write_may_not_be_sent_again_without_its_number():
+    stage = plain_stage("list")
+
+    def script():
+        primary, write = stage.primary(), pack([b"RPUSH", stage.key("list").encode(), b"v1"])
+        follower = stage.others(primary)[0]
+        observed_link(stage, follower, b"bound 1 1").on_request(pack([NEXT, b"1"]) + write)
+        observed_link(stage, follower, b"bound 1 1").on_request(write)
+        assert stage.acked(stage.rpush(primary)).argument == "v1"
+
+    assert ["behind no record" in line for line in stage.play(script)] == [True]
+
+
+def test_wait_may_not_count_a_stale_replica():
+    stage = booted(Stage("counter"))
+    assert check_wait(stage.sim, stage.primary(), 1 << 30, 2) is not None

@@ -198,13 +198,6 @@ DIRECTED_RUNS = {
         **FOLLOWERS,
     ),
     Excuse.LIMIT_RESENDS: directed(*at("reset_links", *range(100, 900, 8)), sync_max_us=40 * MS, **FOLLOWERS),
-    Excuse.LIMIT_UNBOUND_BUFFER: directed(
-        *at("reset_after_handshake", *range(0, 600, 100), lasts_ms=100),
-        *at("reset_links", *range(50, 600, 100)),
-        old_release_percent=100.0,
-        turn_us=300,
-        **FOLLOWERS,
-    ),
     Excuse.LIMIT_BROKEN_LINK: directed(
         *at("reset_links", 200, 400, 600), workloads=work("queue", 6, 100.0), **FOLLOWERS
     ),
@@ -245,7 +238,6 @@ DIRECTED_RUNS = {
     Excuse.EXPIRY_CLOCK_SKEW: lambda seed: run_seed(
         seed, scenario=load(SCENARIOS / "incident_clock_steps.toml")
     ),
-    Excuse.OLD_RELEASE_IN_WAIT: directed(replica_readers=1, old_release_percent=50.0, engine_lag_us=200 * MS),
     Excuse.CLUSTER_MESSAGE_MISSED: directed(
         *at("engine_kill", 300, 600, pick=0.9), *at("transfer", 200, 400), workloads=work("message", 6, 200.0)
     ),
@@ -280,7 +272,6 @@ DIRECTED_RUNS = {
     Excuse.LATE_WRITE_IN_DOUBT: directed(
         *at("pause_followers", 200, lasts_ms=600),
         forwarder_checks=("order",) * 4,
-        old_release_percent=100.0,
         **SHARDED_ROUTER,
     ),
     Excuse.OVERTAKEN_IN_OUTAGE: directed(

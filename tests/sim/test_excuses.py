@@ -7,17 +7,12 @@ from contextlib import nullcontext
 import pytest
 
 from azimuth.cli.sim.coverage.lines import CLUSTER_DIRECTORY
-from azimuth.cluster import native
-from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
-from azimuth.cluster.front.session import closing
-from azimuth.cluster.front.settlement.protocol import SESSION
 from azimuth.cluster.scenario.checkers import check_history
 from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.scenario.workloads.history import Op, Result
 from azimuth.cluster.sim.invariants.abandoned_commands import ABANDONED
 from azimuth.cluster.sim.invariants.deadlines import serve_deadline_us
 from azimuth.cluster.sim.invariants.overtaken_commands import OvertakenCommands
-from azimuth.cluster.sim.invariants.settlement import UNSETTLED
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.simulation import Broken, Simulation
@@ -109,48 +104,6 @@ def test_snapshot_transfer_extends_only_the_deadline_of_its_own_shard(is_own_sha
     with nullcontext() if is_own_shard else pytest.raises(Broken):
         sim._liveness_phase()
     assert sim.trace.marks["snapshot_transfer"] == is_own_shard
-
-
-@pytest.mark.skipif(native.core is None, reason="only the native path buffers commands")
-@pytest.mark.parametrize(("has_reply_arrived", "is_waiting"), [(True, True), (True, False), (False, True)])
-def test_unbound_connection_without_commands_excuses_only_a_command_that_c_may_hold(
-    has_reply_arrived, is_waiting
-):
-    stage = Stage("counter", plain=True, native=True, old_release_percent=100.0)
-    stage.sim._boot()
-    stage.go(2 * SECOND)
-    check, primary = stage.sim.settlement, stage.primary()
-    follower, reply = stage.others(primary)[0], b"+OK\r\n+unbound\r\n"
-    link = check.observe_link(follower.process, primary.id)
-    link.on_request(pack([INTRODUCTION, b"token", b"1", b"client-9"]) + pack([SESSION, b"key"]))
-    link.on_reply(reply)
-    if has_reply_arrived:
-        link.on_reply_reached_c(reply)
-    op = Op(-1, 9, "counter", "INCR", "k", None, stage.sim.world.now)
-    link.on_closed()
-    follower.process.log.debug(closing.EVENT, address="client-9", reason="cannot_settle")
-    check.on_disconnected(follower.id, "client-9", op if is_waiting else None)
-    is_excused = has_reply_arrived and is_waiting
-    assert [violation.kind for violation in stage.sim.violations] == ([] if is_excused else [UNSETTLED])
-
-
-@pytest.mark.parametrize(("turns", "is_excused"), [(1, True), (3, False)])
-def test_end_of_an_unbound_connection_excuses_a_command_only_until_it_is_noticed(turns, is_excused):
-    stage = Stage("counter", plain=True, old_release_percent=100.0)
-    stage.sim._boot()
-    check, primary = stage.sim.settlement, stage.primary()
-    follower = stage.others(primary)[0]
-    link = check.observe_link(follower.process, primary.id)
-    link.on_request(pack([INTRODUCTION, b"token", b"1", b"client-9"]) + pack([SESSION, b"key"]))
-    link.on_reply(b"+OK\r\n+unbound\r\n")
-    link.on_request(pack([b"GET", b"k"]))
-    link.on_closed()
-    stage.go(turns * stage.sim.config.turn_us)
-    follower.process.log.debug(closing.EVENT, address="client-9", reason="cannot_settle")
-    check.on_disconnected(
-        follower.id, "client-9", Op(-1, 9, "counter", "INCR", "k", None, stage.sim.world.now)
-    )
-    assert [violation.kind for violation in stage.sim.violations] == ([] if is_excused else [UNSETTLED])
 
 
 @pytest.mark.parametrize("is_last_batch_intact", [False, True])

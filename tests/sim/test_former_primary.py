@@ -5,14 +5,16 @@ import pytest
 from azimuth.cluster.forwarder.forwarder import LIVE_PRIMARY_US
 from tests.sim.forwarding_stage import connect_through_follower, plain_stage
 from tests.sim.regressions.stage import MS, SECOND
+from tests.support.unbound import leave_connections_unbound
 
 pytestmark = pytest.mark.nightly
 
 
 @pytest.mark.parametrize("has_router", [False, True])
 @pytest.mark.parametrize("is_elected_again", [False, True])
-def test_blocked_client_of_an_unbound_connection_is_disconnected(is_elected_again, has_router):
-    stage = plain_stage(router=has_router, old_release_percent=100.0, primaries_return_after_us=60 * SECOND)
+def test_blocked_client_of_an_unbound_connection_is_disconnected(is_elected_again, has_router, monkeypatch):
+    leave_connections_unbound(monkeypatch)
+    stage = plain_stage(router=has_router, primaries_return_after_us=60 * SECOND)
     stage.sim._boot()
     stage.go(SECOND)
     primary = stage.primary()
@@ -36,8 +38,9 @@ def test_blocked_client_of_an_unbound_connection_is_disconnected(is_elected_agai
     assert stage.until(lambda: bool(closed), "the client is disconnected", LIVE_PRIMARY_US + SECOND)
 
 
-def test_router_notices_a_restart_that_precedes_the_next_election():
-    stage = plain_stage(router=True, old_release_percent=100.0, primaries_return_after_us=60 * SECOND)
+def test_router_notices_a_restart_that_precedes_the_next_election(monkeypatch):
+    leave_connections_unbound(monkeypatch)
+    stage = plain_stage(router=True, primaries_return_after_us=60 * SECOND)
     stage.sim._boot()
     stage.go(SECOND)
     primary = stage.primary()

@@ -79,7 +79,7 @@ def test_restarted_node_learns_all_leaders_from_its_own_shard(monkeypatch):
 
 @pytest.mark.nightly
 def test_shard_that_lost_all_disks_learns_from_its_neighbours_that_it_has_formed_before():
-    stage = booted(first_start=True, snapshot_bytes=1 << 20, old_release_percent=30)
+    stage = booted(first_start=True, snapshot_bytes=1 << 20)
     sim = stage.sim
     assert sim.go(10 * SECOND, lambda: all_know_the_primaries(sim))
     members = [machine for machine in sim.machines_in_order if machine.shard == "0003"]

@@ -4,14 +4,12 @@ from itertools import pairwise
 
 import pytest
 
-from azimuth.cluster.node import legacy
 from azimuth.cluster.node.admin import gray_failure_counters
 from azimuth.cluster.node.health.monitor import ClockAhead, HealthMonitor
 from azimuth.cluster.node.health.slowness import Component
 from azimuth.cluster.node.setting_names import AUTO_HANDOVER
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.runtime.health import gray_failure_problems
-from azimuth.cluster.sim.subjects import azimuth as subject
 from tests.sim.regressions import gray
 from tests.sim.regressions.gray import slow_components
 from tests.sim.regressions.stage import MS, SECOND, Stage
@@ -170,21 +168,6 @@ def test_handovers_become_rarer_if_the_slowness_follows_the_primary():
             times.append(stage.sim.world.now)
         pauses = [later - earlier for earlier, later in pairwise(times)]
         assert max(pauses[-3:]) > 3 * pauses[0]
-
-    play(Stage("list"), script)
-
-
-def test_handover_goes_to_the_only_replica_that_reports_its_health(monkeypatch):
-    monkeypatch.setattr(subject, "_runs_old_release", lambda process: process.id == "0001-002")
-
-    def script(stage, primary):
-        old, new = stage.others(primary)
-        assert stage.node(old).handshake == legacy.HANDSHAKE
-        stage.sim.faults.slow([primary], 50 * MS)
-        stage.go(8 * SECOND)
-        assert stage.primary() is primary, "the link between the replicas cannot be measured"
-        stage.sim.faults.slow_engine(primary, 5 * SECOND)
-        assert stage.primary(but=primary) is new
 
     play(Stage("list"), script)
 

@@ -105,7 +105,6 @@ def test_wrong_command_breaks_an_invariant(monkeypatch, command, invariant):
     [
         ("shard.routing.member_change._check_placement", None, {}, "acts on a request"),
         ("shard.routing.member_change._check_id", None, {}, "same id"),
-        ("node.context.NodeContext.may_write_new_format", True, {"upgrading_nodes": (2,)}, "cannot read"),
         ("node.history.HistoryLog.maybe_store", True, {"shards": 2}, "sends functions"),
         ("node.shard_changes.check_has_no_slots", None, {"shards": 2}, "closed with slots"),
     ],

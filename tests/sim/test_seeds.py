@@ -96,7 +96,6 @@ def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
         pytest.param(29000861, id="frames that grant a read lease"),
         pytest.param(29000737, id="a leader keeps its quorum over a lossy link"),
         pytest.param(31001836, id="a router's write waits for a leader with lossy links"),
-        pytest.param(31000107, id="a follower leaves an unbound connection to a former primary"),
         pytest.param(31000747, id="a former primary gets a write and the end of its link together"),
         pytest.param(32000098, id="a pipeline times out while its follower's engine starts"),
         pytest.param(32000934, id="a client's end waits in C while its write is settled"),

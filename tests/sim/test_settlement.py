@@ -12,7 +12,6 @@ from azimuth.cluster.forwarder import forwarder, handshake
 from azimuth.cluster.forwarder.resumption import Resumption
 from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.settlement.protocol import NoReply, Query
-from azimuth.cluster.node.member_features import MemberFeatures
 from azimuth.cluster.node.settlement import recorder, retention
 from azimuth.cluster.node.settlement.record_search import RecordSearch
 from azimuth.cluster.raft import RaftConfig
@@ -30,6 +29,7 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.simulation import Simulation
 from tests.sim.forwarding_stage import connect_through_follower, plain_stage
 from tests.sim.regressions.stage import MS, SECOND, SHARD, Stage
+from tests.support.unbound import leave_connections_unbound
 
 pytestmark = pytest.mark.nightly
 
@@ -134,9 +134,7 @@ def test_write_is_settled_if_its_primary_loses_power_and_is_elected_again(has_ro
 
 
 @paths
-def test_write_does_not_wait_unbound_at_a_primary_that_has_restarted(is_native, monkeypatch) -> None:
-    """No leader has recorded the members' features, so the node can learn them only from handshakes."""
-    monkeypatch.setattr(MemberFeatures, "on_tick", lambda self, now_us: None)
+def test_write_that_waits_at_a_restarted_primary_is_settled(is_native) -> None:
     stage = plain_stage(native=is_native, raft=scaled_timing(1_500), unavailable_wait_us=7 * SECOND)
 
     def script() -> None:
@@ -155,8 +153,9 @@ def test_write_does_not_wait_unbound_at_a_primary_that_has_restarted(is_native, 
 
 
 @pytest.mark.parametrize("has_router", [False, True])
-def test_unbound_write_does_not_wait_for_a_former_primary_that_has_restarted(has_router) -> None:
-    stage = plain_stage(old_release_percent=100.0, router=has_router, primaries_return_after_us=60 * SECOND)
+def test_unbound_write_does_not_wait_for_a_former_primary_that_has_restarted(has_router, monkeypatch) -> None:
+    leave_connections_unbound(monkeypatch)
+    stage = plain_stage(router=has_router, primaries_return_after_us=60 * SECOND)
 
     def script() -> None:
         client, follower, primary, _ = connect_through_follower(stage)
@@ -168,8 +167,8 @@ def test_unbound_write_does_not_wait_for_a_former_primary_that_has_restarted(has
         stage.start(primary)
         assert stage.done(write, within_us=forwarder.LIVE_PRIMARY_US // 2).result is Result.DOUBT
 
-    assert stage.play(script) == []
-    assert stage.sim.trace.marks["limit_unbound"] == 1
+    stage.play(script)
+    assert [violation.kind for violation in stage.sim.violations] == [UNSETTLED], "its client is in doubt"
 
 
 def test_record_whose_effects_were_lost_does_not_count() -> None:

@@ -9,7 +9,6 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.front.session.pubsub import Subscriptions
 from azimuth.cluster.node.clients.availability import Availability
-from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.messages.confirmations import Confirmations
 from azimuth.cluster.node.messages.service import MessageService
 from azimuth.cluster.scenario.workloads.base import Request
@@ -162,35 +161,6 @@ def test_reported_loss_before_the_position_of_a_subscriber_is_no_cause(monkeypat
     subscribe(stage, client, primary)
     refuse_resumptions(monkeypatch)
     assert is_reported_after_a_reset(stage)
-
-
-def test_acknowledged_message_that_has_not_reached_an_old_primary_is_a_cause(monkeypatch):
-    old = "0001-001"
-    monkeypatch.setattr("azimuth.cluster.sim.subjects.azimuth._runs_old_release", lambda it: it.id == old)
-    stage, primary, client = subscribed_stage(shards=2, router=True)
-    assert primary.id == old
-    monkeypatch.setattr(CrossShardEffects, "on_publication", lambda *_: None)  # the network loses it
-    publisher = stage.wire(stage.others(primary)[0])
-    publisher.send("PUBLISH", stage.key("broadcast"), "lost")
-    assert stage.until(lambda: publisher.raw == b":0\r\n", "the acknowledgement")
-    stage.kill(primary)
-    successor = stage.primary(but=primary)
-    stage.go(500 * MS)  # so that the failover does not delay the subscription, which is another cause
-    subscribe(stage, client, successor)
-    assert stage.until(lambda: stage.sim.trace.marks["subscriber_disconnected"] == 1, "the loss is reported")
-    assert b"\r\nlost\r\n" not in stage.sim.safety.shards[SHARD].stream and stage.sim.violations == []
-
-
-@pytest.mark.parametrize("old_release_percent", [1e-9, 100.0])
-def test_old_release_is_a_cause_only_if_the_primary_knows_a_node_that_runs_one(
-    old_release_percent, monkeypatch
-):
-    stage, primary, client = subscribed_stage(
-        plain=True, router=True, old_release_percent=old_release_percent
-    )
-    subscribe(stage, client, primary)
-    refuse_resumptions(monkeypatch)
-    assert is_reported_after_a_reset(stage) == (old_release_percent < 1)
 
 
 def test_restore_before_the_subscription_is_no_cause(monkeypatch):

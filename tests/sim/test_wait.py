@@ -114,22 +114,6 @@ def test_journal_only_member_counts_only_after_the_replica():
     assert stage.play(script) == []
 
 
-def test_replica_of_an_old_release_counts_some_time_after_it_has_logged_the_write():
-    stage = Stage("register", old_release_percent=100.0)
-
-    def script():
-        primary = stage.primary()
-        stage.go(SECOND)
-        stage.isolate(stage.others(primary)[0])
-        stage.acked(stage.set())
-        assert ask(stage, primary, "WAIT", "1", "150") == b":0\r\n"
-        assert ask(stage, primary, "WAIT", "2", "500") == b":1\r\n"
-        stage.heal()
-        assert ask(stage, stage.primary(), "WAIT", "2", "0") == b":2\r\n"
-
-    assert stage.play(script) == []
-
-
 def test_replica_that_has_not_learned_the_commit_is_not_counted():
     stage = Stage("register")
 

@@ -8,7 +8,7 @@ all randomness comes from one seed.
 import heapq
 import random
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import hiredis
@@ -17,9 +17,9 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.session.native_client import Acceptor
-from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup, legacy
-from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
-from azimuth.cluster.node.setting_names import FEATURES_PREFIX
+from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
+from azimuth.cluster.node.host import Handshake
+from azimuth.cluster.node.setting_names import SHARD_VERSION_PREFIX
 from azimuth.cluster.raft import RaftConfig, invariants
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.shard.messages import PeerMessage
@@ -27,6 +27,7 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import NodeId, NullLog
+from azimuth.cluster.version import VERSION
 from tests.support.memory_storage import MemoryStorage
 from tests.support.topologies import make_topology
 
@@ -142,7 +143,7 @@ class Member:
     alive: bool = False
     paused: bool = False
     generation: int = 0
-    features: frozenset[Feature] = ALL_FEATURES  # from its next start on
+    version: int = VERSION  # in its handshakes, from its next start on
     raft_config: RaftConfig = field(default_factory=RaftConfig)  # likewise
     handshake: Handshake = field(init=False)
     greeted: dict[NodeId, Handshake] = field(init=False)
@@ -380,7 +381,6 @@ class World:
                 use_lease=self.use_lease,
                 primaries_return_after_us=self.primaries_return_after_us,
                 node_token=f"token of {member.id}, run {member.generation}".encode(),
-                features=member.features,
                 incarnation=self.new_incarnation(),
             ),
             storage=member.storage,
@@ -395,7 +395,7 @@ class World:
             else None,
         )
         member.clients = behind_native_path(member.node.clients)
-        member.handshake = member.node.handshake if Feature.ENVELOPES in member.features else legacy.HANDSHAKE
+        member.handshake = replace(member.node.handshake, version=member.version)
         member.greeted = {}
         member.node.start()
 
@@ -509,8 +509,8 @@ class World:
 
 
 def operator_settings(values: Mapping[str, str]) -> dict[str, str]:
-    """Return the cluster-wide settings `values` without the record of the members' features."""
-    return {name: value for name, value in values.items() if not name.startswith(FEATURES_PREFIX)}
+    """Return the cluster-wide settings `values` without the record of the shards' versions."""
+    return {name: value for name, value in values.items() if not name.startswith(SHARD_VERSION_PREFIX)}
 
 
 def text(reply: object) -> str:

@@ -73,11 +73,11 @@ class LoginLinks:
 
     @property
     def _accepts_logins(self) -> bool:
-        """Whether the first shard's primary can be reached, has users, and knows AZIMUTH.OPEN."""
+        """Whether the first shard's primary can be reached, and has users."""
         routes = self._routes
         if (node := routes.first_primary) is None or not self._forwarder.reachable_primary(routes.shards[0]):
             return False
-        return routes.reports[node].accepts_opening and routes.reports[node].accepts_tickets
+        return routes.reports[node].accepts_tickets
 
     def on_login_dispatched(self, session: Session) -> None:
         """Give the session its link if it has accepted that link's login, and otherwise close the link."""

@@ -11,7 +11,6 @@ A node that is cut off has outdated users, so AZIMUTH.CONFIRM precedes each chec
    shard's primary. A login without a ticket is provisional until that primary has checked it (tickets.py).
 2. Refusing a login needs that of the first shard's primary, which commits the changes of users. Such checks
    have their own connection, so that they delay no valid login.
-3. Nodes of releases up to 0.6.0 cannot confirm their users. A refusal then needs `NODES_ASKED_MAX` nodes.
 """
 
 from collections import deque
@@ -38,7 +37,6 @@ LOGINS_KEPT_MAX: Final = 64
 ANSWER_US: Final = 500_000  # then another node is asked, unless the nodes have been slower lately
 NODES_ASKED_MAX: Final = 3  # before a login is refused, unless a node that knows all users refuses it
 _UNCHECKED: Final = Loading("The login cannot be checked, because no node with current users answers").resp()
-_NOT_SUPPORTED: Final = (b"-NOAUTH", b"-ERR unknown command")  # from a node of an earlier release
 _WRONG: Final = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 
 
@@ -126,7 +124,6 @@ class LoginChecker:
         self._lane: ClientLane | None = None
         self._asked: Candidate | None = None
         self._best: Candidate | None = None  # the first choice when the connection was opened
-        self._is_confirmed = False  # the node has answered the last AZIMUTH.CONFIRM with OK
         self._failures = 0  # of the connections since the last answer
         self._progress_us = 0  # when the oldest check began to wait on the current connection
         self._timeout_us = ANSWER_US  # for an answer, which on a new connection includes the TLS handshake
@@ -218,10 +215,8 @@ class LoginChecker:
             lane.submit(ReplyTo(partial(self._on_reply, lane, check)), raw)
 
     def _on_confirmation(self, lane: ClientLane, reply: bytes) -> None:
-        if lane is self._lane:
-            self._is_confirmed = reply == OK
-            if not (self._is_confirmed or reply.startswith(_NOT_SUPPORTED)):
-                self._on_lost()
+        if lane is self._lane and reply != OK:
+            self._on_lost()
 
     def _allow_twice(self, waited_us: int) -> None:
         """Let the next answer take twice as long as the last wait, so that slow nodes can answer at all."""
@@ -230,8 +225,7 @@ class LoginChecker:
     def _on_reply(self, lane: ClientLane, check: _Check, reply: bytes) -> None:
         if lane is not self._lane or self._asked is None:  # an earlier reply of the same read has closed it
             return
-        # The node may just have been restarted with a release without tickets.
-        if is_transient(reply) or reply.startswith(_NOT_SUPPORTED):
+        if is_transient(reply):
             self._on_lost()
             return
         self._allow_twice(self._host.now_us() - self._progress_us)
@@ -239,7 +233,7 @@ class LoginChecker:
         if not self._checks or self._checks[0] is not check:  # it has timed out
             return
         self._checks.popleft()
-        knows_all_users = self._asked.knows_all_users or (self._rank > 0 and self._is_confirmed)
+        knows_all_users = self._asked.knows_all_users or self._rank > 0
         may_be_behind = is_refusal(reply) and not knows_all_users
         if may_be_behind and not self._checks and not self._asked.expected.node:
             self._close()  # the next connection to a load balancer may reach another node

@@ -12,7 +12,6 @@ from azimuth.cluster.access.tickets.service import Tickets, Validity
 from azimuth.cluster.errors import Err, Loading, NoAuth
 from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.clients.work_budget import COMMAND_WORK
-from azimuth.cluster.front.protocol.command_table import unknown_command
 from azimuth.cluster.front.protocol.resp import OK, strict_integer
 from azimuth.cluster.front.session.local_commands import Answer, NodeView, WrongPass, auth
 from azimuth.cluster.front.session.session import Session
@@ -44,7 +43,7 @@ class TicketCommands:
         }
         return {
             **answers,
-            **(own if self._tickets.is_enabled else dict.fromkeys(own, _unknown)),
+            **own,
             **{name: partial(wrapper, answers[name]) for name, wrapper in wrappers.items()},
         }
 
@@ -127,10 +126,6 @@ class TicketCommands:
         if selection is not None and _spared_count(args[2:], session) < SPARED_MAX:
             self._tickets.revoke_user(*selection, caller=session.user)
         return reply
-
-
-def _unknown(session: Session, args: list[bytes], view: NodeView) -> bytes:
-    raise unknown_command(args[:1])
 
 
 def _is_open(session: Session) -> bool:

@@ -26,7 +26,6 @@ from azimuth.cluster.front.session.host import Authority
 from azimuth.cluster.front.session.local_commands import LOGIN_US
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.types import NodeId
@@ -71,7 +70,6 @@ class Tickets(Part):
         sessions: Mapping[int, Session],
         open_sessions_where: Callable[[Callable[[SessionlessClient], bool]], None],
     ) -> None:
-        self.is_enabled = Feature.TICKETS in context.settings.features
         self._context = context
         self._settings = settings
         self._authority = authority
@@ -104,7 +102,7 @@ class Tickets(Part):
                 self._close_outdated_logins(user, spared)
 
     def _maintain_keys(self) -> None:
-        if self.is_enabled and not self._context.installing:
+        if not self._context.installing:
             self._keys.maybe_rotate()
             self._record_users()
 
@@ -238,7 +236,7 @@ class Tickets(Part):
     @property
     def forwards_logins(self) -> bool:
         """Whether this node's own clients need tickets, because it may have to forward their commands."""
-        return self.is_enabled and not (self._context.cluster_enabled or self._context.users.is_open)
+        return not (self._context.cluster_enabled or self._context.users.is_open)
 
     def _grant_to_default_user(self) -> None:
         """Give tickets to the clients that have needed no login, in case `default` gets a password."""
@@ -261,7 +259,7 @@ class Tickets(Part):
     def ticket_for(self, session: Session, node: NodeId) -> bytes:
         """Return the signed ticket with which to log a client in at `node`, or b"" if there is none."""
         ticket = self._held.get(session)
-        if ticket is None or not self._context.features.has(node, Feature.TICKETS):
+        if ticket is None:
             return b""
         # A ticket that was presented keeps its expiry, or any copy of it could be extended in this way.
         return self.sign(ticket) if self.presented_by(session) is None else ticket.sign(self._keys.signing)
@@ -316,9 +314,9 @@ class Tickets(Part):
 
     def on_users_changed(self) -> None:
         """Revoke the tickets of the users that may no longer log in, or create the first keys."""
-        if self.is_enabled and self._keys.accepted:
+        if self._keys.accepted:
             self._record_users()
-        elif self.is_enabled:
+        else:
             self._context.host.call_soon(self._maintain_keys)
 
     def _record_users(self) -> None:
@@ -342,7 +340,7 @@ class Tickets(Part):
             elif not is_confirmed and self._own_kills[user] is spared:  # no later kill has replaced it
                 self._authority.confirm(on_answer, all_shards=True)
 
-        if not (self.is_enabled and self._keys.accepted and user in users.access.users):
+        if not (self._keys.accepted and user in users.access.users):
             return
         self._own_kills[user] = spared
         if self._has_current_users:

@@ -233,7 +233,6 @@ class ProcessArchive:
     def counters(self) -> dict[str, int]:
         archiver = self._node.archiver
         return {
-            "can_archive": 1,
             **({"archive_failures": archiver.failures} if archiver.is_enabled else {}),
             **({"archive_lag_ms": archiver.lag_ms()} if archiver.is_active else {}),
             **({"archive_history_lost": 1} if self._unaccepted_loss_ms() else {}),

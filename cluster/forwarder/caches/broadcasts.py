@@ -9,7 +9,6 @@ keys that have changed since.
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
 
 from azimuth.cluster.forwarder.forwarder import Forwarder
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane
@@ -24,8 +23,6 @@ from azimuth.cluster.types import ShardId
 
 HOLDS_SHARED_STATE = False
 
-_UNKNOWN: Final = b"-ERR unknown command"  # from a node of release 0.5.0 or earlier
-
 
 @dataclass(slots=True, eq=False)
 class _Position:
@@ -33,7 +30,7 @@ class _Position:
 
     index: int = 0
     is_behind: bool = True
-    asked_on: ClientLane | None = None  # its reply is awaited, or its node does not know the command
+    asked_on: ClientLane | None = None  # its reply is awaited
     refused_on: ClientLane | None = None  # its node has not accepted CLIENT TRACKING
 
 
@@ -91,7 +88,7 @@ class Broadcasts:
                 yield link.shard, link.lane
 
     def _on_reply(self, session: Session, shard: ShardId, position: _Position, reply: bytes) -> None:
-        if self._positions.get(session, {}).get(shard) is not position or reply.startswith(_UNKNOWN):
+        if self._positions.get(session, {}).get(shard) is not position:
             return
         if isinstance(position.asked_on, ForwardingLane) and position.asked_on.connection.has_ended:
             return  # a settlement has sent the query again, on a connection without the invalidations

@@ -33,7 +33,6 @@ class CloseReason(Enum):
 
     # The client must go, but nothing is in doubt.
     LOGIN_REFUSED = Manner.SERVE_REST, "a primary has refused the client's login or database"
-    READS_INTERRUPTED = Manner.SERVE_REST, "a primary has ended this connection, or has lost its engine"
     KILLED = Manner.REFUSE_REST, "CLIENT KILL or a node has ended this connection"
     ACCESS_ENDED = Manner.REFUSE_REST, "the login or the network of this connection is no longer allowed"
     MESSAGES_MISSED = Manner.REFUSE_REST, "this connection would miss messages or invalidations"

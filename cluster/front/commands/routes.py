@@ -15,8 +15,10 @@ from typing import Final, NamedTuple
 
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_integer
+from azimuth.cluster.previous_release import REPORT_FLAGS, version_of_report
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.version import OLDEST_VERSION, VERSION, too_old
 
 ROUTES: Final = b"AZIMUTH.ROUTES"
 COMMANDS: Final = b"AZIMUTH.COMMANDS"
@@ -46,16 +48,12 @@ class NodeReport(NamedTuple):
     is_primary: bool  # it serves in `term`, and no planned failover has begun
     commit_index: int
     layout: Layout | None  # None if the router already has it
-    # A node of release 0.4.0 does not send the following fields.
-    checks_identity: bool = False  # it knows AZIMUTH.EXPECT (front/forwarding/identity.py)
-    command_bytes_max: int | None = None
-    client_memory_bytes_max: int | None = None
-    accepts_tickets: bool = (
-        False  # it has users, and knows access/tickets/protocol.py, which release 0.5.0 does not
-    )
-    idle_timeout_s: int = 0  # the parameter `timeout`. A node that does not send it applies it to the links.
+    version: int = VERSION  # see cluster/version.py
+    command_bytes_max: int = 0
+    client_memory_bytes_max: int = 0
+    accepts_tickets: bool = False  # it has users (access/tickets/protocol.py)
+    idle_timeout_s: int = 0  # the parameter `timeout`
     revocations_version: int = 0  # changes when all tickets of a user may have been revoked
-    accepts_opening: bool = False  # it knows AZIMUTH.OPEN (front/forwarding/opening.py)
     zone: str = ""
     zones: Sequence[str] = ()  # of all members
     reads_several_slots: bool = False  # its native path runs a bound connection's MGET for several slots now
@@ -64,7 +62,6 @@ class NodeReport(NamedTuple):
     users_version: int | None = None  # changes with the users, their passwords and their permissions
     # For this long after it has sent the request, a router may repeat the logins of `users_version`.
     login_lease_us: int = 0
-    settles_database_writes: bool = False  # FLUSHALL, FLUSHDB and SWAPDB may have a number
     awaits_slots: bool = False  # its layout gives its shard slots that it does not serve yet
     cursor_mark: int = 0  # of its engine (front/commands/cursors.py)
 
@@ -83,14 +80,16 @@ def layout_of(shard_map: ShardMap) -> Layout:
 
 def encode_report(report: NodeReport) -> bytes:
     layout = None if report.layout is None else report.layout._asdict()
-    return encode_bulk(json.dumps({**report._asdict(), "layout": layout}).encode())
+    return encode_bulk(json.dumps({**report._asdict(), "layout": layout, **REPORT_FLAGS}).encode())
 
 
 def decode_report(text: bytes) -> NodeReport:
     """Decode the text of a reply to AZIMUTH.ROUTES, and ignore fields that a later release has added. Raises
-    ValueError if it is malformed."""
+    ValueError if it is malformed, or if the node is too old."""
     try:
         fields = json.loads(text)
+        if fields.setdefault("version", version_of_report(fields)) < OLDEST_VERSION:
+            raise ValueError(too_old(f"node {fields['node']}"))
         if (layout := fields["layout"]) is not None:
             fields["layout"] = Layout(
                 layout["id"],

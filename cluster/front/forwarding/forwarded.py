@@ -8,7 +8,6 @@ from typing import Final
 from azimuth.cluster.front.lanes.lane import Receiver
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
-from azimuth.cluster.front.protocol.resp import parse_all
 
 HOLDS_SHARED_STATE = False
 
@@ -55,11 +54,6 @@ def is_data_command(spec: CommandSpec) -> bool:
 def may_have_number(spec: CommandSpec) -> bool:
     """Return whether a primary can record the reply to a single command together with all its effects."""
     return is_data_command(spec) or spec.name in DATABASE_WRITES
-
-
-def has_database_write(raw: bytes) -> bool:
-    """Return whether one of the encoded commands in `raw` is in `DATABASE_WRITES`."""
-    return any(args[0].lower().decode("latin-1") in DATABASE_WRITES for args in parse_all(raw))
 
 
 def kind_of(spec: CommandSpec, args: Sequence[bytes] = ()) -> RequestKind:

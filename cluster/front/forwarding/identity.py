@@ -3,13 +3,9 @@
 An address can lead to any node: it may be a load balancer's, or another cluster may have taken it over. The
 primary of another shard would report that a write had no effect, and the write would be sent twice. So each
 connection begins with AZIMUTH.EXPECT, and any other node closes it without reading a further command.
-
-A node of release 0.4.0 does not know that command, and accepts AZIMUTH.CLIENT only at the start of a
-connection. The forwarder asks such a node for its report instead, and compares the report itself.
 """
 
 from collections.abc import Callable, Sequence
-from enum import Enum
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import ReplyError
@@ -36,27 +32,17 @@ def is_wrong_node(reply: bytes) -> bool:
     return reply.startswith(b"-WRONGNODE ")
 
 
-class Check(Enum):
-    """The way in which a forwarder can check the identity of a node, which depends on the node's release."""
-
-    EXPECT = "expect"
-    REPORT = "report"  # release 0.4.0
-    NONE = "none"  # an earlier release, which checks the forwarder's token and settles no writes
-
-
 class NodeIdentity(NamedTuple):
     """A node's own identity, or the one that a forwarder expects. Only the latter may have empty fields."""
 
     cluster_id: str
     shard: ShardId = ShardId("")
     node: NodeId = NodeId("")
-    check: Check = Check.EXPECT
 
     @classmethod
     def of(cls, report: NodeReport) -> "NodeIdentity":
         """Return the identity of the node that has sent `report`."""
-        check = Check.EXPECT if report.checks_identity else Check.REPORT
-        return cls(report.cluster_id, report.shard, report.node, check)
+        return cls(report.cluster_id, report.shard, report.node)
 
     @property
     def words(self) -> list[bytes]:

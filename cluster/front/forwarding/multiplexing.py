@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from azimuth.cluster.access.node_tokens import NodeTokens
-from azimuth.cluster.front.forwarding.identity import Check, Identify, NodeIdentity, is_wrong_node
+from azimuth.cluster.front.forwarding.identity import Identify, NodeIdentity, is_wrong_node
 from azimuth.cluster.front.forwarding.upstreams import OpenLane, Upstream, Upstreams
 from azimuth.cluster.front.native.io import Dial, Dialed, NativeIo
 from azimuth.cluster.front.protocol.resp import OK, encode_command
@@ -199,13 +199,10 @@ class MultiplexedUpstreams(Upstreams):
         if self._dialing is None or self._now_us() < self._refused_until_us.get(node, 0):
             return None
         dial, identify, tokens = self._dialing
-        expected = identify(node)
-        if tokens is None and expected.check is not Check.EXPECT:
-            return None
-        request = preface(ROUTER if tokens is None else tokens.to_present(node))
+        request = preface(ROUTER if tokens is None else tokens.own)
         connection = self._outgoing[node] = _Outgoing(node, is_routers=tokens is None)
         on_done = partial(self._on_dialed, connection)
-        dial(node, expected.command + request if expected.check is Check.EXPECT else request, on_done)
+        dial(node, identify(node).command + request, on_done)
         return connection
 
     def _attach(self, index: int, upstream: Upstream, open_lane: OpenLane) -> None:

@@ -1,7 +1,7 @@
 """AZIMUTH.OPEN, the command with which a forwarder begins a client's connection to a primary.
 
 It does what AZIMUTH.EXPECT, a login, AZIMUTH.CLIENT and AZIMUTH.SESSION do one after another, and has one
-reply. The node closes the connection after any error. Nodes of releases up to 0.5.0 need the single commands.
+reply. The node closes the connection after any error.
 
 An opening with `Conditions` is *pipelined*: the client's commands follow without a wait for its reply
 (cluster/native/include/opening.h). They run only if that reply is `bound`.

@@ -6,9 +6,9 @@ next (WATCH, subscriptions, tracking, its user) is also carried from one leader 
 
 Reads are sent again if their connection is lost, and writes are settled (front/settlement/). To prevent that,
 the leader sends a special reply, the farewell, before it closes the connection of a client that must go, as
-after CLIENT KILL. Releases up to 0.5.0 also send it after a failure of their engine that has cost only reads.
+after CLIENT KILL.
 
-Until all members can settle writes, a node that no longer leads forwards commands to its successor, except
+On a connection that is not bound, a node that no longer leads forwards commands to its successor, except
 blocking ones: these would keep a chain of connections open, and count twice against the connection limit. It
 returns them to the client's own node, which sends them to the new leader.
 """
@@ -23,8 +23,7 @@ from azimuth.cluster.types import NodeId
 HOLDS_SHARED_STATE = False
 
 INTRODUCTION = b"AZIMUTH.CLIENT"  # arguments: token, id, address, name, library, library version
-# A prefix of the id: this node accepts returned commands. Version 0.2 allows no further argument, but accepts
-# a sign.
+# A prefix of the id, without which a node of release 0.7.0 returns no blocking command
 ACCEPTS_RETURNS = b"+"
 _ID = re.compile(rb"\+?[1-9][0-9]{0,17}")
 _PORT = re.compile(r"[1-9][0-9]{0,4}")
@@ -48,7 +47,6 @@ class Introduction(NamedTuple):
     """The identity of a forwarded client, as the arguments of AZIMUTH.CLIENT give it."""
 
     id: int
-    accepts_returns: bool
     address: str
     name: bytes
     library: dict[bytes, bytes]
@@ -67,7 +65,7 @@ def parse_introduction(words: Sequence[bytes]) -> Introduction | None:
     if not (_ID.fullmatch(number) and address and all(map(_VISIBLE.fullmatch, words))):
         return None
     libraries = {b"lib-name": library, b"lib-ver": version}
-    return Introduction(int(number), number.startswith(ACCEPTS_RETURNS), address.decode(), name, libraries)
+    return Introduction(int(number), address.decode(), name, libraries)
 
 
 class OtherNode(Protocol):

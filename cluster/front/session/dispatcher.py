@@ -35,7 +35,7 @@ from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.forwarding.forwarded import may_have_number
-from azimuth.cluster.front.forwarding.identity import CONFIRMED, EXPECT, Check, WrongNode
+from azimuth.cluster.front.forwarding.identity import CONFIRMED, EXPECT, WrongNode
 from azimuth.cluster.front.forwarding.opening import OPEN, parse_opening
 from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
 from azimuth.cluster.front.lanes.lane import ReplyTo
@@ -279,7 +279,7 @@ class Dispatcher:
         own, args = self._host.server_state.identity, command.args
         name = args[0].upper()
         is_greeting = len(args) == 4 if name == EXPECT else name == OPEN
-        if own is None or own.check is not Check.EXPECT or not is_greeting:
+        if own is None or not is_greeting:
             return False
         if len(args) >= 4 and (mismatch := own.mismatch(args[1:4])):
             self._replies.add_reply(WrongNode(mismatch).resp())

@@ -31,7 +31,7 @@ from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import STATE_COMMANDS, StateChange, is_transient
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.session.tracking import Tracking
-from azimuth.cluster.front.settlement.protocol import SESSION, UNBOUND, parse_query
+from azimuth.cluster.front.settlement.protocol import SESSION, parse_query
 
 _VERSION_DIGITS_MAX = 20
 _UNCONFIRMED = "no primary has confirmed that this node has the current users"
@@ -159,8 +159,6 @@ class NodeCommands:
             self._meet(opening.conditions, table)
         reply = run([SESSION, opening.key]) if opening.key else CONFIRMED
         if opening.conditions is not None:
-            if reply == UNBOUND:
-                raise Err("this node cannot bind the connection")
             shared = Command(opening.shared_args, encode_command(opening.shared_args))
             self._cache_reply("azimuth.open", shared, reply, record_before)
         self._pipeline.replies.add_reply(with_ticket(reply, ticket))

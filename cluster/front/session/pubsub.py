@@ -19,7 +19,6 @@ from typing import Final, Protocol
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.front.forwarding.message_batches import (
     BATCH,
-    NO_POSITION,
     SUBSCRIBING,
     UNSUBSCRIBING,
     Batch,
@@ -243,9 +242,6 @@ class Subscriptions:
                 for name in names:
                     self._send_own(encode_command([command, name]))
             return
-        if self.count and self._position == NO_POSITION:  # the last primary was of an older release
-            self.refuse()
-            return
         resumption = self._resumption._replace(waited_us=self._owner.waited_us)
         self.is_paused = resumption.waited_us > 0
         self._lane = self._own_node_lane = self._owner.open_at_own_node(engine, resumption, user, protocol)
@@ -341,9 +337,6 @@ class Subscriptions:
         held, self._held = self._held, None
         if (held is not None and reply != OK) or reply.startswith((b"-BUSY ", *_NOT_SERVING)):
             self.on_closed()
-        elif reply.startswith(b"-ERR unknown command") and not self.count:
-            self._position = NO_POSITION  # the primary is of an older release, and sends no batches
-            self.is_paused = False
         elif reply[:1] == b"-":
             self.refuse()
         for raw in held or ():

@@ -197,8 +197,8 @@ class Sender:
     def _forward(self, command: Command, spec: CommandSpec) -> bool:
         """Forward a command to the leader, and return whether it was sent.
 
-        A blocking command that another node has forwarded here is returned to that node, if it supports that.
-        It then sends the command directly to the current leader.
+        A blocking command that another node has forwarded here is returned to that node, which then sends
+        the command directly to the current leader.
         """
         client = self._client
         if client.accepts_returns and _may_block(spec):

@@ -301,7 +301,7 @@ class Subscriber:
 
     def on_reply(self, data: bytes) -> None:
         if not self._in_flight:
-            self.on_messages(data)  # a primary of an older release has ended a subscription
+            self.on_messages(data)  # the server has ended a subscription
             return
         in_flight, is_error = self._in_flight[0], data[:1] == b"-"
         in_flight.received.append(data)

@@ -22,7 +22,7 @@ HOLDS_SHARED_STATE = False
 SESSION: Final = b"AZIMUTH.SESSION"
 NEXT: Final = b"AZIMUTH.NEXT"
 SETTLE: Final = b"AZIMUTH.SETTLE"
-UNBOUND: Final = b"+unbound\r\n"
+UNBOUND: Final = b"+unbound\r\n"  # only from release 0.7.0 (cluster/previous_release.py)
 QUERY_NUMBERS_MAX: Final = 4096  # more than a client has in flight
 _EXEC: Final = b"*1\r\n$4\r\nEXEC\r\n"
 

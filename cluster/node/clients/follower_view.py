@@ -7,7 +7,6 @@ from azimuth.cluster.access.tickets.service import Tickets
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.front.forwarding.protocol import Connect
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -22,10 +21,9 @@ class FollowerView:
         self.first_shard = context.spec.shard
         self.connect = connect
         self.identity_of = context.identity_of
-        self.farewell = tokens.farewell
+        self.token = tokens.own
         self.ticket_for = tickets.ticket_for
         self._context = context
-        self._tokens = tokens
 
     @property
     def primaries(self) -> Mapping[ShardId, Primary]:
@@ -57,14 +55,5 @@ class FollowerView:
     def may_have_restarted(self, node: NodeId, since_us: int) -> bool:
         return self._context.handshake_received_us.get(node, 0) > since_us
 
-    def token_for(self, node: NodeId | None) -> bytes:
-        return self._tokens.own if node is None else self._tokens.to_present(node)
-
-    def accepts_opening(self, node: NodeId) -> bool:
-        return self._context.features.has(node, Feature.OPENING)
-
-    def settles_database_writes(self, node: NodeId) -> bool:
-        return self._context.features.has(node, Feature.DATABASE_WRITES)
-
     def new_secret(self) -> bytes:
-        return self._tokens.own  # a plain cluster has one shard
+        return self.token  # a plain cluster has one shard

@@ -8,7 +8,12 @@ from itertools import zip_longest
 from azimuth.cluster.access.acl import Access
 from azimuth.cluster.access.acl_log import RefusedLogins
 from azimuth.cluster.access.engine_users import known_users
-from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS, ROUTER_TOKEN_PREFIX, NodeTokens
+from azimuth.cluster.access.node_tokens import (
+    ROUTER_CLIENT_IDS,
+    ROUTER_TOKEN_PREFIX,
+    NodeTokens,
+    farewell_for,
+)
 from azimuth.cluster.access.tickets.commands import TicketCommands
 from azimuth.cluster.access.tickets.service import Tickets
 from azimuth.cluster.az.topology import NodeSpec, Topology
@@ -75,7 +80,6 @@ from azimuth.cluster.node.clients.unblock import unblock
 from azimuth.cluster.node.clients.unblock_queue import UnblockQueue
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.server import PsyncServer
@@ -300,7 +304,7 @@ class Clients(Part):
         if not client.token:
             self._tickets.on_session_continued(session)
             return
-        session.farewell, session.accepts_returns = self.tokens.farewell(client.token), True
+        session.farewell, session.accepts_returns = farewell_for(client.token), True
         self._settlement.add_bound(session, session.connection_record.session_key)
         first = self.sessions[session.client_id]
         if first.farewell != session.farewell:  # C does not check that the id is free
@@ -338,7 +342,6 @@ class Clients(Part):
     def sweep(self) -> None:
         self.sessionless.sweep(needs_direct=self._idle_timeout_s > 0 or self._tickets.forwards_logins)
         self.open_sessions.sweep(self._check_login_expiry, self._idle_timeout_s)
-        self._disconnect_legacy_introductions()
         self._follow_scripts()
         self._set_active_expiry()
         if self.native_path is not None:
@@ -445,7 +448,7 @@ class Clients(Part):
         if token.startswith(ROUTER_TOKEN_PREFIX):  # any client can send this
             self.sessionless.open_with_id(client.id)
             other = self.sessions.get(client.id)
-            is_taken = other is not None and other.farewell != self.tokens.farewell(token)
+            is_taken = other is not None and other.farewell != farewell_for(token)
             if client.id not in ROUTER_CLIENT_IDS or is_taken:
                 return False
             client = client.behind_router(session.address)
@@ -460,19 +463,12 @@ class Clients(Part):
             self.sessions[session.id] = session
         session.connection_record.id, session.connection_record.address = client.id, client.address
         self.connection_limit.count(session.address, 1)
-        session.farewell, session.accepts_returns = self.tokens.farewell(token), client.accepts_returns
+        session.farewell, session.accepts_returns = farewell_for(token), True
         session.name, session.library = client.name, client.library
         return True
 
     def bind(self, session: Session, key: bytes) -> bytes:
         return self._settlement.bind(session, key)
-
-    def _disconnect_legacy_introductions(self) -> None:
-        """Close the connections that have presented the legacy token, once no member needs that token."""
-        if self.forwarder is not None and not self.tokens.accepts(self.tokens.legacy):
-            farewell = self.tokens.farewell(self.tokens.legacy)
-            for session in [one for one in self.sessions.values() if one.farewell == farewell]:
-                session.disconnect()
 
     def take_parameters(self, parameters: Mapping[str, str]) -> None:
         """Apply the complete `[engine.parameters]` table from the configuration."""
@@ -533,7 +529,7 @@ class Clients(Part):
 
     def facts(self) -> Mapping[str, object]:
         self.turns.expect(len(self.sessions) * INFO_BYTES_PER_SESSION)
-        own = {OWN_FIELD: forwarder_field(self.tokens.farewell(self.tokens.own))}
+        own = {OWN_FIELD: forwarder_field(farewell_for(self.tokens.own))}
         return self.info.now() | self.psync.info_fields() | self.parameters.memory.info_fields() | own
 
     def memory_check(self) -> HostAnswer | None:
@@ -814,7 +810,7 @@ class Clients(Part):
         self.update_native_path()
 
     def on_slow_tick(self, now_us: int) -> None:
-        if self.forwarder is not None and self._settlement.can_bind and now_us >= self._next_unbound_check_us:
+        if self.forwarder is not None and now_us >= self._next_unbound_check_us:
             self._next_unbound_check_us = now_us + UNBOUND_US
             self.forwarder.replace_unbound_links(lambda node: True)
 
@@ -1018,8 +1014,7 @@ class Clients(Part):
     @property
     def _has_zone_reads(self) -> bool:
         """Whether this node takes part in the reads in a router's zone, which need C and a wall clock."""
-        has_feature = Feature.ZONE_READS in self._context.settings.features
-        return has_feature and self.native_path is not None and self._context.wall_ms() != 0
+        return self.native_path is not None and self._context.wall_ms() != 0
 
     @property
     def _serves_zone_reads(self) -> bool:
@@ -1111,7 +1106,7 @@ class Clients(Part):
             known_layout_id,
             idle_timeout_s=self._idle_timeout_s,
             revocations_version=self._tickets.revocations_version,
-            opening_epoch=self._settlement.opening_epoch if self._settlement.can_bind else None,
+            opening_epoch=self._settlement.opening_epoch,
             cursor_mark=self.engine_mark,
             serves_reads=self._serves_zone_reads,
             serves_in_c=self.native_path is not None and self.native_path.serves,

@@ -4,7 +4,6 @@ from azimuth.cluster.front.commands.routes import Layout, NodeReport, layout_of
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.session.host import Authority
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.router_leases import RouterLeases
 
 
@@ -24,13 +23,12 @@ class RouteReports:
         *,
         idle_timeout_s: int,
         revocations_version: int,
-        opening_epoch: int | None,
+        opening_epoch: int,
         serves_reads: bool,
         serves_in_c: bool,
         cursor_mark: int,
     ) -> NodeReport:
         context, layout = self._context, self._layout()
-        accepts_opening = Feature.OPENING in context.settings.features
         real_zone = context.settings.real_zone
         return NodeReport(
             cluster_id=context.topology.cluster_id,
@@ -44,15 +42,10 @@ class RouteReports:
             is_primary=context.served_term() is not None,
             commit_index=context.raft.commit_index,
             layout=None if layout.id.encode() == known_layout_id else layout,
-            checks_identity=context.features.has(context.node_id, Feature.IDENTITY),
-            accepts_opening=accepts_opening,
-            settles_database_writes=Feature.DATABASE_WRITES in context.settings.features,
-            opening_epoch=opening_epoch if accepts_opening else None,
-            users_version=context.users.access.version
-            if accepts_opening and context.users.is_known
-            else None,
+            opening_epoch=opening_epoch,
+            users_version=context.users.access.version if context.users.is_known else None,
             login_lease_us=self._grant_login_lease(),
-            accepts_tickets=Feature.TICKETS in context.settings.features and not context.users.is_open,
+            accepts_tickets=not context.users.is_open,
             command_bytes_max=context.settings.command_bytes_max,
             client_memory_bytes_max=context.settings.client_memory_bytes_max,
             idle_timeout_s=idle_timeout_s,
@@ -63,7 +56,7 @@ class RouteReports:
             awaits_slots=context.awaits_slots(),
             cursor_mark=cursor_mark,
             serves_reads=serves_reads,
-            reads_several_slots=serves_in_c and Feature.OPENING in context.settings.features,
+            reads_several_slots=serves_in_c,
         )
 
     def _grant_login_lease(self) -> int:

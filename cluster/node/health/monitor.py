@@ -10,8 +10,7 @@ late event loops explain that answer, because the probes would slow a busy machi
 Load explains latency, because it would move with the primary: a late event loop on either side, the bytes of
 the log, and an announced large operation (grace.py).
 
-An answer to a probe also bounds the offset between the two wall clocks. A member without the feature sends no
-probes. It is never a reference, and never known to be slow.
+An answer to a probe also bounds the offset between the two wall clocks.
 """
 
 from collections import deque
@@ -21,12 +20,12 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.grace import BYTES_A_US
 from azimuth.cluster.node.health.probes import Probe, Report, decode_probe
 from azimuth.cluster.node.health.samplers import DiskSampler, EngineSampler
 from azimuth.cluster.node.health.slowness import ROUNDS, Component, Sample, SlownessDetector
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.shard.envelope import Tag
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NodeId, Term
 from azimuth.cluster.wal.writer import DiskTotals
@@ -127,12 +126,9 @@ class HealthMonitor(Part):
 
     def is_fit_to_lead(self, peer: NodeId) -> bool:
         """Return whether `peer` has recently reported that none of its components is suspect, and its clock
-        is not ahead. A peer that cannot report counts as fit. A peer that has lost its disk and may not
-        campaign yet never does."""
+        is not ahead. A peer that has lost its disk and may not campaign yet is never fit."""
         if peer in self._context.raft.recovering_peers():
             return False
-        if not self._context.features.has(peer, Feature.HEALTH):
-            return True
         report = self.report_of(peer)
         return report is not None and not report.is_suspect and not self.is_clock_ahead(peer)
 
@@ -168,7 +164,7 @@ class HealthMonitor(Part):
         try:
             probe = decode_probe(body)
         except ValueError:
-            context.log.warning("side_message_not_understood", peer=sender, tag=Feature.HEALTH.value)
+            context.log.warning("side_message_not_understood", peer=sender, tag=Tag.HEALTH.value)
             return
         if sender not in self._members():
             return
@@ -238,8 +234,7 @@ class HealthMonitor(Part):
         context = self._context
         body = Probe(False, context.host.now_us(), 0, self._report).encode()
         for peer in self._members():
-            if context.features.has(peer, Feature.HEALTH):
-                self._send(peer, body)
+            self._send(peer, body)
 
     def _score_samples(self) -> None:
         context, now_us = self._context, self._context.host.now_us()

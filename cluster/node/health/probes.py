@@ -1,4 +1,4 @@
-"""The side message of the feature `health`: a probe or its answer, each with the sender's latest report."""
+"""The side message with the tag `health`: a probe or its answer, each with the sender's latest report."""
 
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -25,7 +25,6 @@ from typing import Final, NamedTuple
 from azimuth.cluster.errors import ClusterDown, InDoubt, ReplyError
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.publications import has_own_publication
@@ -39,7 +38,7 @@ GATHER_US: Final = 20_000  # how long confirmations are gathered into one messag
 
 class _Unconfirmed(NamedTuple):
     deadline_us: int
-    end: Offset  # of its entry in this shard's log; 0 for a message that a replica has received
+    end: Offset  # of its entry in this shard's log
 
 
 class _Unanswered(NamedTuple):
@@ -114,15 +113,13 @@ class Confirmations(Part):
 
     # -- the sender ----------------------------------------------------------------------------------------
 
-    def track(self, end: Offset | None) -> int:
+    def track(self, end: Offset) -> int:
         """Return the number for a message that is about to be sent to other shards. `end` is that of its
-        entry in this shard's log, or None if it is in no log."""
+        entry in this shard's log."""
         number = self._next_number()
-        if end is not None:
-            if self._context.shard.id == self._first_shard:
-                return number
+        if self._context.shard.id != self._first_shard:
             self._published_end = self._tracked_end = end
-        self._unconfirmed[number] = _Unconfirmed(self._deadline_us, end or Offset(0))
+            self._unconfirmed[number] = _Unconfirmed(self._deadline_us, end)
         return number
 
     def on_start(self) -> None:
@@ -157,8 +154,6 @@ class Confirmations(Part):
         if self._report is not None and (primary := context.primary_of(self._first_shard)) is not None:
             if primary == context.node_id:
                 self._on_report(primary, self._report.number, is_certain=self._report.is_certain)
-            elif context.features.known_to_lack([primary], Feature.PUBLICATIONS):
-                self._report = None  # its subscribers have no position, so they are not resumed
             else:
                 word = b"lost" if self._report.is_certain else b"suspected"
                 self._send(primary, b"%b %d" % (word, self._report.number))
@@ -171,7 +166,7 @@ class Confirmations(Part):
         if context.is_primary:
             self._tracked_end = context.replica.stream.offset
         if self._report is None and self._inherited not in self._unconfirmed:
-            waiting = next((one.end - 1 for one in self._unconfirmed.values() if one.end), self._tracked_end)
+            waiting = next((one.end - 1 for one in self._unconfirmed.values()), self._tracked_end)
             self._checked = max(self._checked, Offset(waiting))
         was_behind, self._is_behind = (
             self._is_behind,
@@ -221,7 +216,7 @@ class Confirmations(Part):
     def confirm(self, sender: NodeId, number: int) -> None:
         """Confirm a message or report that this shard has committed, if it is the first shard."""
         context = self._context
-        if not number or context.shard.id != self._first_shard:
+        if context.shard.id != self._first_shard:
             return
         if not self._to_confirm:
             context.host.call_later(GATHER_US, self._send_confirmations)

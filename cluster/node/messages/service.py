@@ -19,7 +19,6 @@ from azimuth.cluster.front.forwarding.message_batches import BatchReceiver, Resu
 from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.messages.committed_lane import CommittedLane
 from azimuth.cluster.node.messages.replay import LOST_MESSAGE, Replay, Replays
 from azimuth.cluster.node.parameters import Parameters
@@ -166,8 +165,6 @@ class MessageService(Part):
             context.shard_map.owner(key_slot(one)) != context.shard.id for one in resumption.shard_channels
         ):
             return "channel moved to another shard"
-        if context.features.known_to_lack(context.peers, Feature.PUBLICATIONS):
-            return "a node of an older release does not report lost messages"
         return ""
 
     # -- Part ----------------------------------------------------------------------------------------------

@@ -256,10 +256,7 @@ class PsyncClient:
         if self._needed_index is None:
             self._needed_index = self._services.probes.commit_index_after(self.probe)
         if self._needed_index is None or context.replica.stream.index < self._needed_index:
-            reason = (
-                "this node is behind its shard's primary or cannot reach it; try another node. "
-                "If the primary runs release 0.2.0, finish the upgrade first"
-            )
+            reason = "this node is behind its shard's primary or cannot reach it; try another node"
             self._check_progress(PRIMARY_TIMEOUT_US, reason)
             return
         if context.installing or not self._services.replication_id():

@@ -18,10 +18,9 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.lanes.lane_completions import NumberedCommands
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.binding import Binding
-from azimuth.cluster.front.settlement.protocol import UNBOUND, Bound, Query, encode_outcomes, parse_key
+from azimuth.cluster.front.settlement.protocol import Bound, Query, encode_outcomes, parse_key
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settlement.record_search import RecordCache, RecordSearch
 
@@ -46,32 +45,16 @@ class SettlementService(Part):
         self._tenure = 0  # changes when the lanes are lost, which ends all queries
 
     @property
-    def can_bind(self) -> bool:
-        """Whether all members of the shard know completion records."""
-        context = self._context
-        return context.features.all_have(context.raft.membership.members, Feature.COMPLETIONS)
-
-    @property
-    def _serves_with_applied_log(self) -> bool:
-        context = self._context
-        return context.is_primary and context.raft.is_leader and context.has_applied_entry_of_term()
-
-    @property
     def awaits_promotion(self) -> bool:
         """Whether a new connection should wait, because this node may soon be able to bind it."""
         context = self._context
-        return self.can_bind and not context.is_primary and context.raft.leader in (None, context.node_id)
+        return not context.is_primary and context.raft.leader in (None, context.node_id)
 
     def bind(self, session: Session, key: bytes) -> bytes:
         """Answer AZIMUTH.SESSION. Raises Err if the key is invalid or this node is not the primary."""
         context = self._context
         if parse_key(key) in self._bound or session.pipeline.binding is not None:
             raise Err("the key or the connection is bound already")
-        # A node may not know the features of all members yet, after its restart or while one joins. Commands
-        # must not wait unbound at a node that does not serve, because they could not be settled.
-        has_old_member = context.features.known_to_lack(context.raft.membership.members, Feature.COMPLETIONS)
-        if not self.can_bind and (has_old_member or self._serves_with_applied_log):
-            return UNBOUND
         if not (context.is_primary and context.raft.is_leader) or session.leader is not None:
             raise Err(_NOT_PRIMARY)
         self.add_bound(session, key)

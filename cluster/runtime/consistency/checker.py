@@ -196,7 +196,6 @@ class ConsistencyChecker:
             await comparison.compare_databases(range(1 if self._node.clients.cluster_enabled else DATABASES))
             for mismatch in await _compare_libraries(members):
                 on_mismatch(mismatch)
-            # Last, because a replica of version 0.3 refuses these reads, and is left out from then on.
             for mismatch in await definitions.compare_all() if "ft._list" in commands else ():
                 on_mismatch(mismatch)
 
@@ -256,4 +255,4 @@ def from_message(message: admin_pb2.Mismatch) -> Mismatch:
 
 
 async def _compare_libraries(members: ShardMembers) -> list[Mismatch]:
-    return libraries.mismatches(members.primary, await members.read_where_known([libraries.LIST]))
+    return libraries.mismatches(members.primary, await members.read_all(0, [libraries.LIST]))

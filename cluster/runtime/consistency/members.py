@@ -45,7 +45,6 @@ SLOW_READ_FACTOR: Final = 3  # a slow read is repeated with so many times its du
 ADDED_S_MAX: Final = 120.0
 RETRY_S: Final = 0.3
 ROLE_POLL_S: Final = 0.01
-UNKNOWN_COMMAND: Final = "it does not know a command of the check"  # older versions send the same text
 _CHANNEL_OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
@@ -107,7 +106,7 @@ async def serve_reads(
             request = waiting.result()
             commands = msgpack.unpackb(request.commands)
             if not all(map(is_allowed, commands)):
-                raise ReadFailed(UNKNOWN_COMMAND)
+                raise ReadFailed("it does not know a command of the check")
             pause.feed_up_to(Offset(request.offset))
             async with asyncio.timeout(read_timeout_s):
                 await reader.wait_for_offset(Offset(request.offset), check_role)
@@ -201,11 +200,6 @@ class ShardMembers:
     async def read_all(self, database: int, commands: Sequence[Command]) -> Readings:
         return await self._read(self.replicas, database, commands, verbatim=False)
 
-    async def read_where_known(self, commands: Sequence[Command]) -> Readings:
-        """Run `commands` like `read_all`. A replica whose version does not know them gives no reply, and
-        stays in the check."""
-        return await self._read(self.replicas, 0, commands, verbatim=False, ignored=UNKNOWN_COMMAND)
-
     async def scan_replica(self, replica: NodeId, database: int, cursor: bytes) -> tuple[bytes, list[bytes]]:
         scan = (b"SCAN", cursor, b"COUNT", b"%d" % BATCH_KEYS)
         found = await self._read([replica], database, [scan], verbatim=True)
@@ -216,17 +210,11 @@ class ShardMembers:
         await asyncio.sleep(RETRY_S)
 
     async def _read(
-        self,
-        replicas: list[NodeId],
-        database: int,
-        commands: Sequence[Command],
-        *,
-        verbatim: bool,
-        ignored: str = "",
+        self, replicas: list[NodeId], database: int, commands: Sequence[Command], *, verbatim: bool
     ) -> Readings:
         """Run `commands` on the primary and on `replicas` at the same replication offset, and retry until all
         have answered. After `retry_for_s`, exclude the replicas that still fail. With `verbatim`, replicas
-        return long strings in full instead of their hashes. The failure `ignored` is not retried."""
+        return long strings in full instead of their hashes."""
         deadline = time.monotonic() + self._retry_for_s
         while True:
             async with self._lock:
@@ -237,7 +225,6 @@ class ShardMembers:
                     if time.monotonic() >= deadline:
                         raise CheckInterrupted(f"{self.primary} cannot be read: {error}") from None
                     found, failures = None, {}
-            failures = {replica: reason for replica, reason in failures.items() if reason != ignored}
             self._check_service()
             await self._throttle(time.monotonic() - started)
             if found is not None and (not failures or time.monotonic() >= deadline):

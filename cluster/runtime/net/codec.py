@@ -19,6 +19,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from azimuth.cluster import previous_release
 from azimuth.cluster.access.acl import decode as decode_access
 from azimuth.cluster.az.topology import HOST_PATTERN, PORT_MAX
 from azimuth.cluster.errors import AzimuthError
@@ -53,7 +54,6 @@ from azimuth.cluster.shard.routing.gossip import (
     FunctionsRequest,
     Gossip,
     MembersRecord,
-    ParameterChange,
     Publication,
 )
 from azimuth.cluster.shard.routing.members import decode_nodes
@@ -61,6 +61,7 @@ from azimuth.cluster.shard.routing.slot_ownership import checked_shard_id
 from azimuth.cluster.slot_moves.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.slot_moves.process import slots_codec
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
+from azimuth.cluster.version import VERSION
 
 HOLDS_SHARED_STATE = False
 
@@ -118,8 +119,8 @@ class Hello:
     announce_host: str = ""  # as in the sender's NodeSpec
     announce_port: int = 0
     node_token: bytes = field(default=b"", repr=False)  # see access/node_tokens.py
-    features: tuple[str, ...] = ()  # see node/features.py
-    lease_ms: int = 0  # see `LeaseTiming`; 0 if the sender does not announce it
+    version: int = VERSION  # see cluster/version.py
+    lease_ms: int = 0  # see `LeaseTiming`
     heartbeat_ms: int = 0
 
 
@@ -201,16 +202,8 @@ def encode_message(message: PeerMessage) -> bytes:
                     loading=message.loading,
                     silent=message.silent,
                     grace_us=message.grace_us,
-                    scripts=message.scripts,
-                    settings=message.settings,
-                    probe=message.probe,
-                    modules=message.modules,
                     founder_id=message.founder_id,
                     envelopes=[pb.Envelope(tag=tag, body=body) for tag, body in message.envelopes],
-                    parameters=[
-                        pb.ParameterChange(name=name, version=version, is_over=is_over, value=value)
-                        for name, version, is_over, value in message.parameters
-                    ],
                 )
             )
         case MoveRequest() | MoveAnswer() | MoveQuestion() | SlotUpdate():
@@ -260,7 +253,8 @@ def _field(number: int, pieces: Sequence[bytes]) -> list[bytes]:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    return pb.Frame(session=hello.session, hello=pb.Hello(**asdict(hello))).SerializeToString()
+    body = pb.Hello(**asdict(hello), features=previous_release.HANDSHAKE_FEATURES)
+    return pb.Frame(session=hello.session, hello=body).SerializeToString()
 
 
 def decode_frame(data: bytes | BytesIO) -> Frame:
@@ -442,19 +436,9 @@ def _gossip(body: pb.Gossip) -> Gossip:
         tuple((ShardId(_name(one.shard, "shard")), _number(one.version, "version")) for one in body.members),
         body.loading,
         tuple(NodeId(_name(node, "node")) for node in body.silent[:GOSSIP_MAX]),
-        tuple(
-            ParameterChange(
-                _name(one.name, "parameter"), _number(one.version, "version"), one.is_over, one.value
-            )
-            for one in body.parameters[:GOSSIP_MAX]
-        ),
         _number(body.grace_us, "grace_us"),
-        body.scripts,
         _number(body.founder_id, "founder_id"),
-        body.settings,
-        probe=body.probe,
-        modules=body.modules,
-        envelopes=tuple(Envelope(_name(one.tag, "feature"), one.body) for one in body.envelopes),
+        envelopes=tuple(Envelope(_name(one.tag, "tag"), one.body) for one in body.envelopes),
     )
 
 
@@ -498,7 +482,7 @@ def _hello(hello: pb.Hello) -> Hello:
         hello.announce_host,
         hello.announce_port,
         hello.node_token,
-        tuple(_name(feature, "feature") for feature in hello.features),
+        hello.version or previous_release.version_of_handshake(hello.features),
         lease_ms=hello.lease_ms,
         heartbeat_ms=hello.heartbeat_ms,
     )

@@ -1,7 +1,7 @@
 """Messages between nodes: one ordered gRPC stream per pair of nodes, with non-blocking sends.
 
 **One stream per pair.** The node with the smaller id dials, and both directions use that stream. The first
-frame each way is a hello: protocol version, cluster, sender, receiver, session and features. The dialer
+frame each way is a hello: protocol version, cluster, sender, receiver, session and version. The dialer
 picks a random session for each stream, and the other side echoes it. A peer whose hello does not match is
 refused with one log line. Every later frame carries the session and a sequence number. A frame from another
 session or out of sequence is dropped and ends the stream, so data from an older connection is never accepted.
@@ -40,7 +40,7 @@ from typing import Any, Protocol
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.clients.client_errors import ClientErrors
 from azimuth.cluster.front.native.log import HandedOffLink
-from azimuth.cluster.node.features import Handshake
+from azimuth.cluster.node.host import Handshake
 from azimuth.cluster.raft.config import LeaseTiming
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.codec import (
@@ -63,6 +63,7 @@ from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.system.security.tls import ADMIN, Identity, Reloaded, identity, names_of
 from azimuth.cluster.types import Log, NodeId, Subscribers
+from azimuth.cluster.version import OLDEST_VERSION, too_old
 
 HOLDS_SHARED_STATE = False
 
@@ -92,7 +93,7 @@ OnMessages = Callable[[NodeId, Sequence[PeerMessage]], None]
 
 
 class HandshakeOwner(Protocol):
-    """The node, which supplies the features and the token of its hellos, and receives those of its peers."""
+    """The node, which supplies the version and the token of its hellos, and receives those of its peers."""
 
     @property
     def handshake(self) -> Handshake: ...
@@ -578,7 +579,7 @@ class PeerTransport:
 
     def _hello(self, peer: NodeId, session: int) -> bytes:
         own = Handshake() if self.handshake_owner is None else self.handshake_owner.handshake
-        lease_ms, heartbeat_ms = own.timing or (0, 0)
+        lease_ms, heartbeat_ms = own.timing
         hello = Hello(
             PROTOCOL_VERSION,
             self._cluster_id,
@@ -588,7 +589,7 @@ class PeerTransport:
             self._founder_id(),
             *self.announced,
             node_token=own.node_token,
-            features=own.features,
+            version=own.version,
             lease_ms=lease_ms,
             heartbeat_ms=heartbeat_ms,
         )
@@ -598,8 +599,8 @@ class PeerTransport:
         """Validate a peer's handshake message, and return it.
 
         Raises ProtocolError if `frame` is not a handshake. Raises _Refused if the protocol version, cluster
-        id, node ids or session id are wrong. Also raises _Refused if the two nodes' Raft logs come from
-        separate bootstraps of the shard.
+        id, node ids or session id are wrong. Also raises _Refused if the peer is too old, or if the two
+        nodes' Raft logs come from separate bootstraps of the shard.
         """
         hello = frame.hello
         if hello is None or frame.messages or frame.sequence != 0:
@@ -614,6 +615,8 @@ class PeerTransport:
             raise _Refused(f"{peer} wants to talk to {hello.to_node}, this is {self._node_id}")
         if hello.from_node != peer or hello.session != session or frame.session != session:
             raise _Refused(f"{hello.from_node} answered in place of {peer}, or in another session")
+        if hello.version < OLDEST_VERSION:
+            raise _Refused(too_old(peer))
         if reason := self._check_founder(peer, hello.founder_id):
             raise _Refused(reason)
         return hello
@@ -623,8 +626,8 @@ class PeerTransport:
         to that peer is closed first."""
         peer = hello.from_node
         if self.handshake_owner is not None:
-            timing = LeaseTiming(hello.lease_ms, hello.heartbeat_ms) if hello.lease_ms else None
-            self.handshake_owner.on_handshake(peer, Handshake(hello.features, hello.node_token, timing))
+            timing = LeaseTiming(hello.lease_ms, hello.heartbeat_ms)
+            self.handshake_owner.on_handshake(peer, Handshake(hello.version, hello.node_token, timing))
         self.on_announced.notify(peer, hello.announce_host, hello.announce_port)
         link = Link(peer, hello.session, wire, self._on_frame_sent, self._queue_bytes_max)
         older = self._links.get(peer)

@@ -126,7 +126,7 @@ class Resolver:
 
     async def _try_service(self, service: str, port: int) -> socket.socket | None:
         """Return a socket that is connected to a pod's `service`, or None if that fails or is slow. The
-        charts of earlier releases have no such Service."""
+        Service may not exist."""
         self._names.setdefault(service, _Name(is_optional=True))
         with suppress(OSError):
             async with asyncio.timeout(SERVICE_TIMEOUT_S):

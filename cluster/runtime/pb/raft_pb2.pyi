@@ -163,7 +163,7 @@ class Leadership(_message.Message):
     def __init__(self, shard: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Gossip(_message.Message):
-    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "grace_us", "founder_id", "envelopes", "parameters", "scripts", "settings", "probe", "modules")
+    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "grace_us", "founder_id", "envelopes")
     LEADERSHIPS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -173,11 +173,6 @@ class Gossip(_message.Message):
     GRACE_US_FIELD_NUMBER: _ClassVar[int]
     FOUNDER_ID_FIELD_NUMBER: _ClassVar[int]
     ENVELOPES_FIELD_NUMBER: _ClassVar[int]
-    PARAMETERS_FIELD_NUMBER: _ClassVar[int]
-    SCRIPTS_FIELD_NUMBER: _ClassVar[int]
-    SETTINGS_FIELD_NUMBER: _ClassVar[int]
-    PROBE_FIELD_NUMBER: _ClassVar[int]
-    MODULES_FIELD_NUMBER: _ClassVar[int]
     leaderships: _containers.RepeatedCompositeFieldContainer[Leadership]
     access_version: int
     members: _containers.RepeatedCompositeFieldContainer[MembersVersion]
@@ -187,12 +182,7 @@ class Gossip(_message.Message):
     grace_us: int
     founder_id: int
     envelopes: _containers.RepeatedCompositeFieldContainer[Envelope]
-    parameters: _containers.RepeatedCompositeFieldContainer[ParameterChange]
-    scripts: bytes
-    settings: bytes
-    probe: bytes
-    modules: bytes
-    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., grace_us: _Optional[int] = ..., founder_id: _Optional[int] = ..., envelopes: _Optional[_Iterable[_Union[Envelope, _Mapping]]] = ..., parameters: _Optional[_Iterable[_Union[ParameterChange, _Mapping]]] = ..., scripts: _Optional[bytes] = ..., settings: _Optional[bytes] = ..., probe: _Optional[bytes] = ..., modules: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., grace_us: _Optional[int] = ..., founder_id: _Optional[int] = ..., envelopes: _Optional[_Iterable[_Union[Envelope, _Mapping]]] = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("tag", "body")
@@ -201,18 +191,6 @@ class Envelope(_message.Message):
     tag: str
     body: bytes
     def __init__(self, tag: _Optional[str] = ..., body: _Optional[bytes] = ...) -> None: ...
-
-class ParameterChange(_message.Message):
-    __slots__ = ("name", "version", "is_over", "value")
-    NAME_FIELD_NUMBER: _ClassVar[int]
-    VERSION_FIELD_NUMBER: _ClassVar[int]
-    IS_OVER_FIELD_NUMBER: _ClassVar[int]
-    VALUE_FIELD_NUMBER: _ClassVar[int]
-    name: str
-    version: int
-    is_over: bool
-    value: str
-    def __init__(self, name: _Optional[str] = ..., version: _Optional[int] = ..., is_over: _Optional[bool] = ..., value: _Optional[str] = ...) -> None: ...
 
 class MembersVersion(_message.Message):
     __slots__ = ("shard", "version")
@@ -427,7 +405,7 @@ class SlotUpdate(_message.Message):
     def __init__(self, ownership: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token", "features", "lease_ms", "heartbeat_ms")
+    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token", "features", "lease_ms", "heartbeat_ms", "version")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     FROM_NODE_FIELD_NUMBER: _ClassVar[int]
@@ -440,6 +418,7 @@ class Hello(_message.Message):
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_MS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     from_node: str
@@ -452,7 +431,8 @@ class Hello(_message.Message):
     features: _containers.RepeatedScalarFieldContainer[str]
     lease_ms: int
     heartbeat_ms: int
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ..., features: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ...) -> None: ...
+    version: int
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ..., features: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("hello", "session", "sequence", "messages")

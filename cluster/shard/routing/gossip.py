@@ -8,20 +8,9 @@ The other messages between shards are also defined here: PUBLISH, function chang
 """
 
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.types import NodeId, ShardId, Term
-
-
-class ParameterChange(NamedTuple):
-    """A change of an engine parameter, as release 0.2.0 spreads it by gossip (node/legacy.py). That
-    release resolves conflicting changes by tuple comparison: the greater one wins."""
-
-    name: str
-    version: int
-    is_over: bool  # a newer value in cluster.toml overrides the change
-    value: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,8 +31,6 @@ class Gossip:
     * `silent`: the unresponsive nodes of the shard that the sender leads (health.py).
     * `grace_us`: the grace period for which the sender may be unresponsive (node/grace.py).
     * `envelopes`: side messages (node/gossip.py).
-    * `parameters`, `scripts`, `settings`, `modules` and `probe`: side messages to and from nodes that do not
-      know envelopes (node/legacy.py).
     """
 
     leaderships: tuple[tuple[ShardId, Term, NodeId], ...]
@@ -52,24 +39,19 @@ class Gossip:
     members: tuple[tuple[ShardId, int], ...] = ()
     loading: bool = False
     silent: tuple[NodeId, ...] = ()
-    parameters: tuple[ParameterChange, ...] = ()
     grace_us: int = 0
-    scripts: bytes = b""
     founder_id: int = 0  # identifies the forming of the shard in which the sender took part; 0: none
-    settings: bytes = b""
-    modules: bytes = b""
-    probe: bytes = b""
     envelopes: tuple[Envelope, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Publication:
     """A PUBLISH that is forwarded to a shard's leader. Delivery is not guaranteed (node/messages/
-    confirmations.py). Releases up to 0.4.0 send only the channel and the message."""
+    confirmations.py)."""
 
     channel: bytes
     message: bytes
-    number: int = 0  # identifies it among the sender's messages
+    number: int  # identifies it among the sender's messages
     term: int = 0  # in which the receiver leads, as far as the sender knows
     is_from_replica: bool = False  # the receiver must publish it as its own, and answer after the commit
 

@@ -15,7 +15,7 @@ on any leader. Rules:
 4. A majority of the new voters is healthy. While an unhealthy voter stays, the number of healthy voters does
    not fall, and the same holds among the nodes with an engine.
 
-Commands of releases up to 0.6.0 name no voters, so rules 2 to 4 do not depend on rule 1.
+Rules 2 to 4 do not depend on rule 1, so they also hold for a request that names no voters.
 """
 
 from collections.abc import Collection, Sequence

@@ -8,7 +8,7 @@ A record's **version** is the index of its log entry, so it only increases, also
 
 While nodes are learners, `details` also hold the **goal** of the change: the column `joining` of an affected
 node is "comes" or "goes". All releases take the learners from Raft and ignore that column in `details`, so
-the goal needs no feature, and is stored even if a member is dead or not upgraded.
+the goal is stored even if a member is dead.
 
 Ids are never reused (regression 17): a node that returns with an old vote on its disk must not be mistaken
 for its successor. `numbers_used` is the highest number that any member ever had.

@@ -1,6 +1,6 @@
 """Checks that the node's engine could load a snapshot that was downloaded from another member. Pure.
 
-The sender may run an older release or another engine, so its own check does not count here. The file is not
+The sender may run another engine, so its own check does not count here. The file is not
 published yet, so a restart during the check cannot make the node start from it.
 
 A node may be unable to complete the check, for lack of memory, of a module or of a new enough engine. It must

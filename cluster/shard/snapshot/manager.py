@@ -166,16 +166,6 @@ class SnapshotsHost(Protocol):
 class CopySources(Protocol):
     """The members from which a node may copy a snapshot (node/snapshot_copies.py)."""
 
-    @property
-    def leader_is_too_old(self) -> bool:
-        """Whether the leader is known to run a release that cannot send its snapshots on request."""
-        ...
-
-    @property
-    def leader_checks_files(self) -> bool:
-        """Whether the leader is known to run a release that never skips the check of a snapshot."""
-        ...
-
     def sources(self) -> Sequence[NodeId]:
         """Return the members whose offer of a copy may be accepted now."""
         ...
@@ -371,7 +361,7 @@ class ShardSnapshots:
         if newest is not None and newest.index >= self._replica.stream.whole_index:
             return
         is_journal = self._replica.serving is Serving.JOURNAL
-        if forks is None or (is_journal and self._copies.leader_is_too_old):
+        if forks is None:
             if may_begin:
                 self._begin_replay()
         elif may_begin and can_fork(self._replica):
@@ -1027,9 +1017,9 @@ class ShardSnapshots:
         elif self.newest is not None and self.newest.index >= snapshot.index:
             on_checked("the node has taken a snapshot that is at least as new")
         else:
-            # A digest shows that an engine has loaded the file.
+            # A digest shows that an engine has loaded the file, and a leader has checked its own.
             is_from_leader = self.receiver.source == self._raft.leader
-            has_proof = snapshot.has_digest or (is_from_leader and self._copies.leader_checks_files)
+            has_proof = snapshot.has_digest or is_from_leader
             check = new_check(snapshot)
             self._start(CopyCheck(self._services, snapshot, check, on_checked, has_other_proof=has_proof))
 

@@ -91,10 +91,10 @@ class Snapshot:
     def encode(self) -> bytes:
         record = {"format": FORMAT_VERSION, **asdict(self), "slots": list(self.slots)}
         for name in ("following", "history"):
-            if not record[name]:  # older releases refuse keys that they do not know
+            if not record[name]:  # the key belongs to a later storage format
                 del record[name]
         del record["modules"]
-        if self.modules:  # release 0.2.0 refuses a manifest with this key
+        if self.modules:  # likewise
             record["modules"] = dict(self.modules)
         record[CHECKSUM] = checksum(record, CHECKSUM)
         return json.dumps(record, indent=1, sort_keys=True).encode() + b"\n"

@@ -108,13 +108,9 @@ def _with_final_operation(config: SimConfig, operation: FinalOperation) -> SimCo
 
 def add_password_changes(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` with changes of the password under open connections, if it has users and a forwarder.
-    Tickets need nodes of this release, whose wall clocks agree."""
+    Tickets need nodes whose wall clocks agree."""
     has_wrong_clocks = any(fault.kind == "wall_jump" for fault in config.faults)
-    if (
-        not (config.users and (config.plain or config.router))
-        or config.old_release_percent
-        or has_wrong_clocks
-    ):
+    if not (config.users and (config.plain or config.router)) or has_wrong_clocks:
         return config
     return _with(config, [PlannedFault(0, "change_passwords", rng.random(), config.duration_us)])
 

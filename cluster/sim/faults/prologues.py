@@ -55,11 +55,9 @@ def add_paused_handshake(rng: random.Random, config: SimConfig) -> SimConfig:
 
 def add_reset_handshakes(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` with connections of forwarders that break again at the end of their handshakes, if the
-    data thread sends their commands. Few such runs are chosen, except beside an old release."""
+    data thread sends their commands. Few such runs are chosen."""
     has_forwarder = (config.plain or config.router) and config.native
-    if not (
-        _allows_prologue(config) and has_forwarder and (config.old_release_percent or rng.random() < 0.1)
-    ):
+    if not (_allows_prologue(config) and has_forwarder and rng.random() < 0.1):
         return config
     faults = [
         PlannedFault(step * STEP_US, kind, rng.random(), STEP_US)

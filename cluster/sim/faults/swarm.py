@@ -79,6 +79,7 @@ def _draw_mix(seed: int) -> SimConfig:
     snapshot_rng = random.Random(f"snapshots {seed}")
     fork_rng = random.Random(f"forks {seed}")
     disk_rng = random.Random(f"disks {seed}")
+    may_use_quorum = random.Random(f"read mode {seed}").random() < 0.5
     snapshot_bytes = snapshot_rng.choice((0, 400, 1_000, 4_000))
     if snapshot_bytes and random.Random(f"lonely {seed}").random() < 0.06:
         # One engine plus journal-only nodes. Without snapshots, a corrupt disk would lose that engine
@@ -90,7 +91,7 @@ def _draw_mix(seed: int) -> SimConfig:
         shards=shards,
         replicas=replicas,
         azs=tuple(Az(name) for name in AZ_NAMES[:azs]),
-        read_mode=rng.choice(("lease", "lease", "lease", "quorum")),
+        read_mode="quorum" if rng.randrange(4) == 3 and may_use_quorum else "lease",
         raft=_draw_raft(rng, wide=wide),
         unavailable_wait_us=rng.choice((100_000, 1_000_000)),
         workloads=_draw_workloads(rng) + _draw_extra_workloads(random.Random(f"errands {seed}")),
@@ -119,7 +120,6 @@ def _draw_mix(seed: int) -> SimConfig:
         drift_percent=rng.choice((0.0, 0.0, 0.1, 5.0)),
         sector_bytes=disk_rng.choice((512, 512, 64)),
         names_in_any_order=disk_rng.random() < 0.3,
-        old_release_percent=random.Random(f"releases {seed}").choice((0.0, 0.0, 0.0, 40.0)),
         encrypted=random.Random(f"encrypted {seed}").choice((False, False, False, True)),
         segment_bytes=rng.choice((4 << 10, 16 << 10, 64 << 10)),
         wal_cache_bytes=rng.choice((0, 2_000, 1 << 20)),

@@ -119,6 +119,5 @@ def _scaled(fault: PlannedFault, factor: float, skipped_us: int) -> PlannedFault
 
 
 def add_uneven_timeouts(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with members whose timeouts differ, unless some run a release that does not announce
-    its timeouts."""
-    return replace(config, uneven_timeouts=not config.old_release_percent)
+    """Return `config` with members whose timeouts differ."""
+    return replace(config, uneven_timeouts=True)

@@ -41,7 +41,6 @@ def add_zone_reads(rng: random.Random, config: SimConfig) -> SimConfig:
         router_zone=zone,
         read_from=rng.choice(("zone", "zone-session")),
         snapshot_bytes=config.snapshot_bytes or SNAPSHOT_BYTES,
-        old_release_percent=config.old_release_percent if rng.random() < 0.3 else 0.0,
         workloads=tuple(replace(work, direct_clients=int(work.kind in _SHARED_KINDS)) for work in workloads),
         forwarder_checks=(*config.forwarder_checks, *checks),
         faults=tuple(sorted(faults, key=lambda one: one.at_us)),

@@ -18,7 +18,6 @@ import hiredis
 
 from azimuth.cluster.front.settlement.protocol import Query
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.ledger import REPLY_LOST, TAG, CommandId, Marker, decode_records
 from azimuth.cluster.shard.stream import HEADER_BYTES
@@ -67,12 +66,6 @@ class CompletionRecords:
         self._commands[command] = block
         for token in tokens_in(block):
             self._senders.setdefault(token, set()).add(command)
-
-    def on_sent_without_number(self, block: Sequence[Sequence[bytes]]) -> None:
-        """Stop expecting records for the values in `block`, which is sent on an unbound connection. They may
-        have been sent with a number before."""
-        for token in tokens_in(block):
-            Excuse.WRITE_WITHOUT_NUMBER.count(self._marks, self._senders.pop(token, None) is not None)
 
     def on_committed(self, shard: ShardId, entry: Entry) -> None:
         """Check the next committed entry of `shard`. Raises AssertionError if it lacks the effects of a

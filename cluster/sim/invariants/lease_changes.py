@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from azimuth.cluster.node import Node
-from azimuth.cluster.node.features import Handshake
+from azimuth.cluster.node.host import Handshake
 from azimuth.cluster.sim.invariants.interception import intercept
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.types import NodeId

@@ -2,8 +2,7 @@
 
 docs/reference/messages.md has two causes, and each occurrence justifies one report by the same process:
 
-1. The process has relayed a message, and has received no confirmation within two seconds. A replica of the
-   first shard relays a message only to a primary of an older release, which never confirms it.
+1. The process has relayed a message, and has received no confirmation within two seconds.
 2. It has become the primary of another shard than the first, which already had data.
 
 The check reads the committed entries and the messages between the nodes.
@@ -14,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from azimuth.cluster.node.features import Feature
+from azimuth.cluster.shard.envelope import Tag
 from azimuth.cluster.shard.publications import publications_in
 from azimuth.cluster.shard.routing.gossip import Gossip, Publication
 from azimuth.cluster.sim.machine.process import SimProcess
@@ -60,9 +59,8 @@ class LossReports:
         """Record that `process` has become the primary of a shard that has committed effects."""
         self._senders[process].promotions += _relays(process)
 
-    def on_sent(self, process: SimProcess | None, to: NodeId, message: Gossip | Publication) -> None:
-        """Record the relayed message or the report that `process` sends to the node `to`, unless that process
-        has ended."""
+    def on_sent(self, process: SimProcess | None, message: Gossip | Publication) -> None:
+        """Record the relayed message or the report that `process` sends, unless that process has ended."""
         if process is None:
             return
         sender = self._senders[process]
@@ -73,7 +71,7 @@ class LossReports:
                     sender.reports += 1
         elif message.is_from_replica or message.number in sender.messages:
             return
-        elif _relays(process) or _is_old_member(process, to):
+        elif _relays(process):
             sender.messages[message.number] = message.channel, message.message
             sender.unconfirmed.setdefault(sender.messages[message.number], process.now_us())
 
@@ -111,14 +109,8 @@ def _relays(process: SimProcess) -> bool:
     return min(owners, default=process.spec.shard) != process.spec.shard
 
 
-def _is_old_member(process: SimProcess, peer: NodeId) -> bool:
-    """Return whether `process` knows `peer` as a member of its own shard that runs an older release."""
-    assert isinstance(process.node, AzimuthNode)
-    return peer in process.node.old_peers and peer in process.node.raft.membership.members
-
-
 def _numbers(gossip: Gossip, *words: bytes) -> Iterator[int]:
     """Yield the numbers in the side messages about publications that begin with one of `words`."""
     for tag, body in gossip.envelopes:
-        if tag == Feature.PUBLICATIONS and body.partition(b" ")[0] in words:
+        if tag == Tag.PUBLICATIONS and body.partition(b" ")[0] in words:
             yield from map(int, body.split()[1:])

@@ -524,7 +524,7 @@ class Safety(Watcher):
             # The followers vote at once in the election that follows, so no lease is safe in this term.
             self.shards[self._machines[sender].shard].handed_over.add(message.term)
         elif isinstance(message, Gossip | Publication) and self._sim.config.router:
-            self.loss_reports.on_sent(self._machines[sender].process, to, message)
+            self.loss_reports.on_sent(self._machines[sender].process, message)
 
     def on_gossip(self, process: SimProcess, sender: NodeId, gossip: Gossip) -> None:
         if self._sim.config.router:

@@ -18,7 +18,6 @@ from typing import Any, Final, Literal
 
 import hiredis
 
-from azimuth.cluster.forwarder.forwarder import SILENT_PRIMARY_US
 from azimuth.cluster.front.clients.close_reasons import CloseReason, Manner
 from azimuth.cluster.front.forwarding.message_batches import SUBSCRIBE
 from azimuth.cluster.front.forwarding.opening import OPEN, parse_opening
@@ -66,34 +65,28 @@ _FULL: Final = "ERR max number of clients"
 # The limits that confirm each stated reason. No fault of the simulator justifies another reason.
 _EVIDENCE: Final = {
     CloseReason.NO_PRIMARY: (Excuse.LIMIT_NO_PRIMARY,),
-    CloseReason.REPEATED_FAILURE: (Excuse.LIMIT_RESENDS, Excuse.LIMIT_UNBOUND, Excuse.LIMIT_OWN_PRIMARY),
+    CloseReason.REPEATED_FAILURE: (Excuse.LIMIT_RESENDS, Excuse.LIMIT_OWN_PRIMARY),
     CloseReason.OUTCOME_UNKNOWN: (
         Excuse.LIMIT_BROKEN_LINK,
         Excuse.LIMIT_COMPACTED,
     ),
-    CloseReason.CANNOT_SETTLE: (Excuse.LIMIT_UNBOUND, Excuse.LIMIT_UNBOUND_BUFFER),
     CloseReason.OWN_ENGINE_LOST: (Excuse.LIMIT_OWN_PRIMARY, Excuse.LIMIT_OWN_ENGINE),
     CloseReason.ACCESS_ENDED: (Excuse.LIMIT_NEW_NODE,),
     CloseReason.LOGIN_REFUSED: (Excuse.LIMIT_NEW_NODE,),
     CloseReason.TEMPORARY_ERROR: (Excuse.LIMIT_NEW_NODE,),
-    CloseReason.KILLED: (Excuse.LIMIT_UNBOUND,),  # a former leader passes it on
-    CloseReason.READS_INTERRUPTED: (Excuse.LIMIT_UNBOUND,),  # the same, from a node of an older release
     CloseReason.MESSAGES_MISSED: (Excuse.LIMIT_FULL_NODE,),  # for a client with CLIENT TRACKING … BCAST
     CloseReason.DISMISSED: (Excuse.LIMIT_NO_PRIMARY,),  # a router that needs a new login for its polls
 }
 # A node gives no reason if it does not forward, or for a protocol error, which can follow a failed login.
 _UNSTATED: Final = (CloseReason.OWN_ENGINE_LOST, CloseReason.TEMPORARY_ERROR)
 _NOT_FORWARDING: Final = (Excuse.LIMIT_NEW_NODE, Excuse.LIMIT_OWN_PRIMARY)  # these explain any error
-_REFUSING: Final = (Excuse.LIMIT_FULL_NODE, *_EVIDENCE[CloseReason.KILLED])
 # A lost command that is not sent again gets REFUSED if the client is not disconnected for it.
 _NOT_RESENT: Final = (Excuse.LIMIT_RESENDS, *_EVIDENCE[CloseReason.OUTCOME_UNKNOWN])
 _WAITING: Final = (Excuse.LIMIT_PAUSED, Excuse.LIMIT_NO_PRIMARY, Excuse.LIMIT_OWN_ENGINE)
-_UNBOUND: Final = _EVIDENCE[CloseReason.CANNOT_SETTLE]
-_OUTAGE: Final = (*_WAITING, *_UNBOUND)  # a read that is not sent again gets such an error too
 _LIMITS_BY_ERROR: Final = {  # the other errors report an outage
-    "REFUSED": (*_REFUSING, *_NOT_RESENT, Excuse.LIMIT_OVERTAKEN),
-    "INDOUBT": (*_OUTAGE, *_REFUSING, *_NOT_RESENT),
-    "TRYAGAIN": (*_OUTAGE, *_NOT_RESENT),  # for a lost read in front of a write in doubt
+    "REFUSED": (Excuse.LIMIT_FULL_NODE, *_NOT_RESENT, Excuse.LIMIT_OVERTAKEN),
+    "INDOUBT": (*_WAITING, Excuse.LIMIT_FULL_NODE, *_NOT_RESENT),
+    "TRYAGAIN": (*_WAITING, *_NOT_RESENT),  # for a lost read in front of a write in doubt
 }
 _HEALTH_CHECKS: Final = (b"HELLO", b"PING")  # these fail at once at a forwarder that cannot serve clients
 # The marks whose names are composed while a run counts them, so that a search of the source cannot find them
@@ -301,9 +294,9 @@ class SettlementCheck:
             # A client that must go may send further commands until its connection is closed.
             stated = self._stated.get((node, address), ()) if code == "REFUSED" else ()
             since_us = min([op.began_us, *(at_us - IN_TRANSIT_US_MAX for at_us, _ in stated)])
-            limits = _LIMITS_BY_ERROR.get(code, _OUTAGE)
+            limits = _LIMITS_BY_ERROR.get(code, _WAITING)
             if code == "CLUSTERDOWN" and node == ROUTER and not self._may_lack_primary(address, op, pipeline):
-                limits = _UNBOUND
+                limits = ()
             if not self._maybe_excuse(node, address, op, since_us, (*_NOT_FORWARDING, *limits)):
                 self._report(node, op, f"answered {code} to {address}")
 
@@ -316,9 +309,7 @@ class SettlementCheck:
             self.on_limit(node, address, Excuse.LIMIT_PAUSED)
         elif self._was_unreachable(node, REPLY_US_MAX):
             self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
-        awaits_reply = any(link.awaits_former_primary(node, address) for link in self.links.values())
-        limits = (*_WAITING, Excuse.LIMIT_UNBOUND) if awaits_reply else _WAITING
-        if not self._maybe_excuse(node, address, op, self.sim.world.now - REPLY_US_MAX, limits):
+        if not self._maybe_excuse(node, address, op, self.sim.world.now - REPLY_US_MAX, _WAITING):
             self._report(node, op, f"never answered {address}")
 
     def _sample_own_state(self, node: NodeId, address: str) -> None:
@@ -458,8 +449,7 @@ class SettlementCheck:
         """Count the first of `limits` that has applied to a client at or after the time `since_us`, and
         return whether there is one. A client whose node was removed needs no other."""
         for limit in (Excuse.LIMIT_REMOVED, *limits):
-            is_possible = op is not None or limit is not Excuse.LIMIT_UNBOUND_BUFFER
-            if is_possible and self._has_applied(node, address, limit, since_us):
+            if self._has_applied(node, address, limit, since_us):
                 limit.count(self.sim.trace.marks)
                 self.sim.trace.marks["forwarder_failure_excused"] += 1
                 return True
@@ -476,7 +466,7 @@ class SettlementCheck:
         times = [self._applied_us.get((node, client, limit)) for client in clients]
         if any(at_us is not None and at_us >= since_us for at_us in times):
             return True
-        is_of_link = limit in _REFUSING
+        is_of_link = limit is Excuse.LIMIT_FULL_NODE
         return is_of_link and any(limit in link.open_limits(node, address) for link in self.links.values())
 
     def _report(self, node: NodeId, op: Op | None, what: str) -> None:
@@ -518,8 +508,7 @@ class _ObservedLink(LinkObserver):
         self._number = 0  # for the next command
         self._on_own_lane: set[int] = set()  # the commands on a lane that is closed with this connection
         self._keys_read: dict[int, list[str]] = {}  # by the command or transaction with each number
-        self._ended_in_term = self._may_be_unbound = False
-        self._had_old_member = False  # at the request to bind; a handshake may arrive before the reply
+        self._ended_in_term = False
         self._subscription: SubscriptionRequest | None = None
         self._is_open_at_leader = True
         self._ending: Excuse | None = None  # why the leader has refused or ended the connection
@@ -567,8 +556,6 @@ class _ObservedLink(LinkObserver):
             if self._is_watching or name == b"BLPOP":
                 self._on_own_lane.add(self._number)
             self._number = 0
-        elif not (self._transaction or self._term):
-            self._check.records.on_sent_without_number(block)
         self._is_watching = name == b"WATCH" or (self._is_watching and name not in (b"EXEC", b"UNWATCH"))
 
     def _on_greeting(self, name: bytes, args: list[bytes]) -> None:
@@ -583,7 +570,6 @@ class _ObservedLink(LinkObserver):
         if key:
             self._key = key
             self._check.links[key] = self
-            self._had_old_member = self._may_have_old_member
         self._awaited.append(self._on_bound if key else None)
 
     def on_reply(self, data: bytes) -> None:
@@ -615,12 +601,6 @@ class _ObservedLink(LinkObserver):
             self._on_ending(Excuse.LIMIT_FULL_NODE)
         elif isinstance(reply, bytes) and reply.startswith(b"bound"):
             self._term = int(reply.split()[1])
-        elif isinstance(reply, bytes) and reply.startswith(b"unbound"):
-            self._may_be_unbound = self._had_old_member or self._may_have_old_member
-
-    @property
-    def _may_have_old_member(self) -> bool:
-        return isinstance(node := self._leader.node, AzimuthNode) and node.may_have_old_member
 
     def is_opening(self, node: NodeId, address: str) -> bool:
         """Return whether this is a client's connection whose handshake is sent, and not yet answered."""
@@ -631,22 +611,11 @@ class _ObservedLink(LinkObserver):
 
     def open_limits(self, node: NodeId, address: str) -> list[Excuse]:
         """Return the limits that apply to a client as long as this connection is open."""
-        if not self._is_open_for(node, address):
-            return []
-        return [*filter(None, [self._ending]), *([Excuse.LIMIT_UNBOUND] if self._may_be_unbound else [])]
-
-    def awaits_former_primary(self, node: NodeId, address: str) -> bool:
-        """Return whether this is a client's unbound connection to a node that has not been the primary for
-        the whole of the last seconds. The forwarder cannot settle its commands, so it waits for replies."""
-        if Excuse.LIMIT_UNBOUND not in self.open_limits(node, address):
-            return False
-        leader, since_us = self._leader.node, self._world.now - SILENT_PRIMARY_US - IN_TRANSIT_US_MAX
-        is_new = self._check.has_changed_serving(self._leader.id, "new", since_us)
-        return leader is None or not leader.serves or is_new
+        return [self._ending] if self._ending and self._is_open_for(node, address) else []
 
     def on_reply_reached_c(self, data: bytes) -> None:
         self._bytes_before_c -= len(data)
-        self._may_buffer_commands |= (self._may_be_unbound or self._term > 0) and not self._bytes_before_c
+        self._may_buffer_commands |= self._term > 0 and not self._bytes_before_c
 
     def on_closed(self) -> None:
         """Record the limits that follow from the connection's end. They also apply to a command that the
@@ -656,10 +625,6 @@ class _ObservedLink(LinkObserver):
             self._apply(self._ending, noticed_us)
         if not self._has_ended and (self._has_commands or self._may_buffer_commands):
             self._check.on_connection_ended(self._forwarder, self._address, noticed_us)
-            if self._may_be_unbound and self._has_commands:
-                self._apply(Excuse.LIMIT_UNBOUND, noticed_us)
-            elif self._may_be_unbound and not self._is_temporary:
-                self._apply(Excuse.LIMIT_UNBOUND_BUFFER, noticed_us)
         self._has_ended = True
 
     def on_closed_at_leader(self) -> None:

@@ -6,8 +6,7 @@ operators.
     those of all other shards, and counts a shard as based on its state only after that shard has answered.
 35. **Emptiness never replaces data**: a new log begins only after the archive has answered. After an accepted
     loss, a shard admits no client without the cluster's users.
-39. **A node's own records disturb nothing**: a log gets no record that a member's release cannot read, and
-    no version while a data file is being uploaded.
+39. **A node's own records disturb nothing**: a log gets no version while a data file is being uploaded.
 """
 
 from collections import defaultdict
@@ -17,13 +16,11 @@ from typing import Final
 
 from azimuth.cluster.access import acl
 from azimuth.cluster.node import Node
-from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard import history
 from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.routing.gossip import FunctionsChange
-from azimuth.cluster.shard.routing.slot_ownership import decode_record
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.invariants.interception import intercept
 from azimuth.cluster.sim.machine.process import SimProcess
@@ -42,7 +39,6 @@ class SharedStateCheck:
         self._sim, self._safety = sim, sim.safety
         self._answered: dict[NodeId, set[ShardId]] = {}  # the shards whose state each process has received
         self._last_piece: dict[ShardId, tuple[int, int]] = {}  # its term and time, in an unfinished upload
-        self._members: dict[ShardId, frozenset[NodeId]] = {}  # the last proposed ones
         self._proposed_users = defaultdict[ShardId, dict[tuple[int, int], acl.Access]](
             dict
         )  # by term, version
@@ -80,9 +76,7 @@ class SharedStateCheck:
 
     def _on_proposed(self, shard: ShardId, entry: Entry) -> None:
         members, record = self._sim.members_of(shard), _history_record(entry)
-        if entry.kind is EntryKind.MEMBERSHIP:
-            self._members[shard] = decode_membership(entry.payload).members
-        elif entry.kind is EntryKind.CONTROL:
+        if entry.kind is EntryKind.CONTROL:
             users = acl.decode(entry.payload)
             earlier = self._proposed_users[shard].setdefault((entry.term, users.version), users)
             assert earlier == users, f"a leader proposes two users of version {users.version} (34)"
@@ -90,13 +84,6 @@ class SharedStateCheck:
             assert not all(isinstance(it.node, AzimuthNode) and it.node.awaits_archive for it in members), (
                 f"shard {shard} forms before its archive has answered (35)"
             )
-        if record or (entry.kind is EntryKind.SLOTS and decode_record(entry.payload).has_new_format):
-            old = [
-                it.id
-                for it in members
-                if it.runs_previous_release and it.id in self._members.get(shard, [it.id])
-            ]
-            assert not old, f"shard {shard} logs a record that {old[0]} cannot read (39)"
         term, piece_us = self._last_piece.pop(shard, (0, 0))
         if entry.kind is EntryKind.PIECE:
             self._last_piece[shard] = entry.term, self._sim.world.now
@@ -112,11 +99,11 @@ class SharedStateCheck:
         first, *others = self._sim.shards
         before, version = self.records[first], proposed.version(FUNCTIONS)
         elsewhere = max((self.records[it].version(FUNCTIONS) for it in others), default=history.NO_VERSION)
-        if version > before.version(FUNCTIONS) == history.NO_VERSION and not self._sim.config.upgrading_nodes:
+        if version > before.version(FUNCTIONS) == history.NO_VERSION:
             assert version > elsewhere, (
                 f"a new log chooses version {version}, and another has {elsewhere} (34)"
             )
-        for shard in () if self._sim.config.upgrading_nodes else others:  # the previous release is not asked
+        for shard in others:
             name = f"{FUNCTIONS} {shard}"
             assert (
                 proposed.version(name) <= max(before.version(name), elsewhere)

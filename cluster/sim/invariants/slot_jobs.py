@@ -184,8 +184,7 @@ class _NodeJobs:
         node, record = self._node, self._node.moves.record
         allowed = [0 if record.awaited else self._log.owned_in(record.ownership)]
         if not (record.version or node.replica.stream.offset):
-            # A log without a record and without data looks like that of an earlier release, which takes its
-            # slots from cluster.toml.
+            # Until its first record, a log takes its slots from cluster.toml.
             allowed.append(self._configured_slots)
         assert slot_mask(map(parse_slot_range, ranges)) in allowed, (
             f"{self._id} reports other slots than its log owns (29)"

@@ -76,8 +76,7 @@ class _Resumption:
         if self._may_lack_relayed_message():
             return True
         return request.needs_log and (
-            request.has_met_old_release
-            or any(node.raft.first_index > self._next_index for node in request.nodes)
+            any(node.raft.first_index > self._next_index for node in request.nodes)
             or any(index >= self._next_index for index in self._shard.loads)
             or self._skips_a_primary()
             or self._missed_bytes_max() > PUSHED_BYTES_MAX

@@ -24,7 +24,6 @@ class SubscriptionRequest:
     offset: int = 0
     nodes: list[AzimuthNode] = field(default_factory=list)  # the receiver's processes that may have got it
     receiver_term: int = 0
-    has_met_old_release: bool = False  # the receiver runs one, or knows a node that does
 
     @classmethod
     def parse(cls, receiver: Machine, args: Sequence[bytes]) -> "SubscriptionRequest":
@@ -44,4 +43,3 @@ class SubscriptionRequest:
         if isinstance(node := self.receiver.node, AzimuthNode):
             self.nodes += [node] * (node not in self.nodes)
             self.receiver_term = max(self.receiver_term, node.raft.term)
-            self.has_met_old_release |= node.is_old or bool(node.old_peers)

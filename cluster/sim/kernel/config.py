@@ -57,7 +57,6 @@ class PlannedCommand:
     pick: int  # the seed of its arguments and of the times of its interruptions
     delay_us: int = 0  # after the end of that operator's previous command
     interruption: Interruption = "none"
-    is_old: bool = False  # like a command of release 0.6.0, it does not name the voters that it expects
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +131,6 @@ class SimConfig:
     read_from: Literal["primary", "zone", "zone-session"] = "primary"  # likewise; see `reads_at_replicas`
     relays_broadcasts: bool = True  # for even seeds, some PUBLISH commands avoid the router's first shard
     forwarder_checks: tuple[CheckName, ...] = ()  # clients of sim/forwarder_checks/
-    old_release_percent: float = 0.0  # share of node starts with only the features of release 0.3.0
     uneven_timeouts: bool = False  # the first node of each shard has a longer lease and election timeout
     command_bytes_max: int = 0  # the limit for one command; 0: the product's default
     # Network, disks and clocks
@@ -195,7 +193,6 @@ class SimConfig:
     commands: tuple[PlannedCommand, ...] = ()  # of the random operators (sim/operators/random_operators.py)
     loses_a_shard: bool = False  # after the clients' last reads, and those operators accept the loss
     node_files: NodeFiles = "current"  # the nodes' cluster.toml; an edited one gives each shard other slots
-    upgrading_nodes: tuple[int, ...] = ()  # the numbers of the first nodes that run 0.6.0 until they restart
     reverts_a_shard: bool = False  # at the end, a shard starts from copies of its first disks
     outdated_node_percent: float = 0.0  # share of planned commands with a fault of outdated_nodes.py
     short_lease_percent: float = 0.0  # share of node starts with a shorter lease and heartbeat
@@ -273,7 +270,6 @@ class SimConfig:
             "snapshot_bytes": self.snapshot_bytes,
             **({"archive": True} if self.archive else {}),
             **({"uneven_timeouts": True} if self.uneven_timeouts else {}),
-            **({"old_release_percent": self.old_release_percent} if self.old_release_percent else {}),
             **({"reference_load": asdict(self.reference_load)} if self.reference_load else {}),
             **({"limits": {limit.name: limit.value for limit in self.limits}} if self.limits else {}),
             **({"resting_keys": self.resting_keys} if self.resting_keys else {}),
@@ -290,7 +286,7 @@ class SimConfig:
 def is_native(seed: int) -> bool:
     """Return whether the run of `seed` uses the C extension instead of the pure Python implementation.
 
-    Three of four seeds do. A quarter of the random runs read with a quorum, which only Python implements, so
-    a little over half of them execute commands in C.
+    Seven of eight seeds do. About an eighth of the random runs read with a quorum, which only Python
+    implements, so three quarters of them execute commands in C.
     """
-    return seed % 4 != 0
+    return seed % 8 != 0

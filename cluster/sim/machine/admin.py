@@ -1,51 +1,27 @@
 """The Admin service of a simulated process: the real `NodeAdmin`, and what the runtime adds to it."""
 
 import json
-from collections.abc import Callable
-from dataclasses import replace
 
 from azimuth import __version__
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.admin import NodeAdmin, settings_reply
 from azimuth.cluster.node.layout_store import LayoutStore
-from azimuth.cluster.raft.messages import Membership
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.shard.routing.members import decode_nodes
-from azimuth.cluster.sim.invariants.interception import intercept
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.subjects import SubjectNode
-from azimuth.cluster.types import Index, NodeId
+from azimuth.cluster.types import NodeId
 
 
 class SimAdmin(NodeAdmin):
     def __init__(self, process: SimProcess, node: Node, layout: LayoutStore) -> None:
         super().__init__(node, layout, process.sleep)
         self._process = process
-        if process.machine.runs_previous_release:
-            intercept(node.raft, "change_membership", self._omit_first_goal)
-
-    def _omit_first_goal(self, change: Callable[[Membership], Index], wanted: Membership) -> Index:
-        """Add learners without a goal, as release 0.6.0 does. The next request logs the goal, as an upgraded
-        leader would."""
-        if not self._node.raft.membership.learners:
-            wanted = replace(wanted, details=replace(decode_nodes(wanted.details), goal=None).encode())
-        return change(wanted)
 
     async def Status(self, request: admin_pb2.StatusRequest) -> admin_pb2.StatusReply:
         reply, process = await super().Status(request), self._process
         reply.uptime_ms = process.uptime_ms
         reply.engine_trouble = "" if process.spec.journal_only else self._node.replica.outdated
         reply.counters.update(recovering=int(self._node.raft.recovering), has_set_aside_log=0)
-        if process.machine.runs_previous_release:
-            reply.members, reply.members_committed = b"", False
-            reply.ClearField("shard_changes")
-        return reply
-
-    async def Layout(self, request: admin_pb2.LayoutRequest) -> admin_pb2.LayoutReply:
-        reply = await super().Layout(request)
-        if self._process.machine.runs_previous_release:
-            reply.ClearField("node")
-            reply.ClearField("members")
         return reply
 
     async def Settings(self, request: admin_pb2.SettingsRequest) -> admin_pb2.SettingsReply:

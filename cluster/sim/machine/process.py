@@ -33,7 +33,6 @@ from azimuth.cluster.raft.recovery import VOTERS_MIN
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.shard.routing.gossip import Gossip, MembersRecord
-from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
 from azimuth.cluster.shard.stream import StreamDiverged
 from azimuth.cluster.sim.kernel.clock import NodeClock, WallClock
@@ -150,12 +149,6 @@ class Machine:
         """Return whether the disk has the marker `recovering` or no log. Only faults and checkers may read
         this."""
         return self.data.exists(RECOVERING_NAME) or not has_log(self.data)
-
-    @property
-    def runs_previous_release(self) -> bool:
-        """Whether the node's last process has only the features of release 0.6.0."""
-        is_chosen = self.incarnations <= 1 and number_of(self.id) in self.sim.config.upgrading_nodes
-        return is_chosen and self.sim.first_topology.find(self.id) is not None
 
     def log_paths(self) -> list[str]:
         """Return the names on the disk of the WAL's segments, oldest first."""

@@ -52,13 +52,12 @@ def draw_operators(config: SimConfig) -> SimConfig:
     kinds = rng.sample(("register", "list", "counter", "chain", "set", "transaction"), 2)
     # Without other faults and interruptions, many more commands get to their last steps.
     has_only_collisions = rng.random() < (0.6 if {"shards", "restarts"} & {*groups} else 0.25)
-    is_upgrading = groups[0] in ("members", "restarts") and rng.random() < 0.35
     config = replace(
         config,
         plot=f"operators ({', '.join(dict.fromkeys(groups))})",
         shards=shards,
         replicas=rng.choice((1, 2, 3, 3, 4) if "members" in groups and is_small else (1, 1, 2)),
-        read_mode=rng.choice(("lease", "lease", "quorum")),
+        read_mode="quorum" if rng.random() < 0.125 else "lease",
         raft=RaftConfig(tick_ms=20, election_timeout_max_ms=rng.choice((300, 500))),
         workloads=tuple(WorkloadConfig(kind, 1, 10.0, 2) for kind in kinds),
         duration_us=DURATION_US + (ADDITION_US if "shards" in groups else 0),
@@ -68,9 +67,8 @@ def draw_operators(config: SimConfig) -> SimConfig:
         faults=tuple(_draw_faults(rng, loses_members="members" in groups)),
         users="shared state" in groups,
         starts_empty=True,
-        loses_a_shard=not is_upgrading and rng.random() < (0.8 if "shared state" in groups else 0.15),
-        node_files=rng.choice(("current", "outdated", "current" if is_upgrading else "edited")),
-        upgrading_nodes=rng.choice(((1,), (2,), (1, 2, 3), (1, 2, 3))) if is_upgrading else (),
+        loses_a_shard=rng.random() < (0.8 if "shared state" in groups else 0.15),
+        node_files=rng.choice(("current", "outdated", "edited")),
         short_lease_percent=rng.choice((0, 30, 30)),
         archive_answer_us=rng.choice((0, 0, 0, 0, 400_000)),
         limits=tuple(
@@ -94,7 +92,6 @@ def _draw_commands(
     rng: random.Random, kinds: Sequence[str], has_only_collisions: bool
 ) -> Iterator[PlannedCommand]:
     interruptions: list[Interruption] = ["none", "none", "pause", *rng.sample(get_args(Interruption), 3)]
-    is_old = rng.random() < 0.5
     operators = 1 if has_only_collisions else rng.choice((1, 2, OPERATORS_MAX))  # the others are only rivals
     if has_only_collisions:
         interruptions = ["overtaken"] * 4
@@ -120,9 +117,7 @@ def _draw_commands(
             delay_us = int(rng.choice((0, 0, 30_000, 100_000 * operators)) * rng.random())
             if operator and not number and begins_with_addition:
                 delay_us += 700_000  # until that shard is nearly added
-            yield PlannedCommand(
-                operator, kind, rng.getrandbits(32), delay_us, rng.choice(interruptions), is_old
-            )
+            yield PlannedCommand(operator, kind, rng.getrandbits(32), delay_us, rng.choice(interruptions))
 
 
 def _draw_faults(rng: random.Random, *, loses_members: bool) -> Iterator[PlannedFault]:

@@ -29,7 +29,6 @@ class CommandProcess(CommandClock):
     def __init__(self, sim: Environment, name: str, planned: PlannedCommand | None = None) -> None:
         self.name = name
         self.interruption = "none" if planned is None else planned.interruption
-        self.is_old = planned is not None and planned.is_old
         self.rng = random.Random(f"command {sim.config.seed} {sim.world.now} {planned and planned.pick}")
         self.began_us = sim.world.now
         self.is_alive = True

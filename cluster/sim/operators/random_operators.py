@@ -174,9 +174,6 @@ class RandomOperators:
         self._queues.clear()
         self._go(GRACE_US, lambda: not any(run.process.is_alive for run in self._runs))
         self._operators.kill_all()
-        self._sim.faults.kill(
-            [it for it in self._sim.machines_in_order if it.runs_previous_release], lose_unsynced=False
-        )()
         failed = {run.directory: run.line for run in self._runs if run.process.error}
         if failure := self._retry(self._finish_unfinished):
             return failure

@@ -7,7 +7,6 @@ from typing import Any, Final
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.admin import CALL_ROUND_TRIPS, Admin, Unreachable
-from azimuth.cluster.runtime.pb.admin_pb2 import ChangeMembersRequest
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.invariants.operations import OperationCheck
@@ -61,8 +60,6 @@ class SimTransport(Admin):
                 world.after(self._delay_us(), wake)
 
         for node, request in requests.items():
-            if process.is_old and isinstance(request, ChangeMembersRequest):
-                request.ClearField("expected_voters")
             is_late = is_change and process.maybe_interrupt("late_request", is_change=True)
             deliver = partial(self._deliver, node, method, request, partial(on_reply, node))
             world.after(process.draw_pause_us() if is_late else self._delay_us(), deliver)

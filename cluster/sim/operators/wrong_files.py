@@ -104,8 +104,6 @@ class _Transport(SimTransport):
             on_reply(LayoutReply(cluster_id=cluster_id, node=node))
         elif method == "Layout" or target is None or (cluster_id, target.id) == (self.cluster_id, node):
             super()._deliver(node, method, request, on_reply)
-        elif target.machine.runs_previous_release:
-            _violate(self._sim, f"sends {method} to {target.id}, whose release does not check the recipient")
         else:
             on_reply(None)
 

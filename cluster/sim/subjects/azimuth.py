@@ -1,6 +1,5 @@
 """The product as a subject: `cluster/node/` and all other pure code, unchanged."""
 
-import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -11,8 +10,7 @@ from azimuth.cluster.access.acl import Access
 from azimuth.cluster.errors import NotLeader, ReplyError
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.front.session.native_client import Acceptor
-from azimuth.cluster.node import Node, NodeSettings, legacy
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
+from azimuth.cluster.node import Node, NodeSettings
 from azimuth.cluster.node.host import CLOCK_SKEW_MS_MAX
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.shard.messages import PeerMessage
@@ -34,7 +32,6 @@ from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
 if TYPE_CHECKING:
     from azimuth.cluster.sim.native.data_loop import DataLoop
 
-_FEATURES_OF_0_6 = ALL_FEATURES - {Feature.FIRST_SLOTS, Feature.HISTORY, Feature.OPERATIONS}
 _SETTLED = frozenset({Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL})
 
 
@@ -42,14 +39,6 @@ def make_data_loop(process: SimProcess, command_bytes_max: int) -> "DataLoop":
     from azimuth.cluster.sim.native.data_loop import DataLoop  # it needs the C extension and the gRPC codec
 
     return DataLoop(process, command_bytes_max)
-
-
-def _runs_old_release(process: SimProcess) -> bool:
-    """Return whether `process` has only the features of release 0.3.0. Each start draws again, so restarts
-    upgrade and downgrade a node."""
-    config = process.sim.config
-    rng = random.Random(f"release {config.seed} {process.id} {process.machine.incarnations}")
-    return rng.random() * 100 < config.old_release_percent
 
 
 def _draw_raft_config(process: SimProcess) -> RaftConfig:
@@ -86,8 +75,6 @@ class AzimuthNode:
         self._gather_bytes = config.gather_bytes
         self._process = process
         self._machines = process.machine.peers
-        self.is_old = _runs_old_release(process)
-        self.old_peers: set[NodeId] = set()  # those whose last handshake came from an old release
         self._greeted: dict[NodeId, int] = {}  # the incarnation of each peer whose handshake has arrived
         command_bytes_max = config.command_bytes_max or COMMAND_BYTES_MAX
 
@@ -103,11 +90,10 @@ class AzimuthNode:
         has_data_loop = config.uses_native_path and not spec.journal_only
         self.forks: SimForks | None = None
         setup = process.snapshot_setup and replace(process.snapshot_setup, key_decoder=ModelKeyReader)
-        if setup is not None and config.forks and not self.is_old:
+        if setup is not None and config.forks:
             self.forks = SimForks(process, serving_engine)
             setup = replace(setup, forks=self.forks)
         self.data_loop = make_data_loop(process, command_bytes_max) if has_data_loop else None
-        features = _FEATURES_OF_0_6 if process.machine.runs_previous_release else ALL_FEATURES
         self.inner = Node(
             node_id=process.id,
             topology=process.machine.configured,
@@ -121,7 +107,6 @@ class AzimuthNode:
                 command_bytes_max=command_bytes_max,
                 node_token=process.id.encode().hex().encode(),
                 incarnation=process.rng.getrandbits(52) + 1 if config.starts_empty else 0,
-                features=legacy.FEATURES_OF_0_3 if self.is_old else features,
             ),
             storage=process.wal,
             make_engine=None if spec.journal_only else make_engine,
@@ -138,7 +123,7 @@ class AzimuthNode:
         self.inner.roster.on_records_changed.add(layout.save)
         self.admin = SimAdmin(process, self.inner, layout)
         self.refresh()
-        self.handshake = legacy.HANDSHAKE if self.is_old else self.inner.handshake
+        self.handshake = self.inner.handshake
         self.start = self.inner.start
         self.on_tick: Callable[[], None] = self.inner.on_tick
         if config.has_extension:
@@ -217,8 +202,6 @@ class AzimuthNode:
 
     def on_message(self, sender: NodeId, message: object) -> None:
         self._receive_handshake(sender)
-        if self.is_old and isinstance(message, Gossip):
-            message = replace(message, envelopes=())  # protobuf skips unknown fields
         self._receive(sender, message)
 
     def _receive_handshake(self, sender: NodeId) -> None:
@@ -228,7 +211,6 @@ class AzimuthNode:
         peer = machine.node
         if self._greeted.get(sender) != machine.incarnations and isinstance(peer, AzimuthNode):
             self._greeted[sender] = machine.incarnations
-            self.old_peers = self.old_peers | {sender} if peer.is_old else self.old_peers - {sender}
             self.inner.on_handshake(sender, peer.handshake)
             assert machine.process is not None
             self._process.on_closed_by(machine.process, partial(self.inner.on_peer_disconnected, sender))
@@ -241,14 +223,6 @@ class AzimuthNode:
     def may_lack_users(self) -> bool:
         """Return whether the node has not applied its leader's log since it started."""
         return not self.inner.users.has_caught_up
-
-    @property
-    def may_have_old_member(self) -> bool:
-        """Whether this node runs an old release, or has neither a member's handshake from the current release
-        nor a record of one."""
-        recorded = self.inner.cluster_settings.values.get(f"features.{self.inner.shard.id}.completions", "")
-        upgraded = {*self._greeted, *recorded.split(), self.raft.node_id} - self.old_peers
-        return self.is_old or not upgraded.issuperset(self.raft.membership.members)
 
     def open_session(self, transport: ClientTransport, address: str) -> ClientSession:
         session: ClientSession = self._clients.open_session(transport, address)

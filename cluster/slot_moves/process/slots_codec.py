@@ -39,7 +39,7 @@ def encode(message: SlotMessage, out: pb.Message) -> None:
             out.move_request.CopyFrom(_request(message))
         case MoveAnswer(move, number, error, replies, is_temporary):
             out.move_answer.CopyFrom(pb.MoveAnswer(move=_move(move), number=number, error=error[:TEXT_MAX]))
-            out.move_answer.replies = b"" if replies is None else msgpack.packb(replies)
+            out.move_answer.replies = msgpack.packb(replies)
             out.move_answer.is_temporary = is_temporary
         case MoveQuestion(move):
             out.move_question.CopyFrom(pb.MoveQuestion(move=_move(move)))
@@ -56,9 +56,9 @@ def _move(move: MoveId) -> pb.MoveId:
 def _request(request: MoveRequest) -> pb.MoveRequest:
     out = pb.MoveRequest(move=_move(request.move), number=request.number)
     match request.body:
-        case MoveOffer(slots, closed, is_old):
+        case MoveOffer(slots, closed):
             spans = [pb.SlotSpan(first=first, last=last) for first, last in ranges_of(slots)]
-            out.offer.CopyFrom(pb.MoveOffer(slots=spans, closed=sorted(closed), sends_commands=not is_old))
+            out.offer.CopyFrom(pb.MoveOffer(slots=spans, closed=sorted(closed), sends_commands=True))
         case MovePiece(writes, reads, memory_bytes, is_last):
             out.piece.commands = packed = msgpack.packb((writes, reads))
             out.piece.crc32c = google_crc32c.value(packed)
@@ -80,7 +80,7 @@ def decode(message: pb.Message) -> SlotMessage:
             return MoveRequest(_move_id(request.move), _number(request.number), _body(request))
         case "move_answer":
             answer = message.move_answer
-            replies = (_unpacked(answer.replies, list) or ()) if answer.replies else None
+            replies = _unpacked(answer.replies, list) or ()
             return MoveAnswer(
                 _move_id(answer.move),
                 _number(answer.number),
@@ -102,11 +102,7 @@ def _body(request: pb.MoveRequest) -> MoveBody:
                 if not span.first <= span.last < SLOT_COUNT:
                     raise ValueError(f"slots {span.first}-{span.last} are no range of slots")
                 slots.update(Slot(slot) for slot in range(span.first, span.last + 1))
-            return MoveOffer(
-                frozenset(slots),
-                frozenset(map(checked_shard_id, request.offer.closed)),
-                not request.offer.sends_commands,
-            )
+            return MoveOffer(frozenset(slots), frozenset(map(checked_shard_id, request.offer.closed)))
         case "piece":
             return _piece(request.piece)
         case "given":
@@ -118,8 +114,7 @@ def _body(request: pb.MoveRequest) -> MoveBody:
 
 
 def _piece(piece: pb.MovePiece) -> MovePiece:
-    if not (packed := piece.commands):
-        return MovePiece()  # from an older release, whose move this node has not accepted
+    packed = piece.commands
     if google_crc32c.value(packed) != piece.crc32c:
         raise ValueError("a piece of a slot move has the wrong checksum")
     writes, reads = _unpacked(packed, tuple)

@@ -24,9 +24,6 @@ class TwoMembers(TwoEngines):
         super().__init__(ours, theirs)
         self.replicas, self.skipped = ["replica"], {}
 
-    async def read_where_known(self, commands):
-        return await self.read_all(0, commands)
-
     async def close(self):
         pass
 

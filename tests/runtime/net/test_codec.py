@@ -41,6 +41,7 @@ from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.messages import SnapshotChunk, SnapshotFetch, SnapshotOffer
 from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
+from azimuth.cluster.version import VERSION
 
 MEMBERSHIP = encode_membership(Membership(frozenset({NodeId("0001-001")})))
 numbers = st.integers(0, NUMBER_MAX)
@@ -160,7 +161,7 @@ def test_a_flat_message_has_the_fields_of_its_protobuf(name: str) -> None:
 
 
 def test_hello_round_trips() -> None:
-    hello = Hello(1, "c", NodeId("0001-001"), NodeId("0001-002"), 77, features=("settings", "later"))
+    hello = Hello(1, "c", NodeId("0001-001"), NodeId("0001-002"), 77, version=9)
     frame = decode_frame(encode_hello(hello))
     assert (frame.hello, frame.session, frame.sequence, frame.messages) == (hello, 77, 0, [])
 
@@ -253,3 +254,17 @@ def test_damaged_large_frame_is_decoded_as_the_protobuf_library_decodes_it() -> 
         if (frame := codec._decode_large_entry(BytesIO(damaged))) is not None:
             decoded.append(frame == decode_frame(damaged))
     assert decoded and all(decoded)
+
+
+def test_hello_names_the_25_features_that_the_previous_release_needs() -> None:
+    sent = pb.Frame.FromString(encode_hello(Hello(1, "c", NodeId("a"), NodeId("b"), 77))).hello
+    assert (sent.version, len(set(sent.features))) == (VERSION, 25)
+
+
+@pytest.mark.parametrize(("missing", "version"), [(None, 7), ("operations", 0)])
+def test_hello_without_a_version_is_from_the_previous_release_only_if_it_names_all_features(missing, version):
+    frame = pb.Frame.FromString(encode_hello(Hello(1, "c", NodeId("a"), NodeId("b"), 77)))
+    frame.hello.ClearField("version")
+    if missing:
+        frame.hello.features.remove(missing)
+    assert decode_frame(frame.SerializeToString()).hello.version == version

@@ -16,7 +16,7 @@ from grpc import aio
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.clients.client_errors import ClientErrors
 from azimuth.cluster.live.bench.baselines import free_ports
-from azimuth.cluster.node.features import Handshake
+from azimuth.cluster.node.host import Handshake
 from azimuth.cluster.raft.config import LeaseTiming
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, TimeoutNow
 from azimuth.cluster.runtime.net import peer_transport as module
@@ -26,6 +26,7 @@ from azimuth.cluster.runtime.net.peer_transport import Link, PeerTransport
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.version import VERSION
 
 A, B = NodeId("0001-001"), NodeId("0001-002")
 
@@ -51,9 +52,7 @@ class Peer:
     def __init__(self, node_id: NodeId, ports: dict[NodeId, int], cluster_id: str = "c", errors=None) -> None:
         self.got: list[tuple[NodeId, PeerMessage]] = []
         self.batches = 0
-        self.handshake = Handshake(
-            (f"feature of {node_id}",), f"token of {node_id}".encode(), LeaseTiming(110, 40)
-        )
+        self.handshake = Handshake(VERSION + 1, f"token of {node_id}".encode(), LeaseTiming(110, 40))
         self.handshakes: dict[NodeId, Handshake] = {}
         self.log = RecordingLog()
         self.transport = PeerTransport(
@@ -218,7 +217,7 @@ async def test_frames_of_another_session_or_out_of_sequence_are_ignored_and_end_
                 A,
                 7,
                 node_token=b"token of 0001-002",
-                features=("feature of 0001-002",),
+                version=VERSION + 1,
                 lease_ms=110,
                 heartbeat_ms=40,
             )
@@ -260,6 +259,7 @@ async def test_newer_stream_replaces_the_older_stream() -> None:
     ("hello", "reason"),
     [
         (Hello(1, "other", A, B, 7), "is of cluster other"),
+        (Hello(1, "c", A, B, 7, version=6), "runs a release before 0.7.0"),
         (Hello(2, "c", A, B, 7), "speaks protocol 2"),
         (Hello(1, "c", A, NodeId("0001-009"), 7), "wants to talk to 0001-009"),
         (Hello(1, "c", NodeId("0001-003"), B, 7), "not a node of this cluster any more"),

@@ -26,10 +26,8 @@ MESSAGES: tuple[SlotMessage, ...] = (
     MoveRequest(MOVE, 2, PIECE),
     MoveRequest(MOVE, 3, MoveGiven(MOVED.encode())),
     MoveRequest(MOVE, 0, MoveOver(Ownership().encode())),
-    MoveRequest(MOVE, 1, MoveOffer(frozenset(), is_from_old_release=True)),
     MoveAnswer(MOVE, 9, "why", is_temporary=True),
     MoveAnswer(MOVE, 9, "", [1, [b"a"], None]),
-    MoveAnswer(MOVE, 9, "", None),
     MoveQuestion(MOVE),
     SlotUpdate(MOVED.encode()),
 )

@@ -1,4 +1,4 @@
-"""The leader's checks of membership changes. The requests name no voters, like those of release 0.6.0."""
+"""The leader's checks of membership changes. The requests name no voters."""
 
 from dataclasses import replace
 

@@ -6,7 +6,6 @@ import pytest
 
 from azimuth.cluster.engine.forks import CheckIncomplete
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
 from azimuth.cluster.runtime.health import snapshot_problems
 from azimuth.cluster.shard.messages import SnapshotChunk, SnapshotFetch, SnapshotOffer
 from azimuth.cluster.shard.snapshot import store
@@ -109,9 +108,9 @@ def serve(sender, follower):
 
 
 @pytest.mark.parametrize("has_engine", [True, False], ids=["replica", "journal"])
-@pytest.mark.parametrize("proof", [None, "digest", "leader"])
+@pytest.mark.parametrize("has_digest", [True, False])
 @pytest.mark.parametrize("error", [None, *FAILED_CHECKS], ids=["passed", "failed", "incomplete"])
-def test_leaders_snapshot_replaces_the_log_only_after_the_followers_check(error, proof, has_engine):
+def test_leaders_snapshot_replaces_the_log_only_after_the_followers_check(error, has_digest, has_engine):
     class UnpublishedCheck(Check):
         def finish(self):
             assert not any(name.endswith(".json") for name in follower.disk.list()), "a restart would use it"
@@ -123,15 +122,13 @@ def test_leaders_snapshot_replaces_the_log_only_after_the_followers_check(error,
     follower.node.snapshot_copies.request_new = requests.append
     sender.snapshot()
     newest = sender.snapshots.newest
-    offered = newest if proof == "digest" else replace(newest, digest=NO_DIGEST)
-    features = ALL_FEATURES if proof == "leader" else ALL_FEATURES - {Feature.CHECKED_SNAPSHOTS}  # as 0.4.0
-    follower.node.on_handshake(LEADER, Handshake(tuple(features)))
+    offered = newest if has_digest else replace(newest, digest=NO_DIGEST)
     follower.tell(10)
     serve(sender, follower)
     for _ in range(10):
         follower.node.on_peer_messages(LEADER, [SnapshotOffer(1, offered.encode())])
         follower.run_for(50_000)
-    if error is None or (proof and isinstance(error, CheckIncomplete)):
+    if error is None or isinstance(error, CheckIncomplete):
         assert (follower.snapshots.kept, follower.storage.first_index) == ([offered], offered.index + 1)
     else:
         assert (follower.storage.first_index, follower.storage.last_index) == (1, 10)
@@ -150,6 +147,7 @@ def test_copy_counts_only_after_its_own_check(error):
     follower.snapshots._copy = copy
     serve(sender, follower)
     follower.snapshots.receiver.on_offer(LEADER, copy)
+    follower.node.raft.leader = None  # so the sender's own check is no proof
     wait(follower, 1_000_000)
     assert follower.snapshots.kept == ([] if error else [copy])
     assert [name for name in follower.disk.list() if not name.endswith(".bad")] == files_of(

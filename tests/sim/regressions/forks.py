@@ -6,7 +6,6 @@ The simulator compares every accepted file with the committed log (invariant 19)
 import errno
 from typing import Any
 
-from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.job import Phase
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
@@ -172,20 +171,17 @@ def has_replayed(stage: Stage, machine: Machine) -> bool:
     return any(snapshot.has_digest for snapshot in snapshots_of(stage, machine).kept)
 
 
-def journal_only(*, is_leader_old: bool) -> list[str]:
-    """Compact the logs while the only replica is down. The journal-only node replays only for an old
-    leader."""
+def journal_only() -> list[str]:
+    """Compact the logs while the only replica is down. The journal-only node copies a snapshot."""
     stage = make_stage(replicas=1, has_replay_memory=False, primaries_return_after_us=0)
 
     def script() -> None:
         primary, replica = start(stage)
         (journal,) = stage.others(primary, replica)
         stage.kill(replica)
-        if is_leader_old:
-            stage.node(journal).inner.features.set(primary.id, ALL_FEATURES - {Feature.SNAPSHOT_COPIES})
         write_until_compacted(stage, primary)
         write_until_compacted(stage, journal)
-        stage.expect(has_replayed(stage, journal) == is_leader_old, "the journal-only node chose wrongly")
+        stage.expect(not has_replayed(stage, journal), "the journal-only node replayed its log")
 
     return stage.play(script)
 
@@ -235,7 +231,7 @@ def unloadable_file(stage: Stage) -> None:
 
 
 def scenario_45_fallbacks() -> list[str]:
-    found = journal_only(is_leader_old=False) + journal_only(is_leader_old=True) + unloadable_file()
+    found = journal_only() + unloadable_file()
     return found + failing_forks(has_replay_memory=True) + failing_forks(has_replay_memory=False)
 
 

@@ -11,7 +11,7 @@ from azimuth.cluster.archive.marks import MarkFormat, MarkKind
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.migration import record
 from azimuth.cluster.migration.completeness import incomplete_reason_of
-from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
+from azimuth.cluster.node.stored_formats import NoopRecord, record_in_noop
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard import history, ledger, modules, settings
 from azimuth.cluster.shard.envelope import decode_envelope
@@ -93,7 +93,7 @@ class History:
             self.start_from(manifest, lambda: (it.payload for it in self._entries(first, entry.index - 1)))
         elif entry.kind is EntryKind.RECORD:
             if (tag := decode_envelope(payload).tag) not in (ledger.TAG, history.TAG):
-                raise ValueError(f"it needs the feature {tag!r} of a newer version")
+                raise ValueError(f"it has a record of the kind {tag!r}, from a newer version")
         elif record_in_noop(entry) is NoopRecord.MIGRATION:
             self.following = self.following.after_entry(record.decode(payload))
         elif record_in_noop(entry) is NoopRecord.SETTINGS and modules.PREFIX.encode() in payload:
