@@ -26,9 +26,9 @@ EVENT: Final = "client_error_contained"
 _PACKAGE: Final = "azimuth.cluster."
 # The lane's wrappers around a client's receiver hold no state of the lane.
 _REPLY_WRAPPERS: Final = {
-    (f"{_PACKAGE}front.engine.lane", "deliver"),
-    (f"{_PACKAGE}front.engine.lane_completions", "deliver"),
-    (f"{_PACKAGE}front.engine.lane_completions", "_set_outcome"),
+    (f"{_PACKAGE}front.lanes.lane", "deliver"),
+    (f"{_PACKAGE}front.lanes.lane_completions", "deliver"),
+    (f"{_PACKAGE}front.lanes.lane_completions", "_set_outcome"),
 }
 
 
