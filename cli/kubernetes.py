@@ -10,7 +10,12 @@ import click
 
 from azimuth.cli.options import dir_option
 from azimuth.cluster.control.kubernetes.api import KubernetesApi
-from azimuth.cluster.control.kubernetes.hooks import Hooks, delete_earlier_jobs, renew_certificates
+from azimuth.cluster.control.kubernetes.hooks import (
+    Hooks,
+    check_running_release,
+    delete_earlier_job,
+    renew_certificates,
+)
 from azimuth.cluster.control.kubernetes.preflight import check_no_downgrade
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.rollout import Rollout
@@ -73,7 +78,8 @@ def prepare(name: str, values: str, timeout_s: int) -> None:
         azimuth kubernetes prepare --release db
     """
     with opened(name, values) as (api, release, directory):
-        delete_earlier_jobs(api, release)
+        check_running_release(api, release, directory)
+        delete_earlier_job(api, release)
         Hooks(api, release, directory, JobWaiter(click.echo, timeout_s)).prepare()
 
 

@@ -127,7 +127,7 @@ def run_command(ending: Ending) -> int:
     import click
 
     from azimuth.cli.commands import cli
-    from azimuth.cluster.errors import AzimuthError
+    from azimuth.cluster.errors import AzimuthError, UnsupportedRelease
 
     asked_for_help = getattr(click.exceptions, "NoArgsIsHelpError", ())  # click 8.2
     try:
@@ -150,6 +150,9 @@ def run_command(ending: Ending) -> int:
     except BrokenPipeError:
         # The reader closed the pipe (`| head`). Redirect stdout, so that the flush at exit does not fail too.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return EXIT_FAILED
+    except UnsupportedRelease as error:  # it has a line for each command to run
+        print(f"azimuth: {error}", file=sys.stderr)
         return EXIT_FAILED
     except (AzimuthError, OSError) as error:
         notes = notes_of(error)

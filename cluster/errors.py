@@ -69,6 +69,10 @@ class NewerFormat(ConfigError):
         self.finding = finding
 
 
+class UnsupportedRelease(AzimuthError):
+    """A running node is of a release that this one cannot work with. The message may have several lines."""
+
+
 class LaunchError(AzimuthError):
     """A process failed to start or stop, or an operation on running nodes failed. The message is one line."""
 

@@ -2,17 +2,20 @@
 
 A node may be dead, paused or starting. Calls to several nodes omit such a node from their result, and calls
 to a single node raise `Unreachable`.
+
+Every operation reads the nodes' statuses before it acts. So `Admin.statuses` is the one place that refuses a
+node older than `OLDEST_RELEASE`, and no other code needs to know such nodes.
 """
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
-from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.errors import AzimuthError, UnsupportedRelease
+from azimuth.cluster.operations.node_status import OLDEST_RELEASE, NodeStatus, is_supported
 from azimuth.cluster.operations.waiting import CommandClock
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.gossip import MembersRecord
@@ -38,6 +41,8 @@ class Admin(ABC):
         self.addresses: dict[NodeId, str] = {}  # as `host:peer_port`
         # The replies to `layouts` from nodes that were not the expected ones, by `host:peer_port`.
         self.foreign_replies: dict[str, admin_pb2.LayoutReply] = {}
+        # Returns the steps that upgrade this cluster if it is too old for a rolling upgrade.
+        self.upgrade_steps: Callable[[], list[str]] = list
         self.learn(nodes)
 
     @abstractmethod
@@ -73,10 +78,32 @@ class Admin(ABC):
     ) -> dict[NodeId, Any]:
         return self.call_each(dict.fromkeys(nodes, request), method, timeout_s)
 
-    def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]:
-        """Return the status of each of `nodes` that answers."""
+    def statuses(
+        self, nodes: Sequence[NodeId], timeout_s: float = 1.0, *, any_release: bool = False
+    ) -> dict[NodeId, NodeStatus]:
+        """Return the status of each of `nodes` that answers. Raises UnsupportedRelease if one is too old,
+        unless the caller reads only the ids and passes `any_release`."""
         replies = self._call_all(nodes, "Status", admin_pb2.StatusRequest(), timeout_s)
+        if not any_release:
+            self._check_releases(replies)
         return {node: NodeStatus.from_reply(reply) for node, reply in replies.items()}
+
+    def _check_releases(self, replies: Mapping[NodeId, admin_pb2.StatusReply]) -> None:
+        if not (old := {node: it for node, it in replies.items() if not is_supported(it.version)}):
+            return
+        for node, reply in old.items():
+            if self.cluster_id not in ("", reply.cluster_id):  # it would accept requests meant for `node`
+                raise UnsupportedRelease(
+                    f"a node of cluster {reply.cluster_id}, which is older than {OLDEST_RELEASE}, has the "
+                    f"address {self.addresses[node]} of {node} of cluster {self.cluster_id}: stop that node, "
+                    "or copy cluster.toml from a running node's host"
+                )
+        steps = "".join(f"\n  {number}. {step}" for number, step in enumerate(self.upgrade_steps(), start=1))
+        raise UnsupportedRelease(
+            f"a release older than {OLDEST_RELEASE} runs on {', '.join(sorted(old))}, so this version can "
+            "neither manage the cluster nor upgrade it while it serves. Read docs/reference/upgrade.md, then "
+            f"stop the cluster, install the new version and start it{':' if steps else ''}{steps}"
+        )
 
     def engine_reports(
         self, nodes: Sequence[NodeId], timeout_s: float = 2.0

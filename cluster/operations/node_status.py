@@ -16,6 +16,7 @@ from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.runtime.pb.admin_pb2 import ReplicationStatus, RunningMove, StatusReply
 from azimuth.cluster.types import Az, NodeId, ShardId
 
+OLDEST_RELEASE: Final = "0.7.0"  # commands refuse older nodes, and a rolling upgrade starts from it
 _GRAY_FAILURES: Final = ("slow_disk", "slow_engine", "slow_links", "clock_skew_ms")
 ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses writes
 _E = TypeVar("_E", bound=Enum)
@@ -259,6 +260,11 @@ def _member_or_none(kind: type[_E], value: object) -> _E | None:
 
 
 def parse_release(version: str) -> tuple[int, ...]:
-    """Parse "0.2.0.dev0" into (0, 2, 0). Returns () for a node that is too old to report a version."""
+    """Parse "0.8.0.dev0" into (0, 8, 0). Returns () for any other text."""
     found = re.match(r"\d+(\.\d+)*", version)
     return tuple(int(part) for part in found[0].split(".")) if found else ()
+
+
+def is_supported(version: str) -> bool:
+    """Return whether commands can work with a node that reports the Azimuth `version`."""
+    return parse_release(version) >= parse_release(OLDEST_RELEASE)

@@ -333,7 +333,7 @@ class Platform(ABC):
         if not others:
             return []
         with self.admin(allow_expired_certificate=True) as admin:
-            answers = admin.statuses(others)
+            answers = admin.statuses(others, any_release=True)  # `down` must be able to stop old nodes
         answering = {node for node, it in answers.items() if (it.cluster_id, it.node) == (ours, node)}
         if unmarked := {node for node in answering if not self.is_supervised(node)}:
             # A killed command may have started one of them without recording it.

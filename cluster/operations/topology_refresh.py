@@ -52,9 +52,9 @@ def using_real_topology(
     is_unverified = not replies and not with_files
     for node in topology.nodes:
         other = admin.foreign_replies.get(f"{node.host}:{node.peer_port}")
-        if other is not None and (is_unverified or not other.node):  # before 0.7.0, nodes refuse no request
+        if other is not None and is_unverified:
             refuse_or_warn(
-                f"{other.node or 'a node'} of cluster {other.cluster_id} has the address that "
+                f"{other.node} of cluster {other.cluster_id} has the address that "
                 f"{path} gives to {node.id} of cluster {topology.cluster_id}: {_COPY_AGAIN}"
             )
             break

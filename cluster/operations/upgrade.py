@@ -217,7 +217,7 @@ def _check_restarted(
             )
         if is_old(answer, done):
             raise LaunchError(
-                f"{node} came back with version {answer.version or '0.1'} and "
+                f"{node} came back with version {answer.version} and "
                 f"{answer.engine_version or 'no engine'}: install {done.version} with {done.engine} on "
                 f"{platform.node(node).host}, and run the command again"
             )

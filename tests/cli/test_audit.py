@@ -13,6 +13,7 @@ from typing import Any
 import grpc
 import pytest
 
+from azimuth import __version__
 from azimuth.cli.policies import POLICIES, Policy, Support
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
@@ -69,7 +70,7 @@ def test_commands_are_audited_unless_listed_as_read_only() -> None:
 
 class Answering(admin_pb2_grpc.AdminServicer):
     def Status(self, request: Any, context: Any) -> admin_pb2.StatusReply:
-        return admin_pb2.StatusReply(node="0001-001")
+        return admin_pb2.StatusReply(node="0001-001", version=__version__)
 
 
 def test_node_with_a_slow_handshake_still_answers() -> None:

@@ -6,13 +6,14 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
+from azimuth import __version__
 from azimuth.cli.commands import cli
 from azimuth.cli.supervised import current_layout
 from azimuth.cluster.backups.commands import daily
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations import keys
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import AzimuthError, ConfigError, UnsupportedRelease
 from azimuth.cluster.operations.layout import _updated_shard
 from azimuth.cluster.operations.unfinished import ROTATION
 from azimuth.cluster.runtime.admin import AdminService
@@ -41,7 +42,7 @@ class FakeNodes:
         self.providers = {}
         self.master_key = ""
         self.accepts_new_key = False
-        self.is_old_release = False
+        self.version = __version__
 
     def write_copy(self, topology=REAL, encryption="") -> None:
         save(ClusterConfig(topology, encryption=encryption), self.directory / "cluster.toml")
@@ -60,14 +61,17 @@ class FakeNodes:
                 self.providers[node] = request.provider
             return admin_pb2.KeysReply(provider=self.providers.get(node), master_key=self.master_key)
         if isinstance(request, admin_pb2.StatusRequest):
-            return admin_pb2.StatusReply(cluster_id=REAL.cluster_id, node=node, serving="replica")
+            return admin_pb2.StatusReply(
+                cluster_id=REAL.cluster_id, node=node, serving="replica", version=self.version
+            )
         if isinstance(request, admin_pb2.SlotsRequest):
             return admin_pb2.SlotsReply(record=SlotRecord(reservation=self.reservation).encode())
         members = [members_of(shard.nodes).encode() for shard in REAL.shards]
         record = admin_pb2.IntroduceRequest(shard=ADDED.id, version=FIRST_VERSION, members=members[1])
-        newer = {} if self.is_old_release else {"node": node, "members": members[: len(self.shards)]}
         records = [record] if ADDED in self.shards else []
-        return admin_pb2.LayoutReply(cluster_id=REAL.cluster_id, records=records, **newer)
+        return admin_pb2.LayoutReply(
+            cluster_id=REAL.cluster_id, records=records, node=node, members=members[: len(self.shards)]
+        )
 
     def run(self, *words: str) -> ClusterConfig:
         done = CliRunner().invoke(cli, [*words, "--dir", str(self.directory)], catch_exceptions=False)
@@ -130,12 +134,11 @@ def test_stopped_cluster_may_share_its_ports_only_with_nodes_that_check_the_reci
     nodes.write_copy(replace(REAL, cluster_id="stopped"))
     (nodes.directory / "nodes" / "0001-001").mkdir(parents=True)
     with current_layout("parameters set", nodes.directory):
-        nodes.is_old_release = True
-    with (
-        pytest.raises(ConfigError, match="has the address"),
-        current_layout("parameters set", nodes.directory),
+        nodes.version = "0.6.0"
+    with pytest.raises(
+        UnsupportedRelease, match=r"older than 0\.7\.0, has the address .* of cluster stopped"
     ):
-        pass
+        nodes.run("parameters", "set", "hz", "20")
 
 
 @pytest.mark.parametrize(("cluster_id", "node_id"), [("other", "0001-001"), (REAL.cluster_id, "0001-002")])

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from azimuth import __version__
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.admin import Admin
 from azimuth.cluster.operations.slot_ranges import each_slot
@@ -63,7 +64,12 @@ class Nodes(Admin):
     def on_status(self, node, request):
         serving = "primary" if node.endswith("1") else "replica"
         return pb.StatusReply(
-            cluster_id=self.cluster_id, node=node, shard=node[:4], serving=serving, confirmed=True
+            cluster_id=self.cluster_id,
+            node=node,
+            shard=node[:4],
+            serving=serving,
+            confirmed=True,
+            version=__version__,
         )
 
     def on_slotsizes(self, node, request):

@@ -2,7 +2,8 @@
 
 The first node of each shard reports that it is primary. Files beside the cluster's directory change its
 behaviour. The nodes listed in `fail` exit at once with a line on stderr, like nodes that cannot start; with
-`full-disk` they first fill the disk. With `no-engine`, all nodes report that their engines keep dying.
+`full-disk` they first fill the disk. With `no-engine`, all nodes report that their engines keep dying. With
+`old-release`, they report a version that is too old for a rolling upgrade.
 """
 
 import argparse
@@ -19,6 +20,7 @@ from typing import Any
 
 import grpc
 
+from azimuth import __version__
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 
 _Base: Any = admin_pb2_grpc.AdminServicer  # generated code, not annotated
@@ -67,6 +69,7 @@ def main() -> None:
     status = {
         "cluster_id": config["cluster_id"],
         "node": spec["id"],
+        "version": "0.6.0" if (failing.parent / "old-release").exists() else __version__,
         "shard": shard["id"],
         "az": spec["az"],
         "serving": "primary" if spec["id"] == primary else "replica",

@@ -20,6 +20,7 @@ import secrets
 import socket
 import time
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -43,7 +44,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.modules import await_modules
-from azimuth.cluster.operations.shard_steps import UpgradeUnfinished, nodes_without_steps
+from azimuth.cluster.operations.node_status import is_supported
 from azimuth.cluster.operations.shards import add_shard, remove_shard
 from azimuth.cluster.slot_moves.operations.cancel_moves import MoveCancelled
 from azimuth.cluster.slot_moves.operations.move_slots import (
@@ -99,6 +100,8 @@ class Hooks:
         preflight.check_immutable_values(
             release, self._state, old.topology.cluster_id, is_deployed=is_deployed
         )
+        if self._state.version and not is_supported(self._state.version):
+            self._state.removing = []  # such a cluster is stopped now, so it must start with all its shards
         preflight.check_shards_are_intact(api, release, stored)
         self._with_values(old)  # raises if the value `config` is invalid
         self._provide_certificates(old)  # no node answers to an expired certificate
@@ -119,7 +122,7 @@ class Hooks:
 
     def _with_values(self, old: ClusterConfig) -> ClusterConfig:
         """Return `old` with the release's values. Raft's timeouts are kept even if a newer image has other
-        defaults, because the pods that it replaces may run a release that does not announce its timeouts."""
+        defaults, because old and new pods run side by side during the rollout."""
         return replace(self._release.config(old.topology), raft=old.raft, formed_shards=old.formed_shards)
 
     def _store(self, config: ClusterConfig) -> None:
@@ -151,8 +154,6 @@ class Hooks:
         surplus = [shard.id for shard in self._stored.launcher().topology.shards[self._release.shards :]]
         if not surplus:
             return
-        if self._has_old_nodes():
-            raise ConfigError("the upgrade must finish first: change the image now, and `shards` afterwards")
         self._state.needs_rebalance = True  # in case the next values keep these shards after all
         self._stored.save()
         # A shard that has not served yet has no pods to receive slots. `finish` gives it its share.
@@ -167,12 +168,7 @@ class Hooks:
         while state.removing:
             shard = state.removing[-1]
             position = [it.id for it in self._stored.launcher().topology.shards].index(ShardId(shard)) + 1
-            try:
-                self._retry(partial(self._remove_shard, shard))
-            except UpgradeUnfinished:  # the Job of an earlier release has not removed it, so it can stay
-                state.removing = []
-                self._stored.save()
-                break
+            self._retry(partial(self._remove_shard, shard))
             state.removing.pop()
             state.adding = [other for other in state.adding if other != shard]
             state.deleting.append(position)
@@ -185,12 +181,6 @@ class Hooks:
 
     def _remove_shard(self, shard: str) -> None:
         remove_shard(self._stored.launcher(), shard, _ignore_progress)
-
-    def _has_old_nodes(self) -> bool:
-        """Return whether a pod still runs a release with which no shard can be removed."""
-        launcher = self._stored.launcher()
-        with launcher.admin() as admin:
-            return bool(nodes_without_steps(ask(launcher.topology, admin, launcher.node_ids()).values()))
 
     def _delete_pods_and_volumes(self, position: int) -> None:
         """Delete the StatefulSet at `position` and its volumes, and wait until they are gone.
@@ -264,8 +254,7 @@ class Hooks:
         self._stored.save()
 
     def _record_formed_shards(self) -> None:
-        """List all shards as formed in cluster.toml. Older nodes refuse that key, so call this after the
-        rollout."""
+        """List all shards as formed in cluster.toml."""
         config = self._stored.launcher().config
         formed = " ".join(shard.id for shard in config.topology.shards)
         if formed != config.formed_shards:
@@ -357,11 +346,20 @@ class Hooks:
         return missing and f"a primary in shard {missing}"
 
 
-def delete_earlier_jobs(api: KubernetesApi, release: Release) -> None:
+def check_running_release(api: KubernetesApi, release: Release, directory: Path) -> None:
+    """Raise UnsupportedRelease if a pod is too old for a rolling upgrade. Changes no resource."""
+    if (stored := StoredCluster(api, release, directory)).exists:
+        download_certificates(api, release, directory / TLS_NAME)
+        launcher = stored.launcher()
+        # `prepare` replaces unusable certificates, and then asks the nodes again.
+        with suppress(ConfigError), launcher.admin() as admin:
+            ask(launcher.topology, admin, launcher.node_ids())
+
+
+def delete_earlier_job(api: KubernetesApi, release: Release) -> None:
     """Delete the `finish` Job of an earlier operation, which may still run if Helm was killed, so that
     `prepare` need not wait for it. Helm replaces only a Job of the same name."""
-    for name in ("finish", "hook"):  # charts before 0.4.0 call both Jobs "hook"
-        api.delete("jobs", f"{release.name}-{name}")
+    api.delete("jobs", f"{release.name}-finish")
 
 
 def renew_certificates(api: KubernetesApi, release: Release, directory: Path, waiter: JobWaiter) -> list[str]:

@@ -31,6 +31,7 @@ from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.host_probe import SystemHostProbe
 from azimuth.cluster.control.local.processes import ProcessRef
+from azimuth.cluster.control.local.upgrade_steps import upgrade_steps
 from azimuth.cluster.control.slowness import SystemClock
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.node.data_directory.files import NEW_NAME
@@ -196,12 +197,22 @@ class ClusterDirectory(Platform):
         """
         if not allow_expired_certificate and (ended := self.ended_certificates([ADMIN])):
             raise ConfigError(ended)
-        return AdminClient(
+        admin = AdminClient(
             self.topology.nodes,
             caller(self.config, self.directory),
             self.config.raft.round_trip_ms,
             self.topology.cluster_id,
         )
+        admin.upgrade_steps = self._upgrade_steps
+        return admin
+
+    def _upgrade_steps(self) -> list[str]:
+        local = self.nodes_with_files()
+        supervised = [node for node in self.node_ids() if node not in local or self.is_supervised(node)]
+        steps = upgrade_steps(self.topology, self.directory, supervised)
+        if self.config.durability == "async":
+            return ["Save the data that you need, because an asynchronous cluster loses them all.", *steps]
+        return steps
 
     def ended_certificates(self, names: Iterable[str] | None = None) -> str:
         """Return a one-line error message if a certificate in `names` (default all) has expired, otherwise

@@ -22,7 +22,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.stopped_settings import config_with
 from azimuth.cluster.control.local.up import down
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import AzimuthError, ConfigError, UnsupportedRelease
 from azimuth.cluster.node.setting_names import WRITE_STOP
 from azimuth.cluster.operations.admin import Admin
 from azimuth.cluster.operations.layout import current_topology
@@ -47,8 +47,8 @@ class Ended(NamedTuple):
         if self.archived_ms is not None:
             return ""
         return (
-            "no node answered, so the log archive was not completed now. It may lack the last writes, unless "
-            "an earlier `azimuth down` has completed it"
+            "no node answered, or the nodes were too old, so the log archive was not completed now. It may "
+            "lack the last writes, unless an earlier `azimuth down` has completed it"
         )
 
 
@@ -59,8 +59,11 @@ def stop_cluster(launcher: Launcher, on_progress: Progress) -> Ended:
     with launcher.locked(on_progress):
         archived_ms = None
         try:
-            # Unusable certificates must not keep the nodes running.
-            with suppress(ConfigError), launcher.admin(allow_expired_certificate=True) as admin:
+            # Neither unusable certificates nor an old release may keep the nodes running.
+            with (
+                suppress(ConfigError, UnsupportedRelease),
+                launcher.admin(allow_expired_certificate=True) as admin,
+            ):
                 if launcher.running():
                     archived_ms = complete_archive(admin, launcher.topology.shards, on_progress)
         except ArchiveIncomplete as error:
@@ -69,9 +72,10 @@ def stop_cluster(launcher: Launcher, on_progress: Progress) -> Ended:
                 f"the nodes are stopped, but the log archive is incomplete ({error}). The missing writes are "
                 "still in the nodes' logs, and are archived after `azimuth up`."
             ) from None
+        stopped = down(launcher)
         if archived_ms is None and not _backup_settings(launcher).archive_days:
             archived_ms = 0
-        return Ended(down(launcher), archived_ms)
+        return Ended(stopped, archived_ms)
 
 
 def delete_cluster(launcher: Launcher, on_progress: Progress, final: FinalSnapshot | None = None) -> Ended:
@@ -109,12 +113,6 @@ def _back_up(launcher: Launcher, admin: Admin, on_progress: Progress, final: Fin
         raise ConfigError(f"too few nodes of shard {', '.join(down_shards)} answer: run `azimuth up`")
     await_primaries(admin, shards)
     verify = partial(_verify_archive, launcher, on_progress)
-    if any(status.writes_stopped is None for status in statuses.values()):
-        if final:
-            raise ConfigError("an older release cannot stop its writes: the upgrade must finish first")
-        complete_and_verify(admin, shards, verify, on_progress)
-        # Such nodes hold their writes only for some seconds, so the last ones stay unverified.
-        return complete_and_verify(admin, shards, lambda time_ms: None, on_progress)
     try:
         on_progress("stopping the writes")
         stopped_ms = stop_writes(launcher, admin, shards, time.time_ns() // 1_000_000)

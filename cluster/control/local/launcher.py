@@ -71,10 +71,6 @@ LAUNCHED = '{"event": "launched"'  # prefix of the first log line of each incarn
 
 NODE_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.main")
 ASYNC_NODE_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.runtime.async_node")
-RELEASED_COMMANDS = {  # the command lines of version 0.1, whose nodes may still be running
-    NODE_COMMAND: (sys.executable, "-P", "-m", "cluster.runtime.main"),
-    ASYNC_NODE_COMMAND: (sys.executable, "-P", "-m", "cluster.runtime.async_node"),
-}
 TERM_TIMEOUT_S = 10.0
 SPAWN_BATCH_MAX = 100  # maximum of nodes started at once: each node's log takes a file descriptor
 
@@ -119,6 +115,12 @@ class Launcher(ClusterDirectory):
         return {node: ref for node, ref in sorted(self.state().nodes.items()) if is_alive(ref)}
 
     # -- starting ------------------------------------------------------------------------------------------
+
+    def check_running_releases(self) -> None:
+        """Raise UnsupportedRelease if a node runs here that a newly started one could not work with."""
+        if awake := sorted(self.running().keys() - self.paused()):
+            with self.admin(allow_expired_certificate=True) as admin:
+                admin.statuses(awake)
 
     def start(self, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
         """Start the stopped nodes among `nodes` and return them, without waiting until they serve.
@@ -223,12 +225,6 @@ class Launcher(ClusterDirectory):
         """Yield the processes that have the command line with which a `Launcher` starts one of `nodes`, or by
         default any node of the cluster."""
         wanted = {tuple(self._argv(node)): node for node in nodes or self.node_ids()}
-        for command, released in RELEASED_COMMANDS.items():
-            wanted |= {
-                (*released, *argv[len(command) :]): node
-                for argv, node in list(wanted.items())
-                if argv[: len(command)] == command
-            }
         for process in psutil.process_iter():
             try:
                 node = wanted.get(tuple(command_line(process)))

@@ -37,14 +37,13 @@ def upgrade(
     if launcher.config.durability == "async":
         raise ConfigError("an asynchronous cluster cannot be upgraded while it runs: use `down` and `up`")
     with launcher.locked(on_progress):
+        with launcher.admin() as admin:  # first, because no option helps with nodes that are too old
+            answers = ask(launcher.topology, admin, launcher.node_ids())
         restart_node = partial(_run_restart_command, restart) if restart else None
         check_can_restart(launcher, restart_node)
         path = find_engine(launcher.config.engine_path if engine is None else engine)
         done = Upgraded(__version__, check_engine(path))
-        with launcher.admin() as admin:  # before the slower trial of the engine
-            check_can_upgrade(
-                launcher, ask(launcher.topology, admin, launcher.node_ids()), done, restart_node
-            )
+        check_can_upgrade(launcher, answers, done, restart_node)  # before the slower trial of the engine
         texts = with_added_modules(launcher, path, modules)
         if restart and not all(it.path.exists() for it in locate_modules(texts, launcher.directory)):
             try_engine(path)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
+from azimuth import __version__
 from azimuth.cluster.access import acl
 from azimuth.cluster.control.kubernetes import hooks, preflight
 from azimuth.cluster.control.kubernetes.release import Release
@@ -53,8 +54,7 @@ class FakeKubernetes:
         self.ownership = Ownership()
         self.settings: dict[str, str] = {}
         self.access = acl.Access()
-        self.version = "0.1.0"
-        self.shard_changes: Any = {}  # None for a release that cannot close a shard
+        self.version = __version__
         self.sign: Any = None  # returns the status of a CertificateRequest
         for name in (
             "add_shard",
@@ -164,7 +164,6 @@ class FakeKubernetes:
                 shard=node.shard,
                 serving="primary",
                 version=self.version,
-                shard_changes=self.shard_changes,
             )
             for node in topology.nodes
             if self._runs(node.shard)

@@ -66,12 +66,6 @@ def test_shard_that_is_added_after_a_removal_gets_a_new_id(kubernetes) -> None:
     }
 
 
-def test_shard_is_not_removed_by_the_operation_that_upgrades_old_pods(kubernetes) -> None:
-    kubernetes.helm(shards=2)
-    kubernetes.shard_changes = None
-    check_refused(kubernetes, "the upgrade must finish first", shards=1)
-
-
 def test_upgrade_keeps_secrets_slots_and_settings_made_by_hand(kubernetes) -> None:
     kubernetes.helm(shards=2, parameters={"hz": 20})
     kubernetes.ownership = kubernetes.ownership.given(range(100), "0002")

@@ -7,6 +7,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from azimuth import __version__
 from azimuth.cluster.control.local import ending, up
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import AzimuthError
@@ -36,7 +37,7 @@ class WorldAdmin(Admin):
 
     def __init__(self, world):
         super().__init__(world.topology.nodes, world.topology.cluster_id, WorldClock(world))
-        self.world, self.is_old_release = world, False
+        self.world = world
 
     def call_each(self, requests, method, timeout_s):
         alive = [node for node in requests if self.world.members[node].alive and method != "Layout"]
@@ -52,8 +53,7 @@ class WorldAdmin(Admin):
         admin = NodeAdmin(node, None, self._sleep)
         if method == "Status":
             reply = await admin.Status(request)
-            if self.is_old_release:
-                del reply.counters["writes_stopped"]
+            reply.version = __version__
             return reply
         rows = json.loads(request.changes or "{}")
         versions, values = ({name: row[column] for name, row in rows.items()} for column in (0, 1))
@@ -139,13 +139,11 @@ def test_killed_deletion_is_listed_and_keeps_its_time_until_up_cancels_it(cluste
 @pytest.mark.parametrize(
     ("dead", "message"),
     [
-        ((), "upgrade must finish"),
         ((SECOND_SHARD,), "too few nodes"),
         ((FIRST, SECOND_SHARD), "a running cluster"),
     ],
 )
 def test_final_snapshot_is_refused_if_the_writes_cannot_be_stopped(cluster, dead, message):
-    cluster.admin.is_old_release = not dead
     stop(cluster.world, *dead)
     with pytest.raises(AzimuthError, match=message):
         cluster.delete(lambda stopped_ms: None)

@@ -49,7 +49,7 @@ rules:
     verbs: [get, list, patch, delete]
   - apiGroups: [batch]
     resources: [jobs]
-    resourceNames: [{{ .Release.Name }}-finish, {{ .Release.Name }}-hook]
+    resourceNames: [{{ .Release.Name }}-finish]
     verbs: [delete]
   {{- include "azimuth.certManagerRule" . | nindent 2 }}
 ---
