@@ -22,7 +22,6 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "chaos": "testing.scenario_run:chaos",
     "check": "cluster.check:check",
     "commands": "allowed_commands:commands_group",
-    "compile": "compile:compile_",
     "cost": "monitoring.cost:cost",
     "demo": "testing.demo:demo",
     "down": "cluster.lifecycle:down",
@@ -52,7 +51,7 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "upgrade": "cluster.operations:upgrade",
     "user": "security.users:user_group",
 }
-# The sections of `azimuth --help`, with every command that is not hidden. Each summary repeats the first
+# The sections of `azimuth --help`, with every command. Each summary repeats the first
 # sentence of the command's docstring, so that listing the commands imports none. A test compares them.
 SECTIONS: Final = {
     "Run a cluster": {

@@ -82,7 +82,6 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "commands allow": Policy(WORKS),
     "commands deny": Policy(WORKS),
     "commands list": Policy(WORKS, is_audited=False),
-    "compile": Policy(OFFLINE, is_audited=False),
     "cost": Policy(WORKS, is_audited=False),
     "demo": Policy(OFFLINE, is_audited=False),
     "down": Policy(REFUSES, in_pod=_KUBERNETES_RUNS_NODES),

@@ -122,7 +122,7 @@ def version_captions(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
     by_version: dict[str, list[str]] = {}
     for node in nodes:
         if node["role"] is not None:
-            by_version.setdefault(node["version"] or "of an unknown version", []).append(node["id"])
+            by_version.setdefault(node["version"], []).append(node["id"])
     if len(by_version) == 1:
         return [f"Azimuth {version}" for version in by_version]
     return [f"Azimuth {version} on {', '.join(ids)}" for version, ids in sorted(by_version.items())]

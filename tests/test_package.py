@@ -108,11 +108,6 @@ def test_the_wheel_works_in_a_project_with_a_package_cluster_and_a_module_cli(
     assert "1 passed, 1 skipped" in run(bin_directory / "python", "-m", "pytest", at=project)
 
 
-def test_the_import_that_version_0_1_documented_works_in_a_checkout() -> None:
-    code = "from cluster.sim.drills import *; print(run_drill('dying', 'async', range(1)).line())"
-    assert run(sys.executable, "-c", code, at=ROOT).startswith("| dying | async |")
-
-
 def test_the_wheel_has_all_scenarios_and_examples(bin_directory: Path, project: Path) -> None:
     summary = json.loads(run(bin_directory / "azimuth", "scenario", "list", "--json", at=project))
     assert {each["name"] for each in summary["scenarios"]} == {

@@ -209,7 +209,6 @@ def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> t
     type=GivenPath(),
     help="The node's data directory.  [default: nodes/ID beside the config]",
 )
-@click.option("--new", is_flag=True, help="Ignored. A new shard forms by itself when all its nodes run.")
 @address_options(*ADDRESS_HELP)
 @click.option(
     "--ready-port",
@@ -218,7 +217,7 @@ def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> t
     help="Answer HTTP requests on this port with 200 while `azimuth node ready` would succeed, else 503.",
 )
 def run_node(
-    config: Path, node_id: str | None, data: Path | None, new: bool, ready_port: int | None, **addresses: Any
+    config: Path, node_id: str | None, data: Path | None, ready_port: int | None, **addresses: Any
 ) -> None:
     """Run one node in the foreground, under a supervisor. It logs to stderr and ends on SIGTERM, after a
     primary has handed over.

@@ -85,7 +85,7 @@ def list_slots(no_sizes: bool, directory: Path, as_json: bool) -> None:
         owners = read_owners(launcher, client)
         if not no_sizes:
             primaries = primaries_by_shard(client.statuses(launcher.node_ids()).values(), confirmed=True)
-            # Releases up to 0.6.0 report neither members nor sizes.
+            # The nodes of an asynchronous cluster report neither members nor sizes.
             shards = [shard for shard, it in primaries.items() if it.members and not it.blocked]
             try:
                 sizes = read_sizes(

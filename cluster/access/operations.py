@@ -68,7 +68,7 @@ def change_access(platform: Platform, action: str, fields: dict[str, Any]) -> Ch
 
 def _may_have_leases(statuses: Iterable[NodeStatus]) -> bool:
     """Return whether a router may still use earlier users than those of these nodes. One node of each
-    shard must report that the leases have expired, unless the shard has only earlier releases."""
+    shard must report that the leases have expired."""
     reports = {(status.shard, status.awaits_router_leases) for status in statuses}
     return any(is_waiting and (shard, False) not in reports for shard, is_waiting in reports)
 

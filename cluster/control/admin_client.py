@@ -89,11 +89,12 @@ class AdminClient(Admin):
         identity: Identity | None = None,
         round_trip_ms: int = 0,
         cluster_id: str = "",
+        upgrade_steps: Callable[[], list[str]] = list,
     ) -> None:
         """Create a client for `nodes`. In a cluster with TLS, `identity` is the caller's certificate. All
         timeouts are extended for nodes that are up to `round_trip_ms` away. With `cluster_id`, a node
         refuses the requests that are meant for another node or cluster."""
-        super().__init__(nodes, cluster_id, SystemClock())
+        super().__init__(nodes, cluster_id, SystemClock(), upgrade_steps)
         self._network_s = CALL_ROUND_TRIPS * round_trip_ms / 1000
         self._identity = identity
         self._channels: dict[tuple[NodeId, str], grpc.Channel] = {}  # by node and address

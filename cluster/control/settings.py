@@ -1,13 +1,10 @@
 """Read and change a cluster's cluster-wide settings (runtime/settings/schema.py names them).
 
 A change is committed by the leader of the first shard, and then confirmed by each node. This writes no file
-and takes no lock, with two exceptions on this machine: a stopped cluster, and nodes of release 0.2.0
-(local/stopped_settings.py).
+and takes no lock, except for a stopped cluster on this machine (local/stopped_settings.py).
 """
 
-import time
 from collections.abc import Mapping
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -15,8 +12,6 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.stopped_settings import (
     change_stored,
     config_with,
-    read_stored,
-    write_files,
 )
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.settings import (
@@ -37,7 +32,7 @@ from azimuth.cluster.runtime.settings.schema import (
 )
 from azimuth.cluster.shard.settings import Changes, SettingsRecord, Values
 from azimuth.cluster.system.config import ClusterConfig
-from azimuth.cluster.system.valkey.parameters import NEW_PARAMETERS, PARAMETERS, checked
+from azimuth.cluster.system.valkey.parameters import PARAMETERS, checked
 
 NETWORK_RULES_MAX: Final = 500  # a node parses the rules on its event loop, which delays its heartbeats
 
@@ -69,14 +64,12 @@ def change_settings(launcher: Launcher, edit: Edit) -> Settings:
     with launcher.admin() as admin:
         nodes = NodeSettings(launcher, admin)
         nodes.survey()
-        if not nodes.replies and not nodes.old:
+        if not nodes.replies:
             if is_cluster_stopped(launcher):
                 with launcher.locked():
                     if is_cluster_stopped(launcher):
                         return settings_when_stopped(launcher, change_stored(launcher, edit))
             nodes.survey()  # the cluster may have been started meanwhile
-        if nodes.old and nodes.old <= launcher.running().keys():
-            return _change_during_upgrade(launcher, nodes, edit)
         before, wanted = commit_settings(launcher, nodes, edit, _public)
         nodes.wait_for(wanted)
         refusing = [node for node in sorted(nodes.replies) if nodes.refusal(node, wanted)]
@@ -117,27 +110,6 @@ def _undo(launcher: Launcher, nodes: NodeSettings, before: Values, made: Setting
         raise AzimuthError(f"an engine refuses the value, and undoing the change failed: {error}") from None
 
 
-def _change_during_upgrade(launcher: Launcher, nodes: NodeSettings, edit: Edit) -> Settings:
-    """Change settings while nodes of an older release run on this machine, which read only the files."""
-    with launcher.locked():
-        nodes.survey()
-        record = nodes.newest()
-        values = record.values if nodes.replies else read_stored(launcher)
-        changes = edit(values)
-        for name in NEW_PARAMETERS:
-            if changes.get(PARAMETER + name) is not None:
-                old = ", ".join(sorted(nodes.old))
-                raise ConfigError(f"{name} is unknown to the release on {old}: finish the upgrade first")
-        write_files(launcher, changes)
-        if nodes.leader is None:  # the upgraded nodes take the change from the files too
-            wanted = record.successors(_public(changes), time.time_ns() // 1_000_000)
-        else:
-            wanted = commit_settings(launcher, nodes, lambda values: changes, _public)[1]
-        nodes.wait_for(wanted)
-    changed = {name: value for name, value in {**values, **changes}.items() if value is not None}
-    return replace(nodes.summary(values, wanted), values=changed)
-
-
 # -- the changes that several callers make ----------------------------------------------------------------
 
 
@@ -167,19 +139,13 @@ def set_schedule(
     store: str | None = None,
     archive_days: int | None = None,
 ) -> Settings:
-    """Change the settings of the daily snapshot and the log archive. Those that are None stay as they are.
-    Raises ConfigError if archiving is asked for while a node of an older release runs."""
+    """Change the settings of the daily snapshot and the log archive. Those that are None stay as they are."""
     given = {
         "daily_at": daily_at,
         "retention_days": retention_days,
         "store": store,
         "archive_days": archive_days,
     }
-    if archive_days is not None and launcher.config.durability != "async":
-        with launcher.admin() as admin:
-            statuses = admin.statuses(launcher.node_ids())
-        if old := sorted(node for node, status in statuses.items() if not status.can_archive):
-            raise ConfigError(f"the version on {', '.join(old)} cannot archive: run `azimuth upgrade` first")
     changes = {SNAPSHOT + name: str(value) for name, value in given.items() if value is not None}
     with_changes(launcher.config, changes)
     return change_settings(launcher, lambda values: changes)

@@ -74,7 +74,7 @@ def _shards_never_added(admin: Admin, shards: tuple[ShardSpec, ...]) -> set[Shar
     nodes = [node.id for shard in shards for node in shard.nodes]
     replies = admin.layouts(nodes)
     primaries = [it.node for it in admin.statuses(nodes).values() if it.confirmed and not it.awaits_slots]
-    if not any(node in replies and replies[node].members for node in primaries):
+    if not any(node in replies for node in primaries):
         return set()
     known = {
         node.shard for it in replies.values() for data in it.members for node in decode_nodes(data).nodes
@@ -134,11 +134,6 @@ class _Acceptance:
         waiter = self._platform.clock.waiter(ELECTION_TIMEOUT_S, error=ConfigError, advice=advice)
         while True:
             answers = self._admin.statuses(self._nodes)
-            if self._others and (old := sorted(node for node, it in answers.items() if not it.incarnation)):
-                raise ConfigError(
-                    f"the release on {', '.join(old)} cannot pass slots and functions to a lost shard: the "
-                    "upgrade must finish first, so restart those nodes with this release"
-                )
             lost = [it.id for it in self._others if (why := why_not_formed(it, answers)) and why.is_loss]
             survivors = primaries_by_shard(
                 (it for it in answers.values() if not it.awaits_slots), confirmed=True

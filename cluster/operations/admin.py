@@ -3,8 +3,8 @@
 A node may be dead, paused or starting. Calls to several nodes omit such a node from their result, and calls
 to a single node raise `Unreachable`.
 
-Every operation reads the nodes' statuses before it acts. So `Admin.statuses` is the one place that refuses a
-node older than `OLDEST_RELEASE`, and no other code needs to know such nodes.
+`Admin.statuses` is the one place that refuses a node older than `OLDEST_RELEASE`, so no other code needs to
+know such nodes. A command that changes the cluster first asks all nodes (control/local/layout_refresh.py).
 """
 
 import json
@@ -33,16 +33,21 @@ class Unreachable(AzimuthError):
 class Admin(ABC):
     """A client of the Admin services of a set of nodes."""
 
-    def __init__(self, nodes: Iterable[NodeSpec], cluster_id: str, clock: CommandClock) -> None:
+    def __init__(
+        self,
+        nodes: Iterable[NodeSpec],
+        cluster_id: str,
+        clock: CommandClock,
+        upgrade_steps: Callable[[], list[str]] = list,
+    ) -> None:
         """Create a client for `nodes`. With `cluster_id`, a node refuses the requests that are meant for
-        another node or cluster."""
+        another node or cluster. `upgrade_steps` returns the advice for a cluster that is too old."""
         self.cluster_id = cluster_id
         self.clock = clock
         self.addresses: dict[NodeId, str] = {}  # as `host:peer_port`
         # The replies to `layouts` from nodes that were not the expected ones, by `host:peer_port`.
         self.foreign_replies: dict[str, admin_pb2.LayoutReply] = {}
-        # Returns the steps that upgrade this cluster if it is too old for a rolling upgrade.
-        self.upgrade_steps: Callable[[], list[str]] = list
+        self._upgrade_steps = upgrade_steps
         self.learn(nodes)
 
     @abstractmethod
@@ -98,7 +103,7 @@ class Admin(ABC):
                     f"address {self.addresses[node]} of {node} of cluster {self.cluster_id}: stop that node, "
                     "or copy cluster.toml from a running node's host"
                 )
-        steps = "".join(f"\n  {number}. {step}" for number, step in enumerate(self.upgrade_steps(), start=1))
+        steps = "".join(f"\n  {number}. {step}" for number, step in enumerate(self._upgrade_steps(), start=1))
         raise UnsupportedRelease(
             f"a release older than {OLDEST_RELEASE} runs on {', '.join(sorted(old))}, so this version can "
             "neither manage the cluster nor upgrade it while it serves. Read docs/reference/upgrade.md, then "
@@ -143,7 +148,7 @@ class Admin(ABC):
     def settings(
         self, nodes: Sequence[NodeId], timeout_s: float = 1.0
     ) -> dict[NodeId, admin_pb2.SettingsReply]:
-        """Return the cluster-wide settings of each of `nodes` that answers. Nodes of version 0.2.0 do not."""
+        """Return the cluster-wide settings of each of `nodes` that answers."""
         return self._call_all(nodes, "Settings", admin_pb2.SettingsRequest(), timeout_s)
 
     def change_settings(
@@ -184,10 +189,10 @@ class Admin(ABC):
 
     def layouts(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.LayoutReply]:
         """Return the changes of shards and members that each of `nodes` knows of. Leaves out the nodes that
-        do not answer, those whose address another node has, and those of version 0.2.0 or older."""
+        do not answer, and those whose address another node has."""
         replies = self._call_all(nodes, "Layout", admin_pb2.LayoutRequest(), timeout_s)
         for node, reply in list(replies.items()):
-            if self.cluster_id and (reply.cluster_id, reply.node or node) != (self.cluster_id, node):
+            if self.cluster_id and (reply.cluster_id, reply.node) != (self.cluster_id, node):
                 self.foreign_replies[self.addresses[node]] = replies.pop(node)
         return replies
 

@@ -80,8 +80,6 @@ def why_not_formed(shard: ShardSpec, answers: Answers) -> FormationProblem | Non
         return None
     silent = ", ".join(node for node in voters if node not in answers)
     way_out = f"restore a snapshot, or start it empty with `azimuth shard accept-loss {shard.id}`"
-    if any(answers[node].has_set_aside_log is None for node in voters if node in answers):
-        way_out = f"if a node has a wal.bad, upgrade the nodes or {_SALVAGE}; else {way_out}"
     if silent:
         text = f"shard {shard.id} waits for {silent}: its other nodes have no log, and need every voter"
         return FormationProblem(text, is_loss=False)

@@ -11,8 +11,7 @@ The leader checks every request (cluster/shard/routing/member_change.py), so a c
 between any two of them. The directory's lock protects only its files. Supervised nodes are never stopped.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from azimuth.cluster.az.replicas import Goal
@@ -21,23 +20,21 @@ from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.address_claims import nodes_to_withdraw, read_other_nodes
 from azimuth.cluster.operations.admin import Admin, Unreachable, ask
 from azimuth.cluster.operations.cluster_status import describe_states
-from azimuth.cluster.operations.layout import check_upgraded, nodes_with_shared_address, read_records
+from azimuth.cluster.operations.layout import nodes_with_shared_address, read_records
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.placement import (
     Host,
     HostProbe,
     check_new_nodes,
-    has_own_addresses,
     host_of,
     place_node,
 )
 from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.operations.progress import Part, Progress
 from azimuth.cluster.operations.shard_members import ShardMembers, reported_members
-from azimuth.cluster.shard.routing.member_change import Change, check_expected_voters
+from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import (
     decode_nodes,
-    is_same_node,
     members_of,
     newcomer_like,
     shard_of,
@@ -72,8 +69,6 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
     with platform.admin() as admin:
         while True:
             answers = ask(topology, admin, list(nodes))
-            if not all(answer.version for answer in answers.values()):
-                raise ConfigError(f"shard {shard} has nodes of version 0.1: run `azimuth upgrade` first")
             for node in _find_members(admin, topology, shard, answers):
                 if node.id not in nodes or nodes[node.id].joining:
                     nodes[node.id] = node
@@ -83,13 +78,8 @@ def read_members(platform: Platform, shard: ShardId, *, wait_for_majority: bool 
             if not wait_for_majority:
                 _check_majority(topology.shard(shard), answers)
             members = reported_members(topology, shard, answers)
-            if members is not None and _has_committed_members(admin, members.leader):
-                known = {node.id for node in members.nodes}  # from cluster.toml, if the leader runs 0.6.0
-                if unknown := ", ".join(sorted(members.membership.members - known)):
-                    raise ConfigError(f"cluster.toml lacks {unknown}: run `azimuth node sync` first")
-                if members.leader.members:
-                    return members
-                return reported_members(_with_stored_newcomers(admin, members), shard, answers) or members
+            if members is not None and _has_committed_members(members.leader):
+                return members
             if members is not None and members.leader.confirmed:  # a revert takes longer than an election
                 waiter.deadline.extend()
                 change_waiter.sleep_or_raise(f"the change of the members of shard {shard} to end")
@@ -105,20 +95,6 @@ def _find_members(
     if not answers and (record := read_records(admin, topology).get(shard)):
         return list(decode_nodes(record.data).nodes)
     return [node for answer in answers.values() for node in decode_nodes(answer.members).nodes]
-
-
-def _with_stored_newcomers(admin: Admin, members: ShardMembers) -> Topology:
-    """Return the topology of `members`, in which a planned node that has lost its id to the node of another
-    command is replaced. A leader of release 0.6.0 or older reports only ids in its status."""
-    topology, shard = members.topology, members.leader.shard
-    nodes = {node.id: node for node in topology.shard(shard).nodes}
-    planned = {node.id for node in nodes.values() if node.joining} & members.membership.members
-    if not planned or (record := read_records(admin, topology).get(shard)) is None:
-        return topology
-    for node in decode_nodes(record.data).nodes:
-        if node.id in planned and not is_same_node(nodes[node.id], node):
-            nodes[node.id] = replace(node, joining=True)
-    return topology.with_nodes(shard, list(nodes.values()))
 
 
 def _check_majority(shard: ShardSpec, answers: Mapping[NodeId, NodeStatus]) -> None:
@@ -137,34 +113,22 @@ def _check_majority(shard: ShardSpec, answers: Mapping[NodeId, NodeStatus]) -> N
         )
 
 
-def _has_committed_members(admin: Admin, leader: NodeStatus) -> bool:
+def _has_committed_members(leader: NodeStatus) -> bool:
     """Return whether the members in the status `leader` are committed and current."""
-    if leader.is_primary and not leader.confirmed:
-        return False
-    if leader.members:
-        return leader.members_committed
-    # Releases up to 0.6.0 do not report that, but complete an empty change only then.
-    with suppress(Unreachable):
-        reply = admin.change_members(leader.node, Change((), ()), can_serve=False)
-        after = admin.statuses([leader.node]).get(leader.node)
-        if after is not None and reply.accepted and not reply.waits_for:
-            return (after.term, after.voters, after.learners) == (leader.term, leader.voters, leader.learners)
-    return False
+    return leader.members_committed and (leader.confirmed or not leader.is_primary)
 
 
-def save_members(platform: Platform, members: ShardMembers, dropped: Collection[NodeId] = ()) -> None:
+def save_members(platform: Platform, members: ShardMembers) -> None:
     """Kill and delete the nodes that have left the shard, and write its `members` to cluster.toml.
 
-    The caller must have held the directory's lock since it read `members`. `dropped` names the nodes that a
-    committed change has removed, including planned ones, of which an older leader keeps no record.
+    The caller must have held the directory's lock since it read `members`.
     """
     shard = platform.topology.shard(members.leader.shard)
     configured = [node.id for node in shard.nodes]
     # The topology that the nodes report lacks removed nodes, whose processes or files may still be here.
     saved = [node.id for node in platform.saved_topology.nodes if not platform.is_supervised(node.id)]
     here = {node for node in (*configured, *saved, *platform.running()) if shard_of(node) == shard.id}
-    never_joined = {*dropped} - members.membership.members
-    if gone := sorted(node for node in here if members.was_removed(node) or node in never_joined):
+    if gone := sorted(node for node in here if members.was_removed(node)):
         platform.kill(gone)
         supervised = platform.answering_elsewhere(node for node in gone if node in configured)
         for node in gone:
@@ -300,7 +264,7 @@ def finish_change(
                 _let_clients_go(admin, node)
     with platform.locked(on_progress):
         members = read_members(platform, shard, wait_for_majority=True)
-        save_members(platform, members, change.goes)
+        save_members(platform, members)
     return members
 
 
@@ -318,9 +282,7 @@ def cancel_change(
     if joining or cancelled:
         save_members(platform, members)
     if joining:
-        # A leader of release 0.6.0 ignores the expected voters, but removes no voter if a voter is to come.
-        voters = [node for node in members.logged.nodes if node.id in members.membership.voters]
-        change = Change(voters, [node.id for node in joining], members.membership.voters)
+        change = Change((), [node.id for node in joining], members.membership.voters)
         after = finish_change(platform, shard.id, change, on_progress)
         if after.replicas > members.replicas:
             raise outdated_change(after)
@@ -355,7 +317,7 @@ def _repeat_request(
                     continue
                 waiter.deadline.extend()
                 is_logged = {*came} <= {*leader.voters, *leader.learners}
-                if not result or (until_logged and is_logged and _has_committed_members(admin, leader)):
+                if not result or (until_logged and is_logged and _has_committed_members(leader)):
                     return
                 waits_for = result
             if newcomer is not None and newcomer.engine_trouble:
@@ -375,9 +337,6 @@ def _repeat_request(
 def _request_step(admin: Admin, leader: NodeStatus, change: Change, *, can_serve: bool) -> str | None:
     """Send `change` to `leader` once, and return what it waits for, or "" if it is complete. Returns None if
     the node does not answer as the leader. Raises ConfigError if the change is refused."""
-    wanted = change.expected_voters.union(node.id for node in change.comes).difference(change.goes)
-    if not leader.members and {*leader.voters} != wanted:  # releases up to 0.6.0 do not check this
-        check_expected_voters(change, frozenset(leader.voters))
     try:
         reply = admin.change_members(leader.node, change, can_serve=can_serve)
     except Unreachable:
@@ -411,9 +370,6 @@ def check_newcomers(
     check_new_nodes(
         platform.hosts, platform.config, [node for node in members.cluster_nodes if node not in goes], comes
     )
-    if has_own_addresses(comes):
-        with platform.admin() as admin:
-            check_upgraded(admin, platform.topology, "read bind and announce addresses")
 
 
 def can_become_voter(answer: NodeStatus) -> bool:

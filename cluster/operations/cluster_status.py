@@ -34,7 +34,7 @@ def primaries_by_shard(
 
 def lacks_functions(statuses: Iterable[NodeStatus], shard: ShardId, first: ShardId) -> bool:
     """Return whether `shard` may lack the functions or index definitions of the `first` shard, judging by the
-    `statuses` of the nodes of both. Primaries of releases up to 0.6.0 never report that."""
+    `statuses` of the nodes of both."""
     primaries = primaries_by_shard(statuses)
     return any(
         it not in primaries or shard in primaries[it].shards_lacking_functions for it in (first, shard)

@@ -7,7 +7,6 @@ node gets a new, non-zero founder id only by forming its shard, so a changed one
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.operations.bootstrap import Answers, FormationProblem, why_not_formed, why_not_recovering
-from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.platform import Platform
 
 
@@ -30,7 +29,7 @@ def formation_problem(platform: Platform, shard: ShardSpec, answers: Answers) ->
 
 def record_founders(platform: Platform, shard: ShardSpec, answers: Answers) -> None:
     """Take the founder ids in `answers` for the original ones, so that only a later loss is reported."""
-    founders = {str(node): it for node in answers if (it := _founder_id(answers[node])) is not None}
+    founders = {str(node): it.founder_id for node, it in answers.items() if it.founder_id is not None}
     platform.store_founders(shard.id, founders, lost=False)
 
 
@@ -43,7 +42,8 @@ def has_formed_again(platform: Platform, shard: ShardSpec, answers: Answers) -> 
     disks are back, or until the nodes with new ids report that an operator has accepted the loss.
     """
     recorded = platform.load_founders(shard.id)
-    now = {str(node.id): it for node in shard.nodes if (it := _founder_id(answers.get(node.id))) is not None}
+    reported = {node.id: answers[node.id].founder_id for node in shard.nodes if node.id in answers}
+    now = {str(node): it for node, it in reported.items() if it is not None}
     founders = {**now, **recorded[0]}  # the first id of each node stays recorded
     changed = [node.id for node in shard.nodes if now.get(node.id, 0) not in (0, founders.get(node.id))]
     if any(answers[node].loss_accepted for node in changed):
@@ -54,16 +54,3 @@ def has_formed_again(platform: Platform, shard: ShardSpec, answers: Answers) -> 
     if (founders, lost) != recorded:
         platform.store_founders(shard.id, founders, lost=lost)
     return lost
-
-
-def _founder_id(answer: NodeStatus | None) -> int | None:
-    """Return the id that a node got when it bootstrapped its shard, taken from its status reply `answer`.
-
-    Returns None if the id is not known yet. Version 0.2.0 has no such ids, so its nodes count as having the
-    id 0, which they keep after an upgrade.
-    """
-    if answer is None:
-        return None
-    if answer.bootstrap_phase is None and answer.commit_offset:
-        return 0
-    return answer.founder_id

@@ -2,7 +2,7 @@
 
 Each host and each operator has a copy of cluster.toml, and a copy may be older than the cluster. The nodes
 store every change (cluster/runtime/storage/layout_file.py), so a command can ask them instead of trusting
-its file. Nodes of version 0.2.0 and older neither store nor report these changes.
+its file.
 """
 
 from collections import Counter
@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Final
 
 from azimuth.cluster.az.topology import ADDRESS_KEYS, NodeSpec, ShardSpec, Topology
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations.admin import Admin, Unreachable
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -179,14 +179,6 @@ def _without(shards: Sequence[ShardSpec], removed: Collection[ShardId], owners: 
     return [replace(shard, slots=tuple(owners.slots_of(shard.id))) for shard in left]
 
 
-def check_upgraded(admin: Admin, topology: Topology, why: str) -> None:
-    """Raise ConfigError if a running node is of version 0.2.0 or older. `why` says what such a node cannot
-    do."""
-    running = sorted(admin.statuses([node.id for node in topology.nodes]))
-    if old := sorted({*running} - {*admin.layouts(running, ANSWER_S)}):
-        raise ConfigError(f"the version on {', '.join(old)} cannot {why}: run `azimuth upgrade` first")
-
-
 def introduce(
     admin: Admin, shards: Sequence[ShardSpec], record: MembersRecord, on_progress: Progress
 ) -> list[NodeId]:
@@ -214,12 +206,11 @@ def introduce(
 
 
 def _notify(admin: Admin, nodes: Iterable[NodeId], record: MembersRecord) -> set[NodeId]:
-    """Send `record` to `nodes`, and return those that have it on disk. A node of version 0.2.0 counts if it
-    has accepted the record."""
+    """Send `record` to `nodes`, and return those that have it on disk."""
     accepted = set[NodeId]()
     for node in nodes:
         with suppress(Unreachable):
             admin.introduce(node, record)
             accepted.add(node)
     replies = admin.layouts(sorted(accepted), ANSWER_S)
-    return {node for node in accepted if node not in replies or replies[node].stored}
+    return {node for node in accepted if node in replies and replies[node].stored}

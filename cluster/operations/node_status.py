@@ -1,8 +1,8 @@
 """The status of one node, as named and typed fields.
 
 On the wire (`StatusReply` in proto/admin.proto), states are strings, and many values are entries of the map
-`counters`. This module is the one place that reads them. An older node, or one of an asynchronous cluster,
-lacks some counters; `NodeStatus.from_reply` defines what their absence means.
+`counters`. This module is the one place that reads them. A node of an asynchronous cluster
+lacks most counters; `NodeStatus.from_reply` defines what their absence means.
 """
 
 import re
@@ -47,7 +47,7 @@ class NodeStatus:
     node: NodeId
     shard: ShardId
     az: Az
-    version: str  # of Azimuth; empty for the first release
+    version: str  # of Azimuth
     uptime_ms: int
     problems: tuple[str, ...]
     isolated_from: tuple[str, ...]
@@ -69,7 +69,7 @@ class NodeStatus:
     leader: str  # empty if unknown
     voters: tuple[NodeId, ...]
     learners: tuple[NodeId, ...]
-    members: bytes  # encoded as in shard/routing/members.py; empty from releases up to 0.6.0
+    members: bytes  # encoded as in shard/routing/members.py; empty in an asynchronous cluster
     members_committed: bool  # that membership is committed, and is not joint
     commit_index: int
     commit_offset: int
@@ -83,14 +83,14 @@ class NodeStatus:
     founder_id: int | None
     loss_accepted: bool  # an operator has given up the shard's data from before that founder id
     history_id: int  # of its shard's data (shard/history.py); 0 until one is committed
-    incarnation: int  # a random id of its process; 0 from releases up to 0.6.0
+    incarnation: int  # a random id of its process
     inherited_access_version: int  # of the users that it received while it had no log
-    has_set_aside_log: bool | None  # whether it has a `wal.bad`; None from releases up to 0.4.0
+    has_set_aside_log: bool  # it has a `wal.bad`
 
     # Engine
     applied_offset: int
     engine_version: str
-    engine_platform: str  # such as "Linux x86_64"; empty without an engine, and from releases up to 0.6.0
+    engine_platform: str  # such as "Linux x86_64"; empty without an engine
     engine_pid: int  # 0 if none runs
     engine_trouble: str  # why the engine last died; empty while it runs
     engine_deaths: int  # since the engine last ran
@@ -113,37 +113,29 @@ class NodeStatus:
     archive_history_lost: bool
 
     # What it knows of the cluster
-    slots: tuple[str, ...] | None  # of its shard, such as "0-5460"
+    slots: tuple[str, ...] | None  # of its shard, such as "0-5460"; None in an asynchronous cluster
     move: RunningMove | None  # of slots from this primary to another shard
     awaits_slots: bool  # it leads a new log that has not learned yet which slots it owns
     lacks_slots: bool  # it is a primary, and slots were moved to its shard but not to its log
     reserved_shard: ShardId | None  # the shard that is being added; only the first shard reports it
-    closed_shards: tuple[ShardId, ...] | None  # those that are being removed, or were
+    closed_shards: tuple[ShardId, ...]  # those that are being removed, or were
     unfinished: Mapping[str, str]  # the settings of operations/unfinished.py
-    writes_stopped: bool | None  # it confirms the stop (node/write_stop.py); None if its release cannot
+    writes_stopped: bool  # it confirms the stop (node/write_stop.py)
     shards_known: int
     shards_numbers_used: int  # the highest number that a shard has ever had
-    members_numbers_used: int  # the highest number that a node of its shard has ever had
     access_version: int  # of the users and ACLs
     shards_lacking_functions: frozenset[str]  # or index definitions, as far as this primary knows
     users_in_engine: bool  # its engine has those users
-    awaits_router_leases: bool | None  # a router may still use earlier users (node/router_leases.py)
+    awaits_router_leases: bool  # a router may still use earlier users (node/router_leases.py)
     tls_expires: int | None  # Unix time
     replication: ReplicationStatus
-
-    # What its release supports
-    has_settings: bool
-    can_archive: bool
-    can_check: bool
-    can_migrate: bool  # it can follow another server
 
     counters: Mapping[str, int]  # all of them, for the tables of metrics; commands use the fields above
 
     @classmethod
     def from_reply(cls, reply: StatusReply) -> "NodeStatus":
-        """Convert the reply of a node of any release."""
+        """Convert the reply of a node."""
         counters = dict(reply.counters)
-        awaits_leases = counters.get("awaits_router_leases")
         return cls(
             cluster_id=reply.cluster_id,
             node=NodeId(reply.node),
@@ -181,7 +173,7 @@ class NodeStatus:
             history_id=counters.get("history_id", 0),
             incarnation=counters.get("incarnation", 0),
             inherited_access_version=counters.get("inherited_access_version", 0),
-            has_set_aside_log=None if (has_log := counters.get("has_set_aside_log")) is None else has_log > 0,
+            has_set_aside_log=bool(counters.get("has_set_aside_log")),
             applied_offset=reply.applied_offset,
             engine_version=reply.engine_version,
             engine_platform=reply.engine_platform,
@@ -203,31 +195,24 @@ class NodeStatus:
             load_bytes_max=counters.get("load_bytes_max", 0),
             archive_enabled="archive_failures" in counters,
             archive_history_lost=bool(counters.get("archive_history_lost")),
-            slots=tuple(reply.slots) if reply.tells_slots else None,
+            slots=tuple(reply.slots) if reply.members else None,
             move=reply.move if reply.HasField("move") else None,
             awaits_slots=reply.shard_changes.awaits_slots,
             lacks_slots=reply.shard_changes.lacks_slots,
             reserved_shard=ShardId(reply.shard_changes.reserved) or None,
-            closed_shards=tuple(map(ShardId, reply.shard_changes.closed))
-            if reply.HasField("shard_changes")
-            else None,
+            closed_shards=tuple(map(ShardId, reply.shard_changes.closed)),
             unfinished=dict(reply.unfinished),
-            writes_stopped=bool(counters["writes_stopped"]) if "writes_stopped" in counters else None,
+            writes_stopped=bool(counters.get("writes_stopped")),
             shards_known=counters.get("shards_known", 0),
             shards_numbers_used=counters.get("shards_numbers_used", 0),
-            members_numbers_used=counters.get("members_numbers_used", 0),
             access_version=counters.get("access_version", 0),
             shards_lacking_functions=frozenset(
                 name.rpartition("_")[2] for name in counters if name.startswith("lacks_functions_")
             ),
             users_in_engine=bool(counters.get("users_in_engine", 1)),
-            awaits_router_leases=None if awaits_leases is None else bool(awaits_leases),
+            awaits_router_leases=bool(counters.get("awaits_router_leases")),
             tls_expires=counters.get("tls_expires"),
             replication=reply.replication,
-            has_settings="has_settings" in counters,
-            can_archive="can_archive" in counters,
-            can_check="check_keys" in counters,
-            can_migrate=reply.HasField("replication"),
             counters=counters,
         )
 

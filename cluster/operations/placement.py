@@ -252,8 +252,3 @@ def _check_announced(staying: Sequence[NodeSpec], new: Sequence[NodeSpec], *, pl
                 f"{other.id} and {node.id} would both announce {host}:{port}, and redirects must name one "
                 f"node: write {node.host},announce_port=NUMBER"
             )
-
-
-def has_own_addresses(nodes: Iterable[NodeSpec]) -> bool:
-    """Return whether one of `nodes` has a bind or announce setting, which version 0.2.0 cannot read."""
-    return any(getattr(node, key) for node in nodes for key in ADDRESS_KEYS)

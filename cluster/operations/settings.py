@@ -21,7 +21,6 @@ CONFIRM_S: Final = 10.0
 SILENT: Final = "does not answer"
 STOPPED: Final = "is stopped"
 NOT_IN_ASYNC: Final = "an asynchronous cluster applies neither engine parameters nor network rules"
-OLD_RELEASE: Final = "runs an older release, which reads the settings from the files on its host"
 Edit = Callable[[Values], Changes]
 
 
@@ -43,17 +42,14 @@ class NodeSettings:
         self.ids = platform.node_ids()
         self.replies: dict[NodeId, admin_pb2.SettingsReply] = {}
         self.records: dict[NodeId, SettingsRecord] = {}
-        self.old: set[NodeId] = set()  # nodes of a release without cluster-wide settings
         self._cluster_id = platform.topology.cluster_id
         self._addressed = set(self.ids)
 
     def survey(self) -> None:
         """Ask all nodes, including those that are missing from a stale cluster.toml."""
         statuses = self.admin.statuses(self.ids)
-        ours = {node: status for node, status in statuses.items() if status.cluster_id == self._cluster_id}
-        self.old = {node for node, status in ours.items() if not status.has_settings}
         self.replies, self.records = {}, {}
-        self.ask(sorted(ours.keys() - self.old))
+        self.ask(sorted(node for node, status in statuses.items() if status.cluster_id == self._cluster_id))
         if (leader := self.leader) is not None:
             members = [node for data in self.replies[leader].members for node in decode_nodes(data).nodes]
             unknown = [node for node in members if node.id not in self._addressed]
@@ -93,7 +89,7 @@ class NodeSettings:
         """Return why the `wanted` changes are not in effect on `node`. Returns "" if they are, or if the node
         has later changes of the same settings."""
         if node not in self.replies:
-            return OLD_RELEASE if node in self.old else SILENT
+            return SILENT
         record = self.records[node]
         for name, change in wanted.changes.items():
             if record.values.get(name) != change.value and record.version(name) <= change.version:
@@ -105,7 +101,7 @@ class NodeSettings:
     def wait_for(self, wanted: SettingsRecord) -> None:
         """Wait until each node that answers has applied or refused the `wanted` changes, or the time is
         up."""
-        asked = [node for node in self.ids if node not in self.old]
+        asked = self.ids
         for _ in self.admin.clock.waiter(CONFIRM_S).polls():
             self.ask(asked)
             pending = [node for node in asked if node in self.replies and self.why_pending(node, wanted)]
@@ -125,7 +121,7 @@ def read_settings(platform: Platform, prefix: str = "") -> Settings:
     with platform.admin(allow_expired_certificate=True) as admin:
         nodes = NodeSettings(platform, admin)
         nodes.survey()
-    if not nodes.replies and not nodes.old and is_cluster_stopped(platform):
+    if not nodes.replies and is_cluster_stopped(platform):
         return settings_when_stopped(platform, platform.stored_settings())
     record = nodes.newest()
     wanted = SettingsRecord({name: it for name, it in record.changes.items() if name.startswith(prefix)})
@@ -204,24 +200,20 @@ def commit_settings(
 
 def _may_elect(platform: Platform, nodes: NodeSettings) -> bool:
     """Return whether enough nodes of the first shard run for it to have a leader soon."""
-    return platform.topology.shards[0].id in platform.electable_shards([*nodes.replies, *nodes.old])
+    return platform.topology.shards[0].id in platform.electable_shards(nodes.replies)
 
 
 def _why_no_leader(platform: Platform, nodes: NodeSettings) -> str:
     first = platform.topology.shards[0]
-    if not nodes.replies and not nodes.old:
+    if not nodes.replies:
         return "no node answers: start the cluster, or edit cluster.toml on its hosts"
-    if old := sorted(nodes.old.intersection(node.id for node in first.nodes)):
-        return (
-            f"an older release runs on {', '.join(old)}: finish the upgrade, or edit the files on every host"
-        )
     return f"shard {first.id}, which commits settings, has no leader: start its nodes, or edit cluster.toml"
 
 
 def record_unfinished(platform: Platform, name: str, value: str | None) -> None:
     """Commit the setting `name` that makes `azimuth status` list an operation, or with None, remove it.
 
-    Does nothing if the first shard has no leader or runs an older release, since no operation depends on it.
+    Does nothing if the first shard has no leader, since no operation depends on it.
     """
     with suppress(AzimuthError), platform.admin() as admin:
         nodes = NodeSettings(platform, admin)

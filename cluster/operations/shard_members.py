@@ -104,18 +104,14 @@ def reported_members(
     topology: Topology, shard: ShardId, answers: Mapping[NodeId, NodeStatus]
 ) -> ShardMembers | None:
     """Return the members of `shard` according to its leader's status in `answers`, or None if no leader
-    reports them. A leader of release 0.6.0 or older reports only ids, so `nodes` then lacks the members that
-    `topology` lacks."""
+    reports them."""
     own = [answer for answer in answers.values() if answer.shard == shard]
     leader = max((it for it in own if it.is_leader and it.voters), key=lambda it: it.term, default=None)
     if leader is None:
         return None
     membership = Membership(frozenset(leader.voters), learners=frozenset(leader.learners))
     configured = {node.id: node for node in topology.shard(shard).nodes}
-    known = [node for node in configured.values() if node.id in membership.members]
-    logged = (
-        decode_nodes(leader.members) if leader.members else members_of(known, leader.members_numbers_used)
-    )
+    logged = decode_nodes(leader.members)
     nodes = []
     for node in logged.nodes:
         if node.id in membership.members:

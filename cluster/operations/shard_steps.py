@@ -17,24 +17,6 @@ from azimuth.cluster.types import ShardId
 COMMIT_S: Final = 30.0
 
 
-class UpgradeUnfinished(ConfigError):
-    """A command needs records in the logs that not all nodes can read yet."""
-
-
-def nodes_without_steps(statuses: Iterable[NodeStatus]) -> list[str]:
-    """Return the nodes that run a release that does not know these steps."""
-    return sorted(it.node for it in statuses if it.closed_shards is None)
-
-
-def check_can_commit_steps(statuses: Iterable[NodeStatus]) -> None:
-    """Raise UpgradeUnfinished if one of the nodes runs a release that does not know these steps."""
-    if old := ", ".join(nodes_without_steps(statuses)):
-        raise UpgradeUnfinished(
-            f"the version on {old} cannot change shards safely, so the upgrade must finish first: run "
-            "`azimuth upgrade`"
-        )
-
-
 def commit_step(
     admin: Admin, at: ShardSpec, step: ShardStep, shard: ShardId, expected: bytes = b""
 ) -> list[SlotRange]:
@@ -64,14 +46,14 @@ def accept_missing_slots(admin: Admin, shard: ShardSpec, seen: Iterable[NodeStat
 
 def shards_being_removed(topology: Topology, statuses: Iterable[NodeStatus]) -> list[ShardId]:
     """Return the shards of `topology` that one of the nodes with these `statuses` has closed."""
-    closed = {shard for it in statuses for shard in it.closed_shards or ()}
+    closed = {shard for it in statuses for shard in it.closed_shards}
     return [shard.id for shard in topology.shards if shard.id in closed]
 
 
 def unfinished_shard_changes(topology: Topology, statuses: Iterable[NodeStatus]) -> list[Unfinished]:
     """Return the additions and removals of shards that the primaries among `statuses` report as begun."""
     primaries = primaries_by_shard(statuses).values()
-    closed = {shard for it in primaries for shard in it.closed_shards or ()}
+    closed = {shard for it in primaries for shard in it.closed_shards}
     adding = {it.reserved_shard for it in primaries if it.reserved_shard}
     found = []
     for shard in sorted(adding | (closed & {it.id for it in topology.shards})):

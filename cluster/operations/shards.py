@@ -58,8 +58,8 @@ from azimuth.cluster.operations.node_status import ACTIVE
 from azimuth.cluster.operations.placement import check_new_shard, choose_host, parse_host, place_node
 from azimuth.cluster.operations.platform import Platform, await_serving
 from azimuth.cluster.operations.progress import Progress
-from azimuth.cluster.operations.settings import OLD_RELEASE, read_settings
-from azimuth.cluster.operations.shard_steps import check_can_commit_steps, commit_step, nodes_without_steps
+from azimuth.cluster.operations.settings import read_settings
+from azimuth.cluster.operations.shard_steps import commit_step
 from azimuth.cluster.operations.slot_ranges import ALL_SLOTS, subtract_ranges
 from azimuth.cluster.operations.waiting import NO_TIMEOUT, Waiter
 from azimuth.cluster.shard.routing.gossip import MembersRecord
@@ -221,7 +221,6 @@ def plan_shard(platform: Platform, shard_id: str | None, hosts: Hosts) -> tuple[
         if not (answers := ask(topology, admin, platform.node_ids())):
             platform.check_unsupervised()  # says how to start the nodes
             raise ConfigError(f"no node of the cluster in {platform.directory} answers")
-        check_can_commit_steps(answers.values())
         _check_databases(platform, admin)
         records = read_records(admin, topology)
         listed = next((shard for shard in topology.shards if shard.id == wanted), None)
@@ -309,7 +308,7 @@ def _is_known(platform: Platform, admin: Admin, shard: ShardId) -> bool:
 def _check_not_cancelled(platform: Platform, admin: Admin, shard: ShardId) -> None:
     """Raise ConfigError if the removal of `shard`, which is being added, has begun in any directory."""
     statuses = admin.statuses([node.id for node in platform.topology.shards[0].nodes]).values()
-    if any(shard in (it.closed_shards or ()) for it in statuses):  # any node will do, because this is final
+    if any(shard in it.closed_shards for it in statuses):  # any node will do, because this is final
         raise ConfigError(
             f"`azimuth shard remove {shard}` has cancelled the addition: if cluster.toml still lists the "
             "shard, run that command here too"
@@ -499,9 +498,7 @@ def _await_users_and_settings(
             **{node: "lacks the owners of slots" for node, it in answers.items() if it.awaits_slots},
             **{node: "lacks users" for node, it in answers.items() if it.access_version < version},
         }
-        late = [
-            f"{node} {pending[node]}" for node in answers if pending.get(node, OLD_RELEASE) != OLD_RELEASE
-        ]
+        late = [f"{node} {pending[node]}" for node in answers if node in pending]
         if answers and not late:
             return
         waiter.sleep_or_raise(
@@ -539,11 +536,6 @@ def remove_shard(platform: Platform, shard_id: str, on_progress: Progress) -> Re
         if shard is platform.topology.shards[0]:
             raise ConfigError(f"shard {shard.id} keeps the cluster's users and functions: it stays")
         supervised = platform.supervised(node.id for node in shard.nodes)
-        if _is_old_plan(platform, admin, shard):  # nothing is committed, so no files are deleted
-            platform.stop([node.id for node in shard.nodes])
-            platform.change_shards(others)
-            platform.note_begun(ADD, {})
-            return Removed(shard.nodes, supervised)
         warnings = [""]
         if not is_removed:
             _close_and_archive(platform, admin, shard, on_progress, warnings.append)
@@ -576,19 +568,6 @@ def _await_functions_kept(platform: Platform, admin: Admin, shard: ShardId, on_p
 def _is_removed(platform: Platform, admin: Admin, shard: ShardId) -> bool:
     record = read_records(admin, platform.topology).get(shard)
     return record is not None and record.version == GONE_VERSION
-
-
-def _is_old_plan(platform: Platform, admin: Admin, shard: ShardSpec) -> bool:
-    """Return whether `shard` exists only in cluster.toml, and the cluster is not upgraded yet. Its removal
-    cannot wait for `azimuth upgrade`, which needs an answer from every node in that file."""
-    statuses = ask(platform.topology, admin, platform.node_ids()).values()
-    return (
-        bool(nodes_without_steps(statuses))
-        and not shard.slots
-        and primary_of((it for it in statuses if it.shard == platform.topology.shards[0].id), confirmed=True)
-        is not None
-        and all(0 < it.shards_numbers_used < int(shard.id) for it in statuses)
-    )
 
 
 def _remove_unlisted(
@@ -627,7 +606,6 @@ def _close_and_archive(
     shard gave its slots away could not be restored. Raises AzimuthError."""
     first = _ask_first_primary(platform, admin, admin.statuses)  # the next request may get no answer at all
     statuses = ({first.node: first} | ask(platform.topology, admin, platform.node_ids())).values()
-    check_can_commit_steps(statuses)
     serves = any(it.shard == shard.id and it.is_primary and not it.awaits_slots for it in statuses)
     archives = any(it.archive_enabled for it in statuses) and (serves or _is_known(platform, admin, shard.id))
     # An interrupted attempt has stopped the nodes only after it had completed the archive.

@@ -31,7 +31,7 @@ def stop_writes(platform: Platform, admin: Admin, shards: Sequence[ShardSpec], n
     value = before.get(WRITE_STOP, str(now_ms))
 
     def has_stopped(primary: NodeStatus) -> bool:
-        return bool(primary.writes_stopped) and primary.unfinished.get(WRITE_STOP) == value
+        return primary.writes_stopped and primary.unfinished.get(WRITE_STOP) == value
 
     await_primaries(admin, shards, " that has finished its writes and slot moves", has_stopped)
     return int(value)

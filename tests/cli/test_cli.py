@@ -45,7 +45,7 @@ def test_no_released_command_was_removed() -> None:
     shards = {"shard", "shard add", "shard remove", "example", "example list", "example run"}
     slots = {"slots", "slots cancel", "slots list", "slots move", "slots rebalance"}
     parameters = {"parameters", "parameters list", "parameters set"}
-    top = "up down status failover events logs metrics compile demo bench az node scenario sim chaos snapshot"
+    top = "up down status failover events logs metrics demo bench az node scenario sim chaos snapshot"
     ours = zone | one | files | simulator | snapshots | people | lists | slots | shards | parameters
     assert {*top.split(), "user", "acl", "certs"} | ours <= names, "programs call them"
 

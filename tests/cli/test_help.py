@@ -25,11 +25,6 @@ def test_each_listed_summary_is_the_first_sentence_of_the_commands_help():
     assert {name: cli.commands[name].get_short_help_str() for name in SUMMARIES} == SUMMARIES
 
 
-def test_compile_is_hidden_and_still_runs():
-    assert "compile" not in help_of()
-    assert CliRunner().invoke(cli, ["compile"]).exit_code == 0
-
-
 @pytest.mark.parametrize("path", GROUPS, ids=" ".join)
 def test_no_summary_is_cut_off_on_a_narrow_terminal(path):
     group = cli.commands[path[0]] if path else cli

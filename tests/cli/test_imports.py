@@ -39,7 +39,7 @@ def completion_of(word):
     [
         (["--version"], {}, "azimuth 0."),
         (["--help"], {}, "Stop every node"),
-        ([], completion_of("co"), "plain,commands\nplain,cost\n"),  # without the hidden `compile`
+        ([], completion_of("co"), "plain,commands\nplain,cost\n"),
         ([], completion_of("--v"), "plain,--version\n"),
     ],
 )

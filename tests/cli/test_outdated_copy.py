@@ -135,10 +135,11 @@ def test_stopped_cluster_may_share_its_ports_only_with_nodes_that_check_the_reci
     (nodes.directory / "nodes" / "0001-001").mkdir(parents=True)
     with current_layout("parameters set", nodes.directory):
         nodes.version = "0.6.0"
-    with pytest.raises(
-        UnsupportedRelease, match=r"older than 0\.7\.0, has the address .* of cluster stopped"
+    with (
+        pytest.raises(UnsupportedRelease, match=r"older than 0\.7\.0, has the address .* of cluster stopped"),
+        current_layout("parameters set", nodes.directory),
     ):
-        nodes.run("parameters", "set", "hz", "20")
+        pass
 
 
 @pytest.mark.parametrize(("cluster_id", "node_id"), [("other", "0001-001"), (REAL.cluster_id, "0001-002")])
@@ -290,7 +291,7 @@ def test_daily_snapshot_uses_the_master_key_of_the_nodes(nodes, tmp_path, monkey
 
     monkeypatch.setattr(daily, "NICE", 0)
     monkeypatch.setattr("azimuth.cluster.backups.commands.automatic.create_set", create_set)
-    daily.main([f"{tmp_path}/cluster.toml", f"{tmp_path}/scratch", "0001-001", "00:00", "1", ""])
+    daily.main([f"{tmp_path}/cluster.toml", f"{tmp_path}/scratch", "0001-001", "00:00", "1", "", ""])
     assert used == [f"file:{tmp_path}/new"]
 
 

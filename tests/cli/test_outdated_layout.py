@@ -18,6 +18,7 @@ from azimuth.cluster.control.monitoring.logs import ClusterLogs
 from azimuth.cluster.control.monitoring.poller import ClusterPoller
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.service.status_cache import CachedStatus
+from azimuth.cluster.shard.routing.members import members_of
 from tests.cli.planned_cluster import plan
 from tests.support.statuses import node_status
 
@@ -35,7 +36,7 @@ class FakeCluster:
         self.layout_requests += 1
         return self.topology if self.running and self.layout_requests > 1 else configured
 
-    def statuses(self, nodes, timeout_s=1.0):
+    def statuses(self, nodes, timeout_s=1.0, **options):
         return {
             node.id: node_status(
                 cluster_id=self.topology.cluster_id,
@@ -43,7 +44,7 @@ class FakeCluster:
                 shard=shard.id,
                 serving="primary" if node == shard.nodes[0] else "replica",
                 confirmed=node == shard.nodes[0],
-                tells_slots=True,
+                members=members_of(shard.nodes).encode(),
                 slots=map(str, shard.slots),
                 counters={"shards_known": 2},
             )

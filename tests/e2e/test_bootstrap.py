@@ -30,8 +30,7 @@ NODES = ("0001-001", "0001-002", "0001-003")
 
 
 class Supervisor:
-    """A supervisor that runs the nodes of a `node plan` cluster with `--new` and with `new_until` in the
-    future."""
+    """A supervisor that runs the nodes of a `node plan` cluster with `new_until` in the future."""
 
     def __init__(self, root: Path) -> None:
         self.root, self.directory = root, root / "demo"
@@ -51,7 +50,6 @@ class Supervisor:
                 node,
                 "--data",
                 self.root / node,
-                "--new",
             ]
             with open(self.root / f"{node}.log", "ab") as log:
                 self._processes[node] = subprocess.Popen([*AZIMUTH, "node", "run", *argv], stderr=log)

@@ -137,7 +137,7 @@ def test_commands_refuse_to_manage_supervised_nodes_but_can_replace_them(
     directory: Path, start_node: StartNode
 ) -> None:
     for node in ("0001-001", "0001-002", "0001-003"):
-        start_node("--new", node=node)
+        start_node(node=node)
     assert run_azimuth(directory, "status", "--wait").returncode == 0
     refused = (
         "az kill az-a",
@@ -157,7 +157,7 @@ def test_commands_refuse_to_manage_supervised_nodes_but_can_replace_them(
     with ThreadPoolExecutor(1) as thread:
         replaced = thread.submit(run_azimuth, directory, *argv)
         wait_until(lambda: "joining" in (directory / "cluster.toml").read_text(), "the newcomer is described")
-        start_node("--new", node="0001-004")
+        start_node(node="0001-004")
         done = replaced.result()
     assert done.returncode == 0, done.stderr
     assert "`azimuth node run --config cluster.toml --node 0001-004`" in done.stderr
@@ -170,7 +170,7 @@ def test_new_member_on_a_mistyped_host_is_replaced_by_one_on_the_right_host(
     directory: Path, start_node: StartNode
 ) -> None:
     for node in ("0001-001", "0001-002", "0001-003"):
-        start_node("--new", node=node)
+        start_node(node=node)
     assert run_azimuth(directory, "status", "--wait").returncode == 0
     argv = [*AZIMUTH, "replica", "add", "0001", "--dir", str(directory)]
     for host, nodes in (("127.0.0.2", ()), ("127.0.0.1", ("0001-005", "0001-006"))):
@@ -178,7 +178,7 @@ def test_new_member_on_a_mistyped_host_is_replaced_by_one_on_the_right_host(
             try:
                 assert adding.stderr is not None and f"is to run on {host}" in adding.stderr.readline()
                 for node in nodes:
-                    start_node("--new", node=node)
+                    start_node(node=node)
                 assert not nodes or adding.wait(DEADLINE_S) == 0
             finally:
                 adding.kill()
@@ -188,7 +188,7 @@ def test_new_member_on_a_mistyped_host_is_replaced_by_one_on_the_right_host(
 
 def test_supervised_nodes_are_encrypted_one_after_the_other(directory: Path, start_node: StartNode) -> None:
     """The test follows the command's printed instructions. All hosts are this machine."""
-    running = {node: start_node("--new", node=node) for node in ("0001-001", "0001-002", "0001-003")}
+    running = {node: start_node(node=node) for node in ("0001-001", "0001-002", "0001-003")}
     assert run_azimuth(directory, "status", "--wait").returncode == 0
     assert "name a key that all their hosts have" in run_azimuth(directory, "keys", "enable").stderr
     key = directory / "master.keys"

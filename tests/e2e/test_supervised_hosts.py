@@ -74,7 +74,9 @@ def test_added_shard_survives_an_interruption_old_files_and_a_restart_of_everyth
         old_copy / "cluster.toml",
         hosts.root / "scratch",
     ]
-    made = subprocess.check_output([sys.executable, *daily, "0001-001", "00:00", "1", hosts.root / "daily"])
+    made = subprocess.check_output(
+        [sys.executable, *daily, "0001-001", "00:00", "1", hosts.root / "daily", ""]
+    )
     assert (
         hosts.ask(f"snapshot describe {json.loads(made)['name']} --store {hosts.root / 'daily'}")["shards"]
         == 2

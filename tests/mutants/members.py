@@ -133,10 +133,10 @@ MUTANTS = (
         test=COMMANDS + "test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit",
     ),
     Mutant(
-        why="nodes are deleted before an older leader commits their removal",
+        why="nodes are deleted before the leader commits their removal",
         file="cluster/operations/change_members.py",
-        old=" and not reply.waits_for:",
-        new=":",
+        old="leader.members_committed and (",
+        new="(",
         test=COMMANDS + "test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit",
     ),
     Mutant(

@@ -97,7 +97,7 @@ def test_repeated_addition_is_cancelled_if_a_node_has_got_its_address_meanwhile(
     new, taken = make_topology(shards=3).shards[2], TOPOLOGY.nodes[0]
     first = replace(new.nodes[0], host=taken.host, port=taken.port)
     reserved = replace(new, slots=(), nodes=(first, *new.nodes[1:]))
-    for name in ("_check_can_change", "ask", "check_can_commit_steps", "check_can_add_shard", "remove_shard"):
+    for name in ("_check_can_change", "ask", "check_can_add_shard", "remove_shard"):
         monkeypatch.setattr(shards, name, MagicMock())
     record = SlotRecord(reservation=Reservation(reserved.id, members_of(reserved.nodes).encode()))
     monkeypatch.setattr(shards, "_first_record", lambda *_: record)

@@ -7,6 +7,7 @@ import pytest
 
 from azimuth.cluster.errors import LaunchError
 from azimuth.cluster.operations import drain
+from azimuth.cluster.shard.routing.members import members_of
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
@@ -100,7 +101,7 @@ def test_node_that_another_command_has_removed_is_not_made_primary(monkeypatch, 
                 "voters": voters,
                 "members_committed": True,
             }
-            fields["counters"] = {"members_numbers_used": 3}
+            fields["members"] = members_of(topology.shard(node.shard).nodes).encode()
         return node_status(cluster_id=topology.cluster_id, node=node.id, shard=node.shard, **fields)
 
     monkeypatch.setattr(drain, "effective_topology", lambda platform: topology)
@@ -117,6 +118,7 @@ def test_node_that_another_command_has_removed_is_not_awaited():
             lambda offset: {"serving": "rebuilding"},
             raft_role="leader",
             voters=["0001-001", "0001-003"],
+            members=members_of(TOPOLOGY.shards[0].nodes).encode(),
             members_committed=is_committed,
         )
 
@@ -148,7 +150,7 @@ def test_exit_of_a_removed_node_does_not_end_the_wait_for_another():
         raft_role="leader",
         voters=["0001-001", "0001-002"],
         members_committed=True,
-        counters={"members_numbers_used": 3},
+        members=members_of(TOPOLOGY.shards[0].nodes).encode(),
     )
     assert last_offset == 105
 

@@ -17,7 +17,6 @@ from azimuth.cluster.control.local.status import PolledStatus, describe
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.admin import NodeAdmin
 from azimuth.cluster.operations import change_members
-from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.change_members import read_members
 from azimuth.cluster.operations.replace_node import replace_node, undo_replacement
 from azimuth.cluster.operations.replicas import change_each, plan_change, undo_each
@@ -48,11 +47,11 @@ def is_committed(raft):
 
 
 class WorldAdmin(AdminClient):
-    """An admin client for the nodes of a world. With `is_old`, it drops the fields that 0.6.0 lacks."""
+    """An admin client for the nodes of a world. With `lacks_goal`, logs look like those of 0.6.0."""
 
-    def __init__(self, world, is_old):
+    def __init__(self, world, lacks_goal):
         super().__init__(())
-        self.world, self.is_old = world, is_old
+        self.world, self.lacks_goal = world, lacks_goal
         self.before_request = lambda: None
         self.reservation = None
 
@@ -64,7 +63,7 @@ class WorldAdmin(AdminClient):
     def slots(self, names):
         return {ONE: SimpleNamespace(record=SlotRecord(reservation=self.reservation).encode())}
 
-    def statuses(self, names):
+    def statuses(self, names, **options):
         return {
             name: self._status(it.node)
             for name, it in self.world.members.items()
@@ -84,14 +83,12 @@ class WorldAdmin(AdminClient):
             confirmed=raft.lease_valid(self.world.now),
             voters=sorted(raft.membership.voters),
             learners=sorted(raft.membership.learners),
-            counters={"members_numbers_used": members.numbers_used},
-            **({} if self.is_old else {"members": members.encode(), "members_committed": is_committed(raft)}),
+            members=(replace(members, goal=None) if self.lacks_goal else members).encode(),
+            members_committed=is_committed(raft),
         )
 
     def call(self, name, method, request, timeout_s):
         self.before_request()
-        if self.is_old:
-            request.ClearField("expected_voters")
         service = NodeAdmin(self.world.members[name].node, None, None)
         return asyncio.run(getattr(service, method)(request))
 
@@ -99,9 +96,9 @@ class WorldAdmin(AdminClient):
 class Operator(Launcher):
     """A copy of the cluster's directory, whose commands start and kill the nodes of a world."""
 
-    def __init__(self, directory, world, is_old):
+    def __init__(self, directory, world, lacks_goal):
         super().__init__(directory)
-        self.world, self.client, self.deleted = world, WorldAdmin(world, is_old), []
+        self.world, self.client, self.deleted = world, WorldAdmin(world, lacks_goal), []
         self.before_start = lambda: None
         self.create(ClusterConfig(world.topology))
 
@@ -156,7 +153,7 @@ class Operator(Launcher):
 
 @pytest.fixture
 def cluster(tmp_path, monkeypatch):
-    def make(replicas=2, is_old=False):
+    def make(replicas=2, lacks_goal=False):
         """Return a world whose first node is the primary, and two operators."""
         world = World(replicas=replicas)
         world.converge()
@@ -174,7 +171,7 @@ def cluster(tmp_path, monkeypatch):
 
         monkeypatch.setattr(Waiter, "sleep", sleep)
         monkeypatch.setattr(host_probe, "port_is_free", lambda host, port: True)
-        return world, Operator(tmp_path / "a", world, is_old), Operator(tmp_path / "b", world, is_old)
+        return world, Operator(tmp_path / "a", world, lacks_goal), Operator(tmp_path / "b", world, lacks_goal)
 
     return make
 
@@ -217,7 +214,7 @@ def test_another_directory_sees_an_interrupted_change_and_ends_it(cluster, comma
 @pytest.mark.parametrize("is_logged", [False, True])
 @pytest.mark.parametrize("command", RESULTS)
 def test_change_without_a_reported_goal_is_resumed(cluster, command, is_logged):
-    world, first, _ = cluster(is_old=is_logged)
+    world, first, _ = cluster(lacks_goal=is_logged)
     if not is_logged:
         first.pause_before_next_request(interrupt)
     first.run_until_goal_is_logged(command)
@@ -333,9 +330,8 @@ def test_command_for_another_zone_keeps_the_progress_in_all_shards(cluster, monk
     assert first.load_notes() == notes
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit(cluster, is_old):
-    world, first, _ = cluster(replicas=3, is_old=is_old)
+def test_members_of_an_interrupted_removal_are_deleted_only_after_its_commit(cluster):
+    world, first, _ = cluster(replicas=3)
     first.note_begun("replica remove 0001", {SHARD: 3})
     world.primary().node.member_changes.advance(plan_change(first, SHARD, -1, None), can_serve=True)
     first.run("replica remove 0001")
@@ -500,32 +496,3 @@ def test_scaling_counts_the_committed_members_and_not_those_in_an_outdated_file(
     assert len(members(world)) == 5
     scale_replicas(second, SHARD, 2, print)
     assert len(members(world)) == 3
-
-
-def test_planned_node_whose_id_another_command_has_taken_is_not_counted_under_an_old_leader(cluster):
-    world, first, second = cluster(is_old=True)
-    second.run(f"node replace {TWO}")
-    with first.locked():  # as in a `replica remove` that was killed
-        first.add(replace(second.node(FOUR), journal_only=True, joining=True))
-    node = world.primary().node
-    record = SimpleNamespace(
-        shard=SHARD, version=9, members=node.roster.members(node.raft.membership).encode()
-    )
-    reply = SimpleNamespace(cluster_id=world.topology.cluster_id, records=[record])
-    first.client.layouts = lambda names: {ONE: reply}
-    assert first.node(FOUR).journal_only and read_members(first, SHARD).replicas == 2
-
-
-def test_voter_that_only_an_upgraded_follower_describes_is_not_left_out_of_the_count(cluster, monkeypatch):
-    world, first, second = cluster(is_old=True)
-    second.run(f"node replace {TWO}")
-    node = world.primary().node
-    members = node.roster.members(node.raft.membership).encode()
-
-    def ask_with_upgraded_followers(*arguments):
-        answers = ask(*arguments)
-        return {name: it if it.is_leader else replace(it, members=members) for name, it in answers.items()}
-
-    monkeypatch.setattr("azimuth.cluster.operations.change_members.ask", ask_with_upgraded_followers)
-    with pytest.raises(ConfigError, match=f"lacks {FOUR}"):
-        read_members(first, SHARD)

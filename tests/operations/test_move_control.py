@@ -157,13 +157,6 @@ def test_members_that_share_a_disk_need_room_for_all_their_copies():
         nodes.move("100")
 
 
-def test_move_waits_for_the_upgrade_of_its_shards():
-    nodes = Nodes({})
-    nodes.states["0002-003"].record = b""
-    with pytest.raises(ConfigError, match=r"upgrade must finish first.*0002-003"):
-        nodes.move()
-
-
 @pytest.mark.parametrize("advances", [True, False])
 def test_command_waits_for_the_memory_of_a_cleanup_while_that_advances(advances):
     def with_leftovers(node, reply):

@@ -17,8 +17,6 @@ from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
 from azimuth.cluster.slot_moves import source
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, THIRD, key_of, move, stop, with_shards
 from tests.support.sleep_clock import SleepClock
-from tests.support.statuses import node_status
-from tests.support.topologies import make_topology
 
 pytestmark = pytest.mark.nightly
 
@@ -286,27 +284,6 @@ def test_removal_succeeds_if_another_command_removes_the_shard_during_the_verifi
     admin.archives, gone = True, SimpleNamespace(version=shards.GONE_VERSION)
     monkeypatch.setattr(shards, "complete_and_verify", remove_meanwhile)
     assert shards.remove_shard(launcher, SECOND_SHARD, print).nodes
-
-
-def test_shard_is_removed_before_the_upgrade_only_if_no_node_knows_it(monkeypatch):
-    world = with_shards(1)
-    launcher, admin = control(world, monkeypatch)
-    planned = replace(make_topology(shards=2).shards[1], slots=())
-    launcher.topology = replace(world.topology, shards=(*world.topology.shards, planned))
-    launcher.stop, counters = MagicMock(), {"shards_numbers_used": 2}
-    fields = {
-        "cluster_id": world.topology.cluster_id,
-        "shard": FIRST,
-        "serving": "primary",
-        "confirmed": True,
-    }
-    admin.statuses = lambda _: {"0001-001": node_status(node="0001-001", counters=counters, **fields)}
-    with pytest.raises(ConfigError, match="upgrade must finish first"):
-        shards.remove_shard(launcher, SECOND_SHARD, print)
-    counters["shards_numbers_used"] = 1
-    shards.remove_shard(launcher, SECOND_SHARD, print)
-    launcher.change_shards.assert_called_once_with(list(world.topology.shards))
-    launcher.delete_node.assert_not_called()
 
 
 @pytest.mark.parametrize("behind", [[FIRST, SECOND_SHARD], [SECOND_SHARD]], ids=["lost disks", "old disks"])

@@ -23,7 +23,7 @@ def node(version: str, engine: str) -> NodeStatus:
     [
         ("0.2.0", "Valkey 9.1.2", False),
         ("0.2.0", "", False),  # journal-only
-        ("", "Valkey 9.1.2", True),  # version 0.1 reports no version
+        ("0.1.0", "Valkey 9.1.2", True),
         ("0.2.0", "Valkey 9.1.1", True),
     ],
 )
@@ -32,7 +32,7 @@ def test_node_with_another_version_or_engine_is_restarted(version: str, engine: 
 
 
 def test_downgrade_is_refused_with_the_reason() -> None:
-    for version, engine in (("", ""), ("0.2.0.dev0", "Valkey 9.1.2"), ("0.2.0", "Redis 7.2.4")):
+    for version, engine in (("0.1.0", ""), ("0.2.0.dev0", "Valkey 9.1.2"), ("0.2.0", "Redis 7.2.4")):
         check_no_step_back([node(version, engine)], "0.2.0", "Valkey 9.1.1")
     with pytest.raises(ConfigError, match=r"0001-002 runs version 0\.10\.0, and 0\.2\.0 is installed"):
         check_no_step_back([node("0.2.0", ""), node("0.10.0", "")], "0.2.0", "Valkey 9.1.2")

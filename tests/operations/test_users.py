@@ -10,15 +10,14 @@ from azimuth.cluster.access.acl import Access
 from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 
-WAITING, EXPIRED, OLD_RELEASE = {"awaits_router_leases": 1}, {"awaits_router_leases": 0}, {}
+WAITING, EXPIRED = {"awaits_router_leases": 1}, {"awaits_router_leases": 0}
 
 
 @pytest.mark.parametrize(
     ("nodes", "must_wait"),
     [
         ([("0001", EXPIRED), ("0001", WAITING)], False),
-        ([("0001", OLD_RELEASE), ("0002", EXPIRED)], False),
-        ([("0001", WAITING), ("0001", OLD_RELEASE)], True),
+        ([("0001", WAITING), ("0001", WAITING)], True),
         ([("0001", EXPIRED), ("0002", WAITING)], True),
     ],
 )

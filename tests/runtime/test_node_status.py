@@ -10,19 +10,16 @@ def test_every_state_of_a_replica_is_known():
     assert [node_status(serving=state.value).serving for state in Serving] == [it.value for it in Serving]
 
 
-def test_node_of_an_older_release_lacks_features_but_is_not_waited_for():
-    old = node_status(serving="replica")
-    assert not (
-        old.has_settings or old.can_archive or old.can_check or old.can_migrate or old.archive_enabled
-    )
-    assert old.users_in_engine and old.is_serving and not old.recovering
-    assert {old.slots, old.native, old.bootstrap_phase, old.founder_id, old.tls_expires} == {None}
+def test_node_of_an_asynchronous_cluster_lacks_counters_but_is_not_waited_for():
+    it = node_status(serving="replica")
+    assert it.users_in_engine and it.is_serving and not it.recovering and not it.archive_enabled
+    assert {it.slots, it.native, it.bootstrap_phase, it.founder_id, it.tls_expires} == {None}
 
 
 def test_counter_of_zero_differs_from_a_missing_one():
-    names = ("check_keys", "archive_failures", "native", "bootstrap_phase", "founder_id", "users_in_engine")
-    status = node_status(counters=dict.fromkeys(names, 0), tells_slots=True)
-    assert status.can_check and status.archive_enabled and not status.users_in_engine
+    names = ("archive_failures", "native", "bootstrap_phase", "founder_id", "users_in_engine")
+    status = node_status(counters=dict.fromkeys(names, 0), members=b"any")
+    assert status.archive_enabled and not status.users_in_engine
     assert status.native is False and status.bootstrap_phase is BootstrapPhase.NONE
     assert (status.founder_id, status.slots) == (0, ())
 

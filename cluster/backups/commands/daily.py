@@ -41,15 +41,17 @@ class ConfiguredCluster:
 
 
 def main(argv: Sequence[str]) -> int:
-    path, scratch, node = Path(argv[0]), Path(argv[1]), argv[2]
+    path, scratch = Path(argv[0]), Path(argv[1])
+    node, daily_at, retention_days, location, store_identity = argv[2:]
     os.nice(NICE)
     try:
         config = load(path)
-        if argv[3:]:  # a node that was started before this version was installed passes none
-            schedule = replace(config.snapshots, daily_at=argv[3], retention_days=int(argv[4]), store=argv[5])
-            config = replace(config, snapshots=schedule)
+        schedule = replace(
+            config.snapshots, daily_at=daily_at, retention_days=int(retention_days), store=location
+        )
+        config = replace(config, snapshots=schedule)
         store = open_repository(config.snapshots.store_in(path.parent))
-        if store_identity := "".join(argv[6:]):
+        if store_identity:
             store.expect(store_identity)
         identity = caller(config, path.parent, node)
         with AdminClient(config.topology.nodes, identity, cluster_id=config.topology.cluster_id) as admin:

@@ -76,7 +76,7 @@ def _is_exempt(launcher: Launcher, store: SnapshotRepository, identity: str, val
 def open_for_writing(launcher: Launcher, location: str, warn: Callable[[str], None]) -> SnapshotRepository:
     """Open a store for a backup of the launcher's cluster. Raises StoreAbsent if it is missing.
 
-    If the cluster cannot remember a new store, for example during an upgrade, that does not prevent the
+    If the cluster cannot remember a new store, for example without a primary, that does not prevent the
     backup. An encrypted cluster then gets a warning.
     """
     store, config = open_repository(location), launcher.config

@@ -41,7 +41,7 @@ def read_lineage(admin: ChangesSettings, first: ShardSpec) -> set[str] | None:
 
 def extend_lineage(admin: ChangesSettings, first: ShardSpec) -> tuple[str, ...]:
     """Commit a new id at the leader of the `first` shard, and return the lineage that ends with it. Returns
-    () if a node of an older release prevents that. Raises Unreachable."""
+    () if the leader refuses the id. Raises Unreachable."""
     nodes = [node.id for node in first.nodes]
     waiter = Waiter(ELECTED_S * slowness(), poll_s=0.2, error=Unreachable, clock=time)
     while True:
@@ -52,8 +52,6 @@ def extend_lineage(admin: ChangesSettings, first: ShardSpec) -> tuple[str, ...]:
                 outcome = admin.change_settings(node, {DAILY_LINEAGE: change})
                 if outcome.accepted or not outcome.may_retry:
                     return lineage if outcome.accepted else ()
-        if not all(status.has_settings for status in admin.statuses(nodes).values()):
-            return ()
         waiter.sleep_or_raise(f"shard {first.id} to commit the id of the snapshot")
 
 

@@ -197,14 +197,13 @@ class ClusterDirectory(Platform):
         """
         if not allow_expired_certificate and (ended := self.ended_certificates([ADMIN])):
             raise ConfigError(ended)
-        admin = AdminClient(
+        return AdminClient(
             self.topology.nodes,
             caller(self.config, self.directory),
             self.config.raft.round_trip_ms,
             self.topology.cluster_id,
+            self._upgrade_steps,
         )
-        admin.upgrade_steps = self._upgrade_steps
-        return admin
 
     def _upgrade_steps(self) -> list[str]:
         local = self.nodes_with_files()

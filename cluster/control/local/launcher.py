@@ -15,7 +15,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -116,9 +116,9 @@ class Launcher(ClusterDirectory):
 
     # -- starting ------------------------------------------------------------------------------------------
 
-    def check_running_releases(self) -> None:
-        """Raise UnsupportedRelease if a node runs here that a newly started one could not work with."""
-        if awake := sorted(self.running().keys() - self.paused()):
+    def check_releases(self, nodes: Collection[NodeId]) -> None:
+        """Raise UnsupportedRelease if one of `nodes` answers and is too old."""
+        if awake := sorted({*nodes} - self.paused()):
             with self.admin(allow_expired_certificate=True) as admin:
                 admin.statuses(awake)
 

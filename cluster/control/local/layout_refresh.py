@@ -4,6 +4,7 @@
 2. A command that uses the master key is refused if the nodes have another one. Their key provider is not
    used silently, because it may name a file or a program on this machine.
 3. A node refuses requests that are meant for another node or cluster (admin_client.py).
+4. A command that changes the cluster is refused if any node is too old, even one that it would not contact.
 """
 
 from collections import Counter
@@ -45,6 +46,8 @@ def using_real_cluster(
         return
 
     with using_real_topology(launcher, command, warn, is_read_only=is_read_only):
+        if not is_read_only:
+            launcher.check_releases(launcher.node_ids())
         if uses_master_key and (problem := _describe_other_key(launcher)):
             if not is_read_only:
                 raise ConfigError(problem)

@@ -23,7 +23,7 @@ def start(launcher: Launcher, nodes: Sequence[NodeId], on_progress: Progress | N
             f"the addition of {', '.join(nodes)} was cancelled, and ids are not used again: repeat the "
             "command that added it, or run that command with --undo"
         )
-    launcher.check_running_releases()
+    launcher.check_releases(launcher.running())
     started = launcher.start(members, on_progress)
     if started:
         await_serving(launcher, started, on_progress)

@@ -15,7 +15,7 @@ The result has the form of `azimuth status --json`:
 
 * `stopped`: whether `azimuth down` has stopped the cluster. The verdict is then `down`, and nodes are `dead`.
 * `unfinished`: the operations that are running or were interrupted. They do not change the verdict.
-* `version`: the node's release of Azimuth, or null if the node does not report it.
+* `version`: the node's release of Azimuth, or null if the node does not answer.
 * `alive`: whether the process exists. Either the launcher started it, or it answers at its address as this
   node of this cluster. In the second case a supervisor started it, and `pid` is null.
 * `state`: running, paused, silent (alive but not answering) or dead.
@@ -397,7 +397,7 @@ def describe_node(
             "commit_offset": answer.commit_offset,
             "applied_offset": answer.applied_offset,
             "lag": None if committed is None else max(0, committed - answer.applied_offset),
-            "version": answer.version or None,
+            "version": answer.version,
             "engine": answer.engine_version or None,
             "platform": answer.engine_platform or None,
             "engine_pid": answer.engine_pid or None,

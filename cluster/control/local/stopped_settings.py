@@ -1,7 +1,7 @@
 """Read and change the cluster-wide settings of a cluster on this machine through its files.
 
 The nodes' copies (node/settings.py) serve while the cluster is stopped. cluster.toml and iam-keys.json serve
-before its first start, and for nodes of release 0.2.0.
+before its first start.
 """
 
 import os
@@ -13,7 +13,6 @@ from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.control.local.cluster_directory import ClusterDirectory
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
-from azimuth.cluster.node.setting_names import AUTO
 from azimuth.cluster.operations.settings import Edit
 from azimuth.cluster.runtime.settings import schema
 from azimuth.cluster.runtime.settings.schema import with_values
@@ -49,7 +48,7 @@ def change_stored(launcher: ClusterDirectory, edit: Edit) -> Values:
             view = directory if keys is None else EncryptedDirectory(directory, keys)
             nodes.append((view, _read_copy(launcher, data, keys)))
         if not nodes:
-            write_files(launcher, edit(read_stored(launcher)))
+            _write_files(launcher, edit(read_stored(launcher)))
             return read_stored(launcher)
         record = _merged([copy for _, copy in nodes])
         changes = edit(record.values)
@@ -60,12 +59,9 @@ def change_stored(launcher: ClusterDirectory, edit: Edit) -> Values:
         return record.values
 
 
-def write_files(launcher: ClusterDirectory, changes: Changes) -> None:
+def _write_files(launcher: ClusterDirectory, changes: Changes) -> None:
     """Write `changes` to cluster.toml and iam-keys.json. The caller must hold the lock."""
-    # "auto" is the default, and nodes of release 0.2.0 would refuse a file that has it.
-    automatic = (schema.PARAMETER + "maxmemory", AUTO)
-    written = {name: None if (name, value) == automatic else value for name, value in changes.items()}
-    if (config := schema.with_changes(launcher.config, written)) != launcher.config:
+    if (config := schema.with_changes(launcher.config, changes)) != launcher.config:
         launcher.change(config)
     with iam_keys.changing(launcher.directory) as keys:
         values = {**schema.values_of_keys(keys), **changes}

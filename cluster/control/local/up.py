@@ -182,7 +182,7 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
     check_same_modules(launcher, options.modules)
     warnings = check_survives_a_zone(config, launcher.config_path)
     with launcher.locked(on_progress):
-        launcher.check_running_releases()
+        launcher.check_releases(launcher.running())
         launcher.renew_certificates()
         if len(launcher.running()) == len(launcher.node_ids()):
             _wait_again(launcher, on_progress)

@@ -21,7 +21,7 @@ from azimuth.cluster.types import NodeId
 Line = Mapping[str, Any]
 FLUSH_SERIES_GAP_MS: Final = 60_000  # the longest time between two flushes of one series
 _PRIMARY_FIRST: Final = {"primary": 0}
-# Why a primary hands its shard over, by the `reason` in its log. Nodes of release 0.2.0 log no reason.
+# Why a primary hands its shard over, by the `reason` in its log. Old event logs may lack the reason.
 _FAILOVER_REASONS: Final = {
     "requested": "an operator's command requested it",
     "zone_balance": "the primary moves back to balance the zones",

@@ -238,8 +238,7 @@ class _Part(NamedTuple):
 
 def calls_in(info: Mapping[str, str], categories: Mapping[str, str]) -> tuple[Calls, ...]:
     """Return the call count and time of each command in the engine's INFO fields `info`. `categories` maps
-    commands to their ACL categories. The result is empty for a node of version 0.1, which reports no
-    categories."""
+    commands to their ACL categories."""
     found = []
     for name, value in info.items():
         command = name.removeprefix("cmdstat_")

@@ -193,9 +193,7 @@ def _add_node(found: _Families, labels: tuple[str, ...], answer: NodeStatus, com
     if answer.engine_pid and committed is not None:
         text = "Committed, and not applied by this engine yet."
         found.gauge("lag_bytes", text, labels, max(0, committed - answer.applied_offset))
-    counters = dict(answer.counters)
-    if "tls_days_left" in counters:  # releases up to 0.4.0 report only whole days
-        counters.setdefault("tls_left_s", counters["tls_days_left"] * DAY_S)
+    counters = answer.counters
     for figure in NODE:
         if figure.source in counters:
             found.figure(figure, "", labels, counters[figure.source])

@@ -84,10 +84,6 @@ def _check_shard(
         if status is None:
             return ShardCheck(shard.id, error="it has no primary; `azimuth status` says why")
         primary = status.node
-        if not status.can_check:
-            return ShardCheck(
-                shard.id, primary, error=f"{primary} runs a version without the check: upgrade it"
-            )
         try:
             admin.check(primary, on_reply)
         except Unreachable as unreachable:

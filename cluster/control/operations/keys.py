@@ -101,10 +101,10 @@ def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, curr
 
     Returns the node's key provider and any problems. `current` is the name of the current master key, or ""
     if unknown. `answer` is the node's own report, or None if the node is down. The node's key file is also
-    read if it is on this machine, because the report may be missing, or wrong in version 0.2.
+    read if it is on this machine, because the report may be missing.
     """
     wanted = launcher.config.encryption
-    provider, problems = "", ["does not answer, or is of a version without encryption"]
+    provider, problems = "", ["does not answer"]
     if answer is not None:
         provider, problems = answer.provider, [answer.trouble]
         if answer.configured not in ("", wanted):

@@ -37,7 +37,7 @@ def upgrade(
     if launcher.config.durability == "async":
         raise ConfigError("an asynchronous cluster cannot be upgraded while it runs: use `down` and `up`")
     with launcher.locked(on_progress):
-        with launcher.admin() as admin:  # first, because no option helps with nodes that are too old
+        with launcher.admin() as admin:
             answers = ask(launcher.topology, admin, launcher.node_ids())
         restart_node = partial(_run_restart_command, restart) if restart else None
         check_can_restart(launcher, restart_node)

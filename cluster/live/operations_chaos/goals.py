@@ -105,7 +105,7 @@ class ClusterState:
         return ""
 
     def check_closed(self, shard: ShardId) -> str:
-        is_closed = shard in (self.primary(FIRST_SHARD).closed_shards or ())
+        is_closed = shard in self.primary(FIRST_SHARD).closed_shards
         return "" if is_closed and shard not in self.owners().values() else f"shard {shard} can own slots"
 
     def check_deleted(self, shard: ShardId) -> str:
@@ -141,7 +141,7 @@ class ClusterState:
         return f"{', '.join(left)} did not start" if left else ""
 
     def _is_member(self, node: NodeId) -> bool:
-        closed = self.primary(FIRST_SHARD).closed_shards or ()
+        closed = self.primary(FIRST_SHARD).closed_shards
         return shard_of(node) not in closed and node in self.primary(shard_of(node)).voters
 
     def check_user(self, name: str, exists: bool) -> str:

@@ -34,18 +34,6 @@ class Inspection:
         return [ServerInfo(parse_address(server.address), server.info) for server in self.reply.servers]
 
 
-def check_nodes(target: Target) -> None:
-    """Raise ConfigError unless every node is known to run a version that can follow a source."""
-    answers = target.statuses()
-    if old := sorted(node for node, answer in answers.items() if not answer.can_migrate):
-        raise ConfigError(f"the version on {', '.join(old)} cannot follow: run `azimuth upgrade` first")
-    if silent := [node for node in target.launcher.node_ids() if node not in answers]:
-        raise ConfigError(
-            f"{', '.join(silent)} must be running, so that the version can be checked: start or replace "
-            "every node that is down"
-        )
-
-
 def inspect_source(target: Target, config: SourceConfig, primaries: Sequence[NodeId]) -> Inspection:
     """Have every node with an engine connect to the source, because each may become a primary. Raises
     ConfigError if one of the current `primaries` cannot use it."""

@@ -42,8 +42,6 @@ def plan_start(target: Target, config: SourceConfig) -> Plan:
     """
     statuses = target.wait_for_primaries()
     running = _running_migration(statuses)
-    if running is None:
-        preflight.check_nodes(target)
     primaries = {shard: NodeId(status.node) for shard, status in statuses.items()}
     engines = preflight.read_engines(target, primaries)
     inspection = preflight.inspect_source(target, config, list(primaries.values()))

@@ -41,6 +41,6 @@ def cancel_at(admin: Admin, node: NodeId, number: int = 0) -> CancelMovesReply:
     if (reply := admin.cancel_moves([node], number).get(node)) is None:
         raise AzimuthError(
             f"node {node} has not confirmed the cancellation, so its move may continue: run `azimuth slots "
-            "cancel`. If the node runs an older release, the upgrade must finish first"
+            "cancel`"
         )
     return reply

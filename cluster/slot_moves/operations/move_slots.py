@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from azimuth.cluster.az.topology import ShardSpec, SlotRange
+from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.admin import Admin, Unreachable
 from azimuth.cluster.operations.find_primary import find_primary
@@ -241,7 +241,6 @@ class SlotMover:
         if not by_size:
             return plan_rebalance(owners, without)
         if self._slot_bytes is None:  # measured once, or a rebalance under writes might never end
-            self._check_are_upgraded(owners.topology.shards)
             self._scan([it.id for it in owners.topology.shards])
             self._slot_bytes = Counter()
             for sizes in self._scans.values():
@@ -254,11 +253,6 @@ class SlotMover:
 
         self._scans |= read_sizes(self._platform, self._admin, shards, on_scanned)
 
-    def _check_are_upgraded(self, shards: Iterable[ShardSpec]) -> None:
-        answering = (node.id for shard in shards for node in shard.nodes if node.id in self._answers)
-        if old := [node for node in answering if not self._answers[node].record]:
-            raise ConfigError(f"the upgrade must finish first: an older release runs on {', '.join(old)}")
-
     def check(self, planned: Sequence[Planned]) -> str:
         """Raise ConfigError if the `planned` moves cannot start or do not fit, and otherwise return "".
         Returns the shortage instead of raising it while a running move or a cleanup distorts the sizes."""
@@ -269,7 +263,6 @@ class SlotMover:
             _check_is_ready(platform, admin, to)
             if platform.config.modules:
                 check_can_take_slots(platform, admin, source, to)
-        self._check_are_upgraded(map(topology.shard, shards))
         sizes, owners = read_sizes(platform, admin, shards), _newest(platform, self._answers.values())
         self._has_indexes = any(it.memory.has_indexes for it in sizes.values())
         arriving = Counter[ShardId]()

@@ -37,7 +37,7 @@ class Parameter(NamedTuple):
     no_effect: str = ""  # why the parameter has no effect; empty if it is applied
 
 
-_SINCE_0_2: Final[dict[str, Parameter]] = {
+_PARAMETERS: Final[dict[str, Parameter]] = {
     "activedefrag": Parameter(
         "no",
         "defragment while serving; needs an engine with its own jemalloc, unlike the bundled one",
@@ -87,9 +87,6 @@ _SINCE_0_2: Final[dict[str, Parameter]] = {
     "tracking-table-max-keys": Parameter("1000000", "keys whose readers the engine remembers"),
     "zset-max-listpack-entries": Parameter("128", "members of a sorted set that is kept compactly"),
     "zset-max-listpack-value": Parameter("64", "bytes of the longest member there", is_size=True),
-}
-# Nodes of release 0.2.0 refuse a cluster.toml that has one of these.
-NEW_PARAMETERS: Final[dict[str, Parameter]] = {
     "acllog-max-len": Parameter("128", "refused commands that ACL LOG keeps, besides 128 refused logins"),
     "active-defrag-cycle-max": Parameter("25", "activedefrag: its highest CPU use in %", least=1, most=99),
     "active-defrag-cycle-min": Parameter("1", "activedefrag: its lowest CPU use in %", least=1, most=99),
@@ -145,7 +142,7 @@ NEW_PARAMETERS: Final[dict[str, Parameter]] = {
         no_effect="the node always probes after 300 seconds",
     ),
 }
-PARAMETERS: Final = dict(sorted((_SINCE_0_2 | NEW_PARAMETERS).items()))
+PARAMETERS: Final = dict(sorted(_PARAMETERS.items()))
 _EVENTS: Final = frozenset("KEg$lshzxetdmnA")
 
 

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from azimuth import __version__
 from azimuth.cluster.backups.commands.restore import mark as mark_module
 from azimuth.cluster.backups.commands.restore.mark import RestoreMark
 from azimuth.cluster.errors import AzimuthError
@@ -29,18 +28,18 @@ SHARDS = ("0001", "0002")
 class Cluster:
     def __init__(self):
         self.records = {shard: admin_pb2.ReplicationStatus(state="none") for shard in SHARDS}
-        self.replica_version, self.down = __version__, set()
+        self.down = set()
         self.config = SimpleNamespace(durability="sync")
         self.topology = SimpleNamespace(shards=[SimpleNamespace(id=shard) for shard in SHARDS])
 
     def primaries(self):
         return {
-            shard: node_status(node=shard, version=__version__, confirmed=True, replication=record)
+            shard: node_status(node=shard, confirmed=True, replication=record)
             for shard, record in self.records.items()
         }
 
     def statuses(self):
-        return {**self.primaries(), "replica": node_status(version=self.replica_version)}
+        return {**self.primaries(), "replica": node_status()}
 
     def change(self, shard, request):
         if shard in self.down:
@@ -126,15 +125,6 @@ def test_new_cluster_that_started_from_files_is_marked_only_after_a_failure(clus
         assert cluster.reasons() == {""}
         raise KeyboardInterrupt
     assert cluster.reasons() == {UNFINISHED_RESTORE}
-
-
-@pytest.mark.parametrize("final_reason", ["", "the backup was marked"])
-@pytest.mark.parametrize("version", ["", "0.3.0"])
-def test_cluster_with_an_old_node_gets_no_mark_that_must_be_removed(cluster, version, final_reason):
-    cluster.replica_version, mark = version, RestoreMark(cluster, final_reason)
-    with mark.while_restoring(lambda: True):
-        assert cluster.reasons() == {final_reason} == {incomplete_reason_of(mark.encoded, [])}
-    assert cluster.reasons() == {final_reason}
 
 
 def test_asynchronous_cluster_is_not_marked(cluster):

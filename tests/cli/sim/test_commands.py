@@ -287,11 +287,6 @@ def test_real_workers_run_real_seeds() -> None:
     assert found["acked"] > 0
 
 
-def test_compile_is_a_no_op_and_succeeds() -> None:
-    result = CliRunner().invoke(cli, ["compile"])
-    assert (result.exit_code, result.output.startswith("nothing to do")) == (0, True)
-
-
 @pytest.mark.parametrize("number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.nightly)])
 def test_a_signal_ends_all_workers_and_shows_the_progress(here: Path, number: signal.Signals) -> None:
     starter = (

@@ -20,9 +20,7 @@ SHARD = make_topology().shards[0]
 def answers(*has_set_aside_log):
     found = {}
     for node, has_log in zip(SHARD.nodes, has_set_aside_log, strict=True):
-        counters = {"bootstrap_phase": BootstrapPhase.LOST, "recovering": 1}
-        if has_log is not None:
-            counters["has_set_aside_log"] = has_log
+        counters = {"bootstrap_phase": BootstrapPhase.LOST, "recovering": 1, "has_set_aside_log": has_log}
         found[node.id] = node_status(counters=counters)
     return found
 
@@ -40,16 +38,10 @@ def test_loss_may_be_accepted_once_no_node_has_a_log():
     check_all_lost(SHARD, answers(0, 0, 0))
 
 
-def test_older_nodes_may_have_a_log_that_they_do_not_report():
-    text = why_not_formed(SHARD, answers(None, None, None)).text
-    assert text.index("wal.bad") < text.index("salvage") < text.index("accept-loss")
-
-
 @pytest.mark.parametrize(
     ("other", "known", "message"),
     [
         (None, 2, "a primary of shard 0002"),
-        ({}, 2, "upgrade must finish first"),
         ({"incarnation": 1, "access_version": 2}, 2, "to learn the users"),
         ({"incarnation": 1}, 1, "to learn the users, the shards"),
     ],

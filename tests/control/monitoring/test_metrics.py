@@ -92,7 +92,7 @@ def test_times_are_in_seconds_and_counters_end_in_total() -> None:
         "replies_waited_us": 2_000,
         "wal_batches": 2,
         "wal_write_us": 5_000_000,
-        "tls_days_left": 2,
+        "tls_left_s": 172_800,
         "commands": 9,
     }
     values = exported({FIRST: node_status(uptime_ms=1_500, counters=counters)}, {})
@@ -216,7 +216,7 @@ def test_journal_only_node_has_no_engine_metrics() -> None:
     }
 
 
-def test_old_node_has_no_command_metrics_rather_than_zeros() -> None:
+def test_node_without_command_categories_has_no_command_metrics_rather_than_zeros() -> None:
     info = {"cmdstat_get": "calls=3,usec=9,usec_per_call=3.00"}
     values = measured({}, {FIRST: NodeSample(serving="primary", info=info, calls=calls_in(info, {}))})
     assert ("GetTypeCmds", FIRST) not in values

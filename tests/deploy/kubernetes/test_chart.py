@@ -147,7 +147,7 @@ def test_every_command_in_the_chart_is_valid(everything) -> None:
 
 @needs_helm
 def test_manual_shows_the_sidecar_that_the_chart_prints() -> None:
-    image = {"repository": "example.com/azimuth", "tag": "0.7.0"}
+    image = {"repository": "example.com/azimuth", "tag": "0.8.0"}
     printed = printed_sidecar(image=image, sidecar={"readFrom": "zone"})
     assert f"```yaml\n{printed}```" in (ROOT / "docs" / "reference" / "router.md").read_text()
 
@@ -184,13 +184,12 @@ def test_no_two_resources_have_the_same_kind_and_name(everything) -> None:
 
 
 @needs_helm
-def test_readiness_probe_uses_the_port_of_the_node_unless_the_image_has_none(everything) -> None:
+def test_readiness_probe_uses_the_port_of_the_node(everything) -> None:
     def node_of(resources: list[dict[str, Any]]) -> dict[str, Any]:
         return of_kind(resources, "StatefulSet")[0]["spec"]["template"]["spec"]["containers"][0]
 
-    node, old = node_of(everything), node_of(render(image={"repository": "azimuth", "tag": "0.3.0"}))
+    node = node_of(everything)
     assert node["args"][-2:] == ["--ready-port", str(node["readinessProbe"]["httpGet"]["port"])]
-    assert "exec" in old["readinessProbe"] and "--ready-port" not in old["args"]
 
 
 @needs_helm

@@ -297,7 +297,7 @@ class Target:
             self._read(batch)  # waits for the next primary
         raise RestoreFailed(
             f"shard {batch.shard} lost replies, and its log cannot be read. Repeating the writes could bring "
-            "back a key that a client has deleted: start again, after the end of any upgrade"
+            "back a key that a client has deleted: start again"
         )
 
     def _refusal(self, batch: Batch, reply: object) -> RestoreFailed:

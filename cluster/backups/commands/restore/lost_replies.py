@@ -1,7 +1,7 @@
 """Finds out from a shard's replication stream which writes were executed although their replies were lost.
 
 A missing key does not show that, because a client may have deleted it since. The stream is read with INFO and
-PSYNC, which nodes of earlier releases have too. If the user may not run them, the admin service is asked.
+PSYNC. If the user may not run them, the admin service is asked.
 """
 
 import re

@@ -7,8 +7,6 @@ command and a failover, and status, snapshots and the archive all show it.
 2. Each restore has its own id, and removes only the mark with that id. A snapshot compares the ids to detect
    a restore that ran while it was taken (create.py).
 3. An asynchronous cluster has neither a log nor backups, and gets no mark.
-4. A node before version 0.4 could not remove the mark if it became primary. A cluster with such a node is
-   marked only if the restored backup is incomplete, because that mark stays.
 """
 
 import secrets
@@ -22,10 +20,8 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.migration.commands.report import MARK_REMOVAL, incomplete_reason
 from azimuth.cluster.migration.commands.target import open_target
 from azimuth.cluster.migration.completeness import UNFINISHED_RESTORE, restored_record
-from azimuth.cluster.operations.node_status import parse_release
 from azimuth.cluster.runtime.pb import admin_pb2
 
-FIRST_RELEASE: Final = (0, 4)  # the first that can set and remove the mark
 _STAYS: Final = f"Snapshots and the archive are marked as incomplete until {MARK_REMOVAL}."
 
 
@@ -91,10 +87,8 @@ class RestoreMark:
             statuses = target.statuses().values()
         reasons = (incomplete_reason(status.replication) for status in statuses if status.confirmed)
         self._previous_reason = next(filter(None, reasons), "")
-        is_removable = all(parse_release(status.version) >= FIRST_RELEASE for status in statuses)
-        self._reason = UNFINISHED_RESTORE if is_removable else self._final_reason
-        if self._reason:
-            self._commit(self._reason)
+        self._reason = UNFINISHED_RESTORE
+        self._commit(self._reason)
 
     def _try_undo(self) -> bool:
         """Put back the mark from before the restore, and return whether all shards have confirmed that."""

@@ -1,6 +1,5 @@
 {{- /* One StatefulSet and one PodDisruptionBudget for each shard, because zones are counted per shard. */}}
-{{- /* Images of 0.3 have no HTTP port for the readiness probe. */}}
-{{- $readyPort := ternary 0 (add .Values.port 9999) (regexMatch "^v?0\\.3\\b" (toString .Values.image.tag)) }}
+{{- $readyPort := add .Values.port 9999 }}
 {{- range $position := untilStep 1 (int (add1 .Values.shards)) 1 }}
 {{- with $ }}
 {{- $selector := include "azimuth.selectorLabels" (list . "node") | fromYaml | merge (dict "azimuth/shard-position" (toString $position)) }}
@@ -53,8 +52,8 @@ spec:
       containers:
         - name: node
           {{- include "azimuth.containerDefaults" . | nindent 10 }}
-          args: [node, run, --config, /etc/azimuth/cluster.toml, --data, /var/lib/azimuth/node, --bind-host, {{ quote .Values.bindHost }}
-            {{- with $readyPort }}, --ready-port, {{ quote . }}{{ end }}]
+          args: [node, run, --config, /etc/azimuth/cluster.toml, --data, /var/lib/azimuth/node, --bind-host, {{ quote .Values.bindHost }},
+            --ready-port, {{ quote $readyPort }}]
           env:
             - {name: AZIMUTH_DIR, value: /etc/azimuth}
             - {name: AZIMUTH_MANAGED_BY, value: helm}
@@ -79,13 +78,8 @@ spec:
             - {name: redis, containerPort: {{ .Values.port }}}
             - {name: peers, containerPort: {{ add .Values.port 10000 }}}
           readinessProbe:
-            {{- if $readyPort }}
             httpGet:
               port: {{ $readyPort }}
-            {{- else }}
-            exec:
-              command: [azimuth, node, ready, --config, /etc/azimuth/cluster.toml, --bind-host, {{ quote .Values.bindHost }}]
-            {{- end }}
             {{- toYaml .Values.readinessProbe | nindent 12 }}
           # Only the port is checked: a node that loads its data, or waits for its peers, must not be killed.
           livenessProbe:
