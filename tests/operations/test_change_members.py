@@ -85,6 +85,7 @@ class WorldAdmin(AdminClient):
             learners=sorted(raft.membership.learners),
             members=(replace(members, goal=None) if self.lacks_goal else members).encode(),
             members_committed=is_committed(raft),
+            slots=map(str, node.shard.slots),
         )
 
     def call(self, name, method, request, timeout_s):
