@@ -352,7 +352,6 @@ def _counters(node: Node) -> dict[str, int]:
         **previous_release.STATUS_COUNTERS,
         "shards_known": len(node.topology.shards),
         "shards_numbers_used": max(node.roster.shard_numbers_used, node.moves.shard_numbers_named),
-        "members_numbers_used": node.roster.members(node.raft.membership).numbers_used,
         **gray_failure_counters(node.health),
         **node.bootstrap.counters(),
         "incarnation": node.settings.incarnation,

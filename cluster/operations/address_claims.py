@@ -22,7 +22,7 @@ def read_reserved_nodes(admin: Admin, topology: Topology) -> list[NodeSpec]:
     must read that afterwards, because a reservation ends only after the layout has the new shard."""
     nodes = list[NodeSpec]()
     for reply in admin.slots([node.id for node in topology.shards[0].nodes]).values():
-        if reply.record and (reservation := decode_record(reply.record).reservation):
+        if reservation := decode_record(reply.record).reservation:
             nodes += decode_nodes(reservation.members).nodes
     return nodes
 

@@ -15,13 +15,14 @@ from typing import Any, Self
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import AzimuthError, UnsupportedRelease
-from azimuth.cluster.operations.node_status import OLDEST_RELEASE, NodeStatus, is_supported
+from azimuth.cluster.operations.node_status import NodeStatus, is_supported
 from azimuth.cluster.operations.waiting import CommandClock
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.member_change import Change
 from azimuth.cluster.shard.routing.members import members_of
 from azimuth.cluster.types import NodeId
+from azimuth.cluster.version import OLDEST_RELEASE
 
 CALL_ROUND_TRIPS = 5  # TCP, TLS and HTTP/2 handshakes, the call, and the node's own check of its majority
 

@@ -15,8 +15,8 @@ from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.runtime.pb.admin_pb2 import ReplicationStatus, RunningMove, StatusReply
 from azimuth.cluster.types import Az, NodeId, ShardId
+from azimuth.cluster.version import OLDEST_RELEASE
 
-OLDEST_RELEASE: Final = "0.7.0"  # commands refuse older nodes, and a rolling upgrade starts from it
 _GRAY_FAILURES: Final = ("slow_disk", "slow_engine", "slow_links", "clock_skew_ms")
 ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses writes
 _E = TypeVar("_E", bound=Enum)

@@ -286,8 +286,7 @@ def _ask_first_primary(
 
 def _first_record(platform: Platform, admin: Admin) -> SlotRecord:
     """Return the first shard's current slot record. Raises ConfigError if that shard has no primary."""
-    record = _ask_first_primary(platform, admin, admin.slots).record
-    return decode_record(record) if record else SlotRecord()
+    return decode_record(_ask_first_primary(platform, admin, admin.slots).record)
 
 
 def _reserved(first: SlotRecord) -> ShardSpec | None:

@@ -15,7 +15,6 @@ spec:
   # A RollingUpdate would take a second pod while one is not ready. The Job azimuth-rollout below replaces them.
   updateStrategy:
     type: OnDelete
-    rollingUpdate: null  # removes the default that a StatefulSet from earlier manifests has
   template:
     metadata:
       labels: *labels

@@ -3,6 +3,7 @@
 import pytest
 from click.testing import CliRunner
 
+from azimuth import __version__
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
@@ -18,6 +19,7 @@ def test_status_warns_only_if_one_shard_has_two_known_platforms(tmp_path, monkey
         node.id: StatusReply(
             cluster_id=launcher.topology.cluster_id,
             node=node.id,
+            version=__version__,
             shard=node.shard,
             serving="replica",
             raft_role="follower",

@@ -72,7 +72,7 @@ def test_addition_is_not_taken_for_unfinished_if_the_first_primary_is_silent(mon
 
 def test_slots_do_not_move_to_a_shard_whose_addition_is_unfinished():
     admin = admin_with(shard_changes={"reserved": "0002"})
-    admin.slots = lambda nodes: {"0001-001": SlotsReply(ownership=b"\x90")}
+    admin.slots = lambda nodes: {"0001-001": SlotsReply(ownership=b"\x90", record=SlotRecord().encode())}
     launcher = SimpleNamespace(
         topology=TOPOLOGY, config=SimpleNamespace(durability="sync"), node_ids=list, clock=admin.clock
     )

@@ -117,7 +117,7 @@ def _confirm_owners(platform: Platform, client: Admin, owners: ShardMap, shards:
 
 def _newest(platform: Platform, answers: Collection[admin_pb2.SlotsReply]) -> ShardMap:
     """Return the owners of slots according to `answers`. Logged first owners replace the configured ones."""
-    logged = (decode_record(answer.record).first_owners for answer in answers if answer.record)
+    logged = (decode_record(answer.record).first_owners for answer in answers)
     topology = platform.topology
     if first_owners := next(filter(None, logged), None):
         topology = replace(topology, shards=with_first_owners(topology.shards, first_owners)[0])

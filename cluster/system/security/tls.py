@@ -100,9 +100,6 @@ class Identity:
     def expires(self) -> datetime:
         return load_certificate(self.certificate).not_valid_after_utc
 
-    def days_left(self) -> int:
-        return max(0, (self.expires() - datetime.now(UTC)).days)
-
     def counters(self) -> dict[str, int]:
         """Return the status counters that say when the certificate expires."""
         certificate = load_certificate(self.certificate)
@@ -110,7 +107,6 @@ class Identity:
         left_s = max(0, int((end - datetime.now(UTC)).total_seconds()))
         lifetime_s = max(1, int((end - certificate.not_valid_before_utc).total_seconds()))
         return {
-            "tls_days_left": self.days_left(),
             "tls_expires": int(end.timestamp()),
             "tls_left_s": left_s,
             "tls_lifetime_s": lifetime_s,

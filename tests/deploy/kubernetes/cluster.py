@@ -24,6 +24,8 @@ IMAGES = {  # the Python code that `azimuth` runs first in each
     "azimuth:1": "",
     "azimuth:1-rebuilt": "",
     "azimuth:2": "azimuth.__version__ = '99.0.0'",
+    "azimuth:too-old": "from azimuth.cluster import version\n"
+    "azimuth.__version__ = version.OLDEST_RELEASE = '0.6.0'",
     "azimuth:crashes": "sys.argv[1:3] == ['node', 'run'] and sys.exit('this image cannot run a node')",
 }
 API_OPTIONS = (

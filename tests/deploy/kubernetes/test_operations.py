@@ -295,6 +295,27 @@ def test_shards_change_safely_through_failures_and_rollbacks(kubernetes: Kuberne
     load.verify()
 
 
+def test_old_release_is_refused_and_upgraded_with_the_printed_steps(kubernetes: KubernetesCluster) -> None:
+    image = kubernetes.values["image"]
+    image["tag"] = "too-old"
+    kubernetes.values |= {"shards": 1, "exporter": {"enabled": False}}
+    kubernetes.helm("install")
+    with CheckedLoad.to([(SERVICE, PORT)], **login(kubernetes)) as load:
+        load.wait_for_progress()
+        uids, image["tag"] = kubernetes.uids(), "1"
+        output = kubernetes.helm("upgrade", succeeds=False)
+        assert "a release older than 0.7.0 runs on 0001-001, 0001-002, 0001-003" in output
+        assert kubernetes.uids() == uids and kubernetes.images() == ["azimuth:too-old"] * 3
+        load.wait_for_progress()
+
+    (stop,) = re.findall(r"kubectl (--namespace .*=foreground)", output)
+    kubernetes.kubectl(*stop.split())
+    assert not kubernetes.pods()
+    kubernetes.helm("upgrade")
+    assert kubernetes.images() == ["azimuth:1"] * 3
+    load.verify()
+
+
 def test_plain_cluster_with_own_certificates_survives_bad_upgrades(kubernetes: KubernetesCluster) -> None:
     own = kubernetes.directory / "own"
     hosts = [f"az-{zone}={RELEASE}-shard-1-{n}.{RELEASE}-nodes.{DOMAIN}" for n, zone in enumerate("abc")]
@@ -348,13 +369,7 @@ def test_manifests_give_a_cluster_that_can_be_administered_and_updated(kubernete
     plan_nodes(kubernetes, hosts, here)
     files = [f"--from-file={path}" for path in (here / "tls" / "ca.crt", *here.glob("tls/0001-*"))]
     kubernetes.kubectl("create", "secret", "generic", "azimuth-tls", *files)
-    # Start with the default update strategy, as the manifests of release 0.2.0 did.
-    manifests = (here / "azimuth.yaml").read_text()
-    earlier, count = re.subn(r"  updateStrategy:\n(    .*\n)+", "", manifests)
-    assert count == 1
-    (here / "azimuth.yaml").write_text(earlier)
     apply("1")
-    (here / "azimuth.yaml").write_text(manifests)
     kubernetes.wait_until(lambda: sum(map(kubernetes.is_ready, kubernetes.pods())) == 3, "the pods are ready")
     kubernetes.azimuth("status", "--wait")
     kubernetes.azimuth("user", "create", "admin", "--password-file", "-", stdin=PASSWORD)
