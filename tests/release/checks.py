@@ -51,10 +51,10 @@ def release_checks(version: str, commit: str) -> list[Check]:
     return [
         tests("spin", 1, (), "-n", "2", "tests/spin"),
         tests("power-cut", 1, WITH_VALKEY, POWER_CUT),
-        Check("fuzz", 3, [sys.executable, "-m", "tests.fuzz", "--seconds=20", f"--seed={seed}"]),
+        Check("fuzz", 4, [sys.executable, "-m", "tests.fuzz", "--seconds=20", f"--seed={seed}"]),
         tests("without-c", 3, WITHOUT_C, *IN_PARALLEL, "-m", "story"),
         tests("properties", 3, ("env", "AZIMUTH_EXAMPLES=30"), *IN_PARALLEL, *properties),
-        tests("upgrade", 6, WITH_VALKEY, "-n", "2", "--suite=upgrade", *UPGRADE_TESTS),
+        tests("upgrade", 5, WITH_VALKEY, "-n", "2", "--suite=upgrade", *UPGRADE_TESTS),
         tests("sanitizers", 6, (), "-n", "2", "--suite=sanitizers", SANITIZER_TESTS),
         Check("seeds", 12, [AZIMUTH, "sim", "sweep", "--keep-going", "--seeds", seeds]),
         tests("long-tests", 20, (), *IN_PARALLEL, "--suite=long"),

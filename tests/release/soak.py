@@ -124,6 +124,8 @@ class Soak:
         until the other searches have had as much."""
         require_known("search", names, list(self._searches))
         chosen = [search for name, search in self._searches.items() if name in names or not names]
+        if too_long := [f"{it.name} ({it.step_minutes:g})" for it in chosen if it.step_minutes >= minutes]:
+            print(f"These searches are left out, because one step needs more minutes: {', '.join(too_long)}")
         end_s = time.monotonic() + 60 * minutes
         misses: Counter[str] = Counter()
         with self._running():

@@ -60,6 +60,11 @@ def test_searches_share_the_time_equally_and_a_long_step_waits_for_its_turn(clon
     assert minutes_spent(record) == {"short": 10, "medium": 9, "long": 10}
 
 
+def test_search_whose_step_is_longer_than_the_run_is_named(clone, record, capsys):
+    Soak(clone, record, [search("long", minutes=10)]).search(5)
+    assert "needs more minutes: long (10)" in capsys.readouterr().out and not record.positions()
+
+
 def test_next_run_continues_with_the_next_seeds_also_on_another_commit(clone, record):
     for _ in range(2):
         Soak(clone, record, [search("seeds", batch=3), search("other")]).search(2, ["seeds"])
