@@ -1,5 +1,6 @@
 """The searches of the soak: random inputs, and all tests that neither CI nor the release check runs."""
 
+import re
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
@@ -48,7 +49,7 @@ def files_with_tests(*selection: str) -> list[str]:
     )
     if done.returncode != 0:
         raise ReleaseError(f"pytest cannot collect the tests:\n{(done.stdout + done.stderr)[-3000:]}")
-    return [line.partition(":")[0] for line in done.stdout.splitlines() if line.startswith("tests/")]
+    return re.findall(r"(?m)^(tests/\S+\.py): \d+$", done.stdout)
 
 
 def _tests(name: str, minutes: float, batch: int, environment: Sequence[str], *selection: str) -> Search:
