@@ -47,8 +47,8 @@ def keep_settings_in_memory(monkeypatch) -> dict[str, str]:
             values.pop(name) if value is None else values.update({name: value})
         return Settings(values, (), {})
 
-    for module in ("operations.keys", "snapshots.known_stores", "settings"):
-        monkeypatch.setattr(f"azimuth.cluster.control.{module}.effective_values", lambda launcher: values)
+    for module in ("control.operations.keys", "backups.commands.known_stores", "control.settings"):
+        monkeypatch.setattr(f"azimuth.cluster.{module}.effective_values", lambda launcher: values)
     monkeypatch.setattr("azimuth.cluster.backups.commands.known_stores.change_settings", change)
     return values
 
