@@ -21,7 +21,7 @@ from azimuth.cluster.sim.kernel.config import OPERATORS_MAX, SimConfig
 from azimuth.cluster.sim.limits import JOB_LIMITS, LIMITS, OPERATOR_LIMITS
 from azimuth.cluster.sim.operators import choices
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 T = TypeVar("T")
 
 

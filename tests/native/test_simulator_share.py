@@ -1,5 +1,5 @@
-"""At least half of the simulator's random runs execute their commands in C, including transactions, scripts
-and blocking commands."""
+"""Most of the simulator's random runs execute their commands in C, including transactions, scripts and
+blocking commands."""
 
 from dataclasses import replace
 
@@ -19,9 +19,9 @@ def runs_commands_in_c(config):
 
 
 @pytest.mark.ci
-def test_at_least_half_of_the_seeds_run_commands_in_c_and_a_third_in_python():
+def test_about_three_quarters_of_the_seeds_run_commands_in_c():
     configs = [draw_client_config(seed) for seed in range(1_000)]
-    assert 1 / 2 <= sum(map(runs_commands_in_c, configs)) / len(configs) <= 2 / 3
+    assert 0.7 <= sum(map(runs_commands_in_c, configs)) / len(configs) <= 0.8
 
 
 @pytest.mark.parametrize("kind", ["transaction", "script", "queue"])

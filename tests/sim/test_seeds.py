@@ -11,6 +11,7 @@ import pytest
 
 from azimuth.cli.testing.scenario import load
 from azimuth.cluster.scenario.snapshots import needs_frequent_snapshots
+from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.scenario_run import run_scenario
 from azimuth.cluster.sim.simulation import Simulation
@@ -84,18 +85,12 @@ def test_small_jumps_of_a_followers_clock_count_toward_its_wait_for_a_primary() 
     assert Simulation(swarm.draw_base_config(12494143)).run().violations == []
 
 
-@pytest.mark.nightly
-def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
-    assert Simulation(swarm.draw_base_config(12494158)).run().violations == []
-
-
 @pytest.mark.apart
 @pytest.mark.parametrize(
     "seed",
     [
         pytest.param(29000861, id="frames that grant a read lease"),
         pytest.param(29000737, id="a leader keeps its quorum over a lossy link"),
-        pytest.param(31001836, id="a router's write waits for a leader with lossy links"),
         pytest.param(31000747, id="a former primary gets a write and the end of its link together"),
         pytest.param(32000098, id="a pipeline times out while its follower's engine starts"),
         pytest.param(32000934, id="a client's end waits in C while its write is settled"),
@@ -105,18 +100,13 @@ def test_damage_is_made_detectable_in_a_log_that_was_just_taken_back() -> None:
         pytest.param(32000441, id="probes send pipelines to slow disks", marks=pytest.mark.extended),
         pytest.param(33000010, id="passwords change between distant members", marks=pytest.mark.extended),
         pytest.param(34000241, id="a read waits for a client and a replica", marks=pytest.mark.extended),
-        pytest.param(34000395, id="a write waits behind a slow login", marks=pytest.mark.extended),
-        pytest.param(34000415, id="one engine backs off and one is too old", marks=pytest.mark.extended),
         pytest.param(34000450, id="a pop arrives late in an outage", marks=pytest.mark.extended),
         pytest.param(34000595, id="a write runs while a snapshot starts", marks=pytest.mark.extended),
-        pytest.param(36000044, id="users change while an engine hangs", marks=pytest.mark.extended),
-        pytest.param(37000132, id="a handover outlasts a primary's wait", marks=pytest.mark.extended),
         pytest.param(37000304, id="an EXEC waits and fails for its WATCH", marks=pytest.mark.extended),
         pytest.param(37000433, id="a successor commits a changed password", marks=pytest.mark.extended),
         pytest.param(37001805, id="data arrive just as a router resumes", marks=pytest.mark.extended),
         pytest.param(38000229, id="MULTI comes long after a failed WATCH", marks=pytest.mark.extended),
         pytest.param(39100025, id="a removed leader has a recovering successor", marks=pytest.mark.extended),
-        pytest.param(29000340, id="a primary refuses a write and runs the next", marks=pytest.mark.extended),
         pytest.param(29000656, id="a long pipeline outlasts the faults", marks=pytest.mark.extended),
     ],
 )
@@ -128,17 +118,19 @@ def test_rare_run_has_no_violations(seed: int) -> None:
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(7593922304094, id="a link breaks before a large reply"),
-        pytest.param(7593922304123, id="the last replica leaves during an upgrade"),
-        pytest.param(5175595796004, id="a new replica replays a move and a restore"),
         pytest.param(3784845344023, id="a disk is healed before it misreads"),
-        pytest.param(7415536460127, id="a repeated command replaces a file's last node"),
-        pytest.param(2081872157067, id="all nodes of a shard leave after an interrupted command"),
-        pytest.param(2081872156755, id="running nodes answer a resumed upgrade late"),
         pytest.param(2081872157331, id="a leader loses its engine while a member joins"),
-        pytest.param(7741210150376, id="a node that is behind answers shard add"),
         pytest.param(3276794948327, id="the only follower has a corrupt log"),
     ],
 )
 def test_rare_run_of_a_sweep_has_no_violations(seed: int) -> None:
     assert Simulation(swarm.draw_config(seed)).run().violations == []
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    "path", sorted(Path(__file__).parent.glob("rare_runs/*.json")), ids=lambda it: it.stem
+)
+def test_rare_run_that_no_seed_draws_has_no_violations(path: Path) -> None:
+    config, _ = replay.load(path.read_text(encoding="utf-8"), path.name)
+    assert Simulation(config).run().violations == []

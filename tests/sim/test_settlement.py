@@ -1,6 +1,7 @@
 """The simulator's checks of forwarded commands (invariants 20 and 21), on both data paths."""
 
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -384,7 +385,7 @@ def test_compaction_excuses_doubt_only_if_the_remaining_log_lacks_the_outcome(ha
 
 def test_node_without_a_leader_may_disconnect_after_loading_during_a_migration() -> None:
     """The seed cuts a recovering follower off from its leader while the cluster follows another server."""
-    config = swarm.draw_base_config(7340026)
+    config = replace(swarm.draw_base_config(7340026), read_mode="quorum")
     assert config.sources
     outcome = Simulation(config).run()
     assert outcome.violations == []
