@@ -76,7 +76,6 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.scenario": (*PURE, "cluster.sim.model"),
     "cluster.sim": (*PURE, *PROOF, "cluster.native", ADMIN_MESSAGES),
     # The native path speaks gRPC's bytes.
-    "cluster.sim.native.frames": (*PURE, "cluster.runtime.net.codec"),
     "cluster.sim.native.peer_links": (*PURE, "cluster.sim", "cluster.native", "cluster.runtime.net.codec"),
     "cluster.sim.model": ("cluster.engine",),
     "cluster.system": PURE,

@@ -35,7 +35,7 @@ class Generation:
         self.segments = sorted(each for each in objects if isinstance(each, Segment))
         self.parts = sorted(each for each in objects if isinstance(each, Part))
         self.all_bases = sorted(each for each in objects if isinstance(each, Base))
-        self.initial_slots: list[SlotRange] | None = None  # cached by arrivals.py
+        self.initial_slots: list[SlotRange] | None = None  # cached by plan.py
         present = {part.name for part in self.parts}
         self.bases = [  # the complete ones
             base for base in self.all_bases if present.issuperset(map(base.part_name, range(base.parts)))

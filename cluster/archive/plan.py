@@ -16,20 +16,21 @@ times. A plan whose cuts no single copy is known to have had is marked as incomp
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from azimuth.cluster.archive.arrivals import true_initial_slots
 from azimuth.cluster.archive.catalog import Catalog, Generation
 from azimuth.cluster.archive.histories import history_changes
-from azimuth.cluster.archive.layout import Base, SegmentHeader, SlotChange
+from azimuth.cluster.archive.layout import Base, Segment, SegmentHeader, SlotChange
+from azimuth.cluster.archive.objects import ArchiveDamaged
 from azimuth.cluster.archive.timeline import DISTANCE_MS_MAX, Point
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.shard.modules import highest
 from azimuth.cluster.shard.routing.slot_ownership import Ownership, SlotRecord
-from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
 from azimuth.cluster.types import SLOT_COUNT, Offset, ShardId, Slot
 
 MIXED_COPIES: Final = "the shards' logs of that time may be from different running copies of the cluster"
@@ -336,3 +337,43 @@ def _merged(ranges: Sequence[tuple[int, int]], distance: int) -> list[tuple[int,
         else:
             merged.append((first, last))
     return merged
+
+
+# -- slots that an archive wrongly lists as initial ----------------------------------------------------------
+# Before the first owners were logged, a node took them from cluster.toml, which `shard remove` rewrote with
+# the current owners. A restore would take such slots, without their keys, from a shard that got them only
+# later.
+
+
+def true_initial_slots(
+    catalog: Catalog, shard: ShardId, generation: Generation, header: SegmentHeader
+) -> list[SlotRange]:
+    """Return the initial slots in a `header` of `generation`, except for those whose first move proves that
+    `shard` was not their first owner."""
+    if generation.initial_slots is None:
+        ranges = list(map(parse_slot_range, header.initial_slots))
+        foreign = {
+            it
+            for it in _search(catalog, shard, generation.segments)
+            if any(low <= it <= high for low, high in ranges)
+        }
+        if foreign:
+            ranges = list(ranges_of({it for low, high in ranges for it in range(low, high + 1)} - foreign))
+        generation.initial_slots = ranges
+    return generation.initial_slots
+
+
+def _search(catalog: Catalog, shard: ShardId, segments: Sequence[Segment]) -> Iterator[Slot]:
+    """Yield the slots that `segments` show to have had another first owner. A binary search skips segments in
+    which no slot has moved."""
+    with suppress(ArchiveDamaged):  # a damaged segment must not prevent the restore of an earlier time
+        first, last = catalog.header(segments[0]).changes, catalog.header(segments[-1]).changes
+        if all(move.before for move in last[-1].record.ownership.news(first[0].record.ownership)):
+            return
+        for earlier, later in pairwise(first) if len(segments) == 1 else ():
+            for move in later.record.ownership.news(earlier.record.ownership):
+                if move.before is None and (move.since.shard == shard or move.since.epoch > 1):
+                    yield from move.slots
+    if middle := len(segments) // 2:
+        yield from _search(catalog, shard, segments[:middle])
+        yield from _search(catalog, shard, segments[middle:])

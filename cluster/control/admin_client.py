@@ -22,15 +22,17 @@ from typing import Any
 # By default, gRPC's C core logs to the user's terminal.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
+from typing import Final
+
 import grpc
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.audit import metadata
-from azimuth.cluster.control.lookup_time import lookup_time_s
 from azimuth.cluster.control.slowness import SystemClock, slowness
 from azimuth.cluster.operations.admin import CALL_ROUND_TRIPS, Admin, Unreachable
 from azimuth.cluster.runtime.delayed_start import delay_reason
 from azimuth.cluster.runtime.logs.audit import RECIPIENT
+from azimuth.cluster.runtime.net.resolver import is_ip_address, look_up
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.system.security.tls import Identity
 from azimuth.cluster.types import NodeId
@@ -331,3 +333,35 @@ class AdminClient(Admin):
 def _why(error: grpc.RpcError) -> str:
     code = error.code() if isinstance(error, grpc.Call) else None
     return code.name.lower().replace("_", " ") if code is not None else "unknown error"
+
+
+# -- the time that name lookups take -------------------------------------------------------------------------
+# With the first name server down, each lookup takes seconds. gRPC counts that against a call's deadline, so a
+# command would report healthy nodes as silent.
+
+WAIT_MAX_S: Final = 12.0  # the C library gives each of two silent name servers five seconds
+VALID_S: Final = 30.0
+
+_measured: dict[str, tuple[float, float]] = {}  # by host: when the lookup began, and how long it took
+
+
+def lookup_time_s(hosts: Iterable[str]) -> float:
+    """Return how long the slowest lookup of `hosts` takes. A lookup that fails counts as 0.
+
+    Names that were not measured recently are looked up in parallel, which blocks for up to WAIT_MAX_S.
+    """
+    names, now_s = {host for host in hosts if not is_ip_address(host)}, time.monotonic()
+    due = [name for name in names if name not in _measured or now_s - _measured[name][0] > VALID_S]
+    _measured.update(dict.fromkeys(due, (now_s, 0.0)))
+    threads = [threading.Thread(target=_measure, args=(name, now_s), daemon=True) for name in due]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, now_s + WAIT_MAX_S - time.monotonic()))
+    return max((_measured[name][1] for name in names), default=0.0)
+
+
+def _measure(host: str, started_s: float) -> None:
+    with suppress(OSError):
+        look_up(host)
+        _measured[host] = started_s, time.monotonic() - started_s

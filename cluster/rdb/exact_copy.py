@@ -6,7 +6,7 @@ this module reads ahead. Groups that exceed one command (about 1.5 million pendi
 XCLAIM, which keeps everything except the consumers' times.
 
 A module's value that exceeds one command becomes STAGE and RESTORE_STAGED, which the target translates for
-its engine (slot_moves/staged_payloads.py).
+its engine (slot_moves/pieces.py).
 
 Memory is bounded, except for up to 64 bytes for each pending entry of the current stream.
 """

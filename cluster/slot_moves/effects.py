@@ -14,7 +14,7 @@ PIECE_MARKER: Final = (b"SPUBLISH", f"{MARK_PREFIX}slot-move".encode(), b"")
 
 def outside_pieces(effects: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
     """Yield those of `effects` that no piece of a slot move has caused. Clients' scripts are logged as
-    their effects, so an EVAL always comes from a piece (staged_payloads.py)."""
+    their effects, so an EVAL always comes from a piece (pieces.py)."""
     marker, previous, effects = list(PIECE_MARKER), b"", iter(effects)
     for effect in effects:
         if effect == marker and previous == b"MULTI":

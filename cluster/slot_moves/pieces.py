@@ -12,8 +12,10 @@ from typing import Any, Final, NamedTuple
 import hiredis
 
 from azimuth.cluster.engine.info import parse_info
+from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.rdb.encoding import RdbError, quoted
 from azimuth.cluster.rdb.exact_copy import RESTORE_STAGED, STAGE
+from azimuth.cluster.rdb.large_values import VALUE_BYTES_MAX
 from azimuth.cluster.rdb.payload import has_expiring_fields, last_field_expiry
 from azimuth.cluster.shard.routing.slot_ownership import Incoming
 from azimuth.cluster.shard.routing.slots import key_slots, keys_in
@@ -29,7 +31,6 @@ from azimuth.cluster.slot_moves.effects import (
 from azimuth.cluster.slot_moves.engine_link import EngineCall, EngineLink, errors_in
 from azimuth.cluster.slot_moves.messages import PIECES_IN_FLIGHT_MAX, Command, MoveAnswer, MovePiece
 from azimuth.cluster.slot_moves.reads import summaries
-from azimuth.cluster.slot_moves.staged_payloads import restore_commands, restores_staged, with_appends
 from azimuth.cluster.types import NodeId
 
 MEMORY_FACTOR: Final = 3  # a piece is in the engine as input, as data and as effects
@@ -234,3 +235,38 @@ def _sets_expiry(command: Command) -> bool:
     if command[0] == b"RESTORE":
         return command[2] != b"0" or has_expiring_fields(command[3])
     return command[0].endswith(b"PEXPIREAT")
+
+
+# -- a module's value that is too large for a log entry ------------------------------------------------------
+# No command builds such a value in parts. So its payload is *staged*: it is appended to a string under the
+# arriving key's own name, which is hidden, replicated and cleaned up like any arriving key. A script then
+# replaces the string with the value. The log gets that script instead of its effect, so every engine runs it.
+#
+# The primary runs the script before it logs it. If RESTORE fails there, a replicated UNLINK comes first, and
+# the logged script does nothing. It also does nothing after a snapshot that already has the value.
+
+# The engine must not refuse the script for lack of memory, because it would be logged nevertheless.
+_SCRIPT: Final = b"#!lua flags=allow-oom\n" + load_lua(__file__, "restore_staged.lua")
+_SET_STRING_LIMIT: Final = (b"CONFIG", b"SET", b"proto-max-bulk-len")
+_UNLIMITED: Final = b"%d" % (1 << 40)
+
+
+def restores_staged(writes: Sequence[Command]) -> bool:
+    """Return whether the `writes` of a piece restore a staged payload, which needs a piece of its own."""
+    return len(writes) == 1 and writes[0][0] == RESTORE_STAGED
+
+
+def restore_commands(key: bytes, *options: bytes) -> list[Command]:
+    """Return the commands that restore the payload in `key` on all engines. They must not be in a
+    transaction, because DEBUG REPLICATE would then precede the script's UNLINK in the log."""
+    script = (b"EVAL", _SCRIPT, b"1", key)
+    return [(*script, PIECE_MARKER[1], *options), (b"DEBUG", b"REPLICATE", *script, b"", *options)]
+
+
+def with_appends(writes: Sequence[Command]) -> Sequence[Command]:
+    """Return `writes` with an APPEND for each part of a payload. They must run in one transaction, because
+    they lift the engine's limit on strings meanwhile. Replicas do not enforce that limit."""
+    if not any(command[0] == STAGE for command in writes):
+        return writes
+    commands = ((b"APPEND", *command[1:]) if command[0] == STAGE else command for command in writes)
+    return [(*_SET_STRING_LIMIT, _UNLIMITED), *commands, (*_SET_STRING_LIMIT, b"%d" % VALUE_BYTES_MAX)]

@@ -9,7 +9,7 @@ from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.az.regions import Region, Regions
 from azimuth.cluster.az.replicas import check_plan, plan_replicas
 from azimuth.cluster.az.topology import check_placement, plan_topology
-from azimuth.cluster.control.local.region_status import describe_risks
+from azimuth.cluster.control.local.status import describe_risks
 from azimuth.cluster.control.local.up import UpOptions, check_agrees, plan
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import ROUND_TRIP_MS_MAX, RaftConfig

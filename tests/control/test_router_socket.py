@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.router.process.unix_socket import bind_unix
+from azimuth.cluster.router.process.main import bind_unix
 
 PATH = Path("router.sock")  # relative, because the length of a socket's path is limited
 

@@ -9,7 +9,7 @@ import redis
 
 from azimuth.cluster.rdb import exact_copy
 from azimuth.cluster.rdb.exact_copy import RESTORE_STAGED, STAGE, ExactReader
-from azimuth.cluster.slot_moves import staged_payloads
+from azimuth.cluster.slot_moves import pieces
 from azimuth.cluster.slot_moves.effects import outside_pieces
 from azimuth.cluster.slot_moves.pieces import engine_commands
 from tests.support import modules
@@ -37,7 +37,7 @@ def primary_and_replica(json_module):
 @pytest.fixture(autouse=True)
 def _low_limits(monkeypatch):
     monkeypatch.setattr(exact_copy, "PAYLOAD_BYTES_MAX", LIMIT_BYTES)
-    monkeypatch.setattr(staged_payloads, "VALUE_BYTES_MAX", LIMIT_BYTES)
+    monkeypatch.setattr(pieces, "VALUE_BYTES_MAX", LIMIT_BYTES)
 
 
 def snapshot_commands(client):

@@ -7,19 +7,22 @@ complete, one of the cluster's automatic snapshots expires if all of this holds:
 1. It is older than `retention_days`.
 2. There are that many newer ones, so that a wrong clock cannot expire them all at once.
 3. Each of its shards is *superseded*: a complete and undamaged automatic snapshot has the same history of
-   that shard at a later position, and has the older snapshot in its lineage (lineage.py). So the last
+   that shard at a later position, and has the older snapshot in its lineage (see below). So the last
    snapshot of a shard that was lost or removed stays, and so does that of each copy of the cluster.
 """
 
 import re
+import secrets
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from itertools import count
-from typing import Final
+from typing import Final, Protocol
 
+from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.backups.commands.catalog import (
     Piece,
     Report,
@@ -29,13 +32,19 @@ from azimuth.cluster.backups.commands.catalog import (
     list_sets,
     load_set,
 )
-from azimuth.cluster.backups.commands.create import Source, create_set
+from azimuth.cluster.backups.commands.create import ELECTED_S, STATUS_TIMEOUT_S, AsksNodes, Source, create_set
 from azimuth.cluster.backups.commands.data_files import open_key
-from azimuth.cluster.backups.commands.lineage import ChangesSettings, extend_lineage, read_lineage
 from azimuth.cluster.backups.commands.store import SnapshotRepository
+from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
+from azimuth.cluster.node.setting_names import DAILY_LINEAGE
+from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.operations.waiting import Waiter
+from azimuth.cluster.runtime.pb.admin_pb2 import SettingsReply
 from azimuth.cluster.shard.history import HistoryRecord, decode
+from azimuth.cluster.shard.settings import decode_record
 from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.types import NodeId
 
 DAY_CHARS: Final = len("2026-12-31")
 
@@ -58,6 +67,50 @@ def automatic_name(config: ClusterConfig, now: datetime, number: int = 0) -> str
     cluster = f"{topology.name[:40]}.{topology.cluster_id[:16]}" if number else topology.name
     suffix = f".{number}" if number > 1 else ""
     return f"automatic.{cluster}{suffix}-{now.astimezone(UTC):%Y-%m-%d}"
+
+
+# The lineage tells apart the daily snapshots of two copies of a cluster, whose other ids are equal. Each
+# daily snapshot gets a random id, which the cluster commits to its settings after the data were read. The
+# last of these ids are the cluster's *lineage*, and the snapshot's manifest repeats them. A copy of the disks
+# lacks the ids of all snapshots that the original takes afterwards, and the original lacks those of the copy.
+
+IDS_MAX: Final = 64  # a snapshot whose id is dropped before the next one is stored never expires
+
+
+class ChangesSettings(AsksNodes, Protocol):
+    """The methods of `AdminClient` that taking a daily snapshot needs."""
+
+    def settings(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, SettingsReply]: ...
+
+    def change_settings(
+        self, node: NodeId, changes: Mapping[str, tuple[int, str | None]], timeout_s: float = 6.0
+    ) -> SettingsReply: ...
+
+
+def read_lineage(admin: ChangesSettings, first: ShardSpec) -> set[str] | None:
+    """Return the ids that the nodes of the `first` shard have, or None if none of them answers."""
+    replies = admin.settings([node.id for node in first.nodes], STATUS_TIMEOUT_S)
+    return {each for reply in replies.values() for each in _ids_in(reply)} if replies else None
+
+
+def extend_lineage(admin: ChangesSettings, first: ShardSpec) -> tuple[str, ...]:
+    """Commit a new id at the leader of the `first` shard, and return the lineage that ends with it. Returns
+    () if the leader refuses the id. Raises Unreachable."""
+    nodes = [node.id for node in first.nodes]
+    waiter = Waiter(ELECTED_S * slowness(), poll_s=0.2, error=Unreachable, clock=time)
+    while True:
+        for node, reply in admin.settings(nodes, STATUS_TIMEOUT_S).items():
+            if reply.accepts_changes:
+                lineage = (*_ids_in(reply), secrets.token_hex(6))[-IDS_MAX:]
+                change = decode_record(reply.record).version(DAILY_LINEAGE), " ".join(lineage)
+                outcome = admin.change_settings(node, {DAILY_LINEAGE: change})
+                if outcome.accepted or not outcome.may_retry:
+                    return lineage if outcome.accepted else ()
+        waiter.sleep_or_raise(f"shard {first.id} to commit the id of the snapshot")
+
+
+def _ids_in(reply: SettingsReply) -> list[str]:
+    return decode_record(reply.record).values.get(DAILY_LINEAGE, "").split()
 
 
 def create_automatic(

@@ -101,7 +101,7 @@ class SnapshotSet:
     pieces: tuple[Piece, ...]  # sorted by shard
     key: WrappedKey | None = None  # key of the data files; None if they are unencrypted
     incomplete: str = ""  # why the cluster's data were incomplete, such as an unfinished copy of a source
-    lineage: tuple[str, ...] = ()  # of an automatic snapshot (lineage.py); its own id is the last
+    lineage: tuple[str, ...] = ()  # of an automatic snapshot (automatic.py); its own id is the last
 
     @property
     def size(self) -> int:

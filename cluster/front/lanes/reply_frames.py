@@ -1,9 +1,10 @@
 """Finds the end of a reply that may not be valid RESP, so that it cannot answer other clients' commands.
 
 For FUNCTION LOAD and RESTORE, engines copy text from the library into the error without replacing its line
-breaks. No check of the command can predict that text (protocol/line_breaks.py refuses what can be predicted).
-So a lane sends a *delimiter* before and after such a command: an unknown command with a secret name, which
-the engine repeats in its error for every user and in every state. The reply is whatever lies between.
+breaks. No check of the command can predict that text (protocol/command_table.py refuses what can be
+predicted). So a lane sends a *delimiter* before and after such a command: an unknown command with a secret
+name, which the engine repeats in its error for every user and in every state. The reply is whatever lies
+between.
 
 Some engines, such as Redis 8.8, do the same with the error of a script. Their scripts are delimited too.
 """

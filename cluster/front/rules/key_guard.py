@@ -2,7 +2,7 @@
 
 Keys of other shards are rejected, since the local engine would silently miss them. Cursors are marked
 (front/commands/cursors.py), writes that would differ on replicas are rewritten (determinism.py), and limits
-are applied (script_limits.py).
+are applied.
 
 `redis.call` is wrapped (front/protocol/lua.py) unless the source shows that a call needs none of this. If the
 source hides its calls, or is too long to analyse, `redis` itself is replaced, along with everything that
@@ -15,7 +15,7 @@ so the keys that it copies or leaves behind have their own check (slot_moves/for
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -23,7 +23,8 @@ from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.front.commands import cursors
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
-from azimuth.cluster.front.rules import determinism, script_limits
+from azimuth.cluster.front.rules import determinism, rule_table
+from azimuth.cluster.front.rules.rule import EntryPoint, Refusal
 from azimuth.cluster.lua_files import LuaTemplate, load_lua
 from azimuth.cluster.shard.publications import COPY
 from azimuth.cluster.slot_moves.foreign_keys import LISTINGS
@@ -123,7 +124,7 @@ def _needs_check(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -
     """Return whether a `redis.call` in a script may exceed a limit, or have a different result on a replica.
     `bare` is the Lua source with comments and most strings blanked out, and `at` is the position after the
     command's name."""
-    if script_limits.is_limited(spec.name, table):
+    if is_limited(spec.name, table):
         return True
     arity = determinism.safe_arity(spec.name, table)
     if arity is None:
@@ -159,9 +160,9 @@ def _wrappers(
         checks.append(_CHECK_CURSOR)
     if "publish" in rewritten:
         checks.append(_CHECK_PUBLISH)
-    if limits := script_limits.for_scripts(rewritten, table):
+    if limits := for_scripts(rewritten, table):
         parts.append(limits)
-        checks.append(script_limits.CHECK_IN_SCRIPT)
+        checks.append(CHECK_IN_SCRIPT)
     if rewrites := determinism.for_scripts(rewritten, table):
         parts.append(rewrites)
         checks.append(determinism.CHECK_IN_SCRIPT)
@@ -287,3 +288,26 @@ def _shape(spec: CommandSpec) -> str:
             kind = "s" if keys.keyword else "n" if keys.counted else "r"
             shape += f"{kind}{keys.begin},{keys.begin + keys.last_key},{keys.step}"
     return shape
+
+
+# -- the refusals of rule_table.py for the calls of a script -------------------------------------------------
+
+CHECK_IN_SCRIPT: Final = load_lua(__file__, "lua/script/check_refusals.lua")
+_REFUSAL: Final = LuaTemplate(__file__, "lua/script/refusal.lua")
+_REFUSALS: Final = rule_table.by_command(Refusal, EntryPoint.SCRIPT)
+
+
+def is_limited(name: str, table: CommandTable) -> bool:
+    """Return whether a script's call of the command `name` may have to be refused on this engine."""
+    return any(rule_table.for_engine(_REFUSALS, name, table))
+
+
+def for_scripts(names: Collection[str], table: CommandTable) -> bytes:
+    """Return the Lua that CHECK_IN_SCRIPT needs, or b"" if no command in `names` has a refusal."""
+    rules = {rule for name in names for rule in rule_table.for_engine(_REFUSALS, name, table)}
+    return b" ".join([b"local refusals = {}", *sorted(map(_registration, rules))]) if rules else b""
+
+
+def _registration(rule: Refusal) -> bytes:
+    commands = ", ".join(f"['{name}'] = true" for name in rule.commands)
+    return _REFUSAL.fill(CONDITION=rule.lua, COMMANDS=commands, MESSAGE=rule.message)

@@ -6,8 +6,8 @@ import random
 import signal
 import socket
 import ssl
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import compress
@@ -24,7 +24,6 @@ from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.router.host import RouterSettings, format_address
 from azimuth.cluster.router.poller import SEEDS_CHECK_US
 from azimuth.cluster.router.process.monitoring import MonitoringPort
-from azimuth.cluster.router.process.unix_socket import bind_unix
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.runtime.memory.clients import (
@@ -60,6 +59,43 @@ class RouterTls:
     authority: Path | None = None  # verifies the nodes; None: they have no TLS
     certificate: Path | None = None  # shown to clients; None: they connect without TLS
     key: Path | None = None
+
+
+@contextmanager
+def bind_unix(path: Path, mode: int) -> Iterator[socket.socket]:
+    """Yield a socket that is bound to `path` but not yet listening, and remove its file afterwards.
+
+    The file gets the permissions `mode`. A socket file that a killed process has left is replaced. Raises
+    ConfigError if the path cannot be used, or holds anything else.
+    """
+    with socket.socket(socket.AF_UNIX) as bound:
+        try:
+            if _is_abandoned(path):
+                path.unlink()
+            bound.bind(str(path))
+            path.chmod(mode)
+            made = path.stat()
+        except OSError as error:
+            raise ConfigError(f"cannot listen on {path}: {error.strerror or error}") from None
+        try:
+            yield bound
+        finally:
+            with suppress(OSError):
+                if path.stat().st_ino == made.st_ino:  # or a successor has replaced it
+                    path.unlink()
+
+
+def _is_abandoned(path: Path) -> bool:
+    """Return whether `path` is a socket file on which no process listens."""
+    if not path.is_socket():
+        return False
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        try:
+            probe.connect(str(path))
+        except OSError as error:
+            return isinstance(error, ConnectionRefusedError)
+    return False
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,10 +18,11 @@ import secrets
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from contextlib import closing, suppress
 from enum import Enum
+from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import hiredis
 
@@ -37,20 +38,20 @@ from azimuth.cluster.front.commands.config import (
 )
 from azimuth.cluster.front.commands.info import with_fields
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
+from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.node.setting_names import AUTO
 from azimuth.cluster.runtime.memory.engine import EngineMemory, decay_command
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
-from azimuth.cluster.runtime.valkey.module_loading import sync_modules
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
 from azimuth.cluster.runtime.valkey.pipe_load import load_through_pipe
 from azimuth.cluster.runtime.valkey.process import DUMP_NAME, EngineProcess
 from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snapshot, take_dump
-from azimuth.cluster.runtime.valkey.script_errors import splits_script_errors
 from azimuth.cluster.runtime.valkey.state import EngineState
 from azimuth.cluster.search.queries.rescan import COMMANDS_TO_RESCAN
 from azimuth.cluster.system.valkey.binary import EMPTY_RDB, check_rdb_version, command_line, version_in_info
+from azimuth.cluster.system.valkey.modules import MODULE_SETTINGS, listed_modules, versions_of
 from azimuth.cluster.system.valkey.parameters import PARAMETERS
 from azimuth.cluster.types import Offset
 
@@ -1009,3 +1010,52 @@ class EngineInstance:
 def is_busy_error(reply: object) -> bool:
     """Return whether `reply` is a BUSY error, which the engine sends while a long script is running."""
     return isinstance(reply, hiredis.ReplyError) and str(reply).startswith("BUSY ")
+
+
+# -- loading modules into a running engine -------------------------------------------------------------------
+
+RETRY_S: Final = 0.05
+_TRANSIENT: Final = (": BUSY ", ": LOADING ")  # in the errors of `ask`
+
+
+async def sync_modules(engine: EngineState, ask: Callable[..., Awaitable[object]]) -> object:
+    """Load those of `engine.modules` that the process lacks, set `engine.loaded_modules`, and return the
+    process's reply to COMMAND.
+
+    `ask(*words)` sends a command and raises EngineError for an error reply. This function waits while the
+    process runs a script or loads data, and raises EngineError if a module does not load.
+    """
+    while True:
+        try:
+            wanted = engine.modules
+            listed = listed_modules(await ask("MODULE", "LIST"), wanted) if wanted else ()
+            absent = [file for file in wanted if file not in {module.file for module in listed}]
+            if absent:
+                await ask("CONFIG", "SET", *chain.from_iterable(MODULE_SETTINGS.items()))
+            for file in absent:
+                await ask("MODULE", "LOAD", bytes(file.path), *file.arguments)
+            commands = await ask("COMMAND")
+        except EngineError as error:
+            if not any(word in str(error) for word in _TRANSIENT):
+                raise
+            await asyncio.sleep(RETRY_S)
+            continue
+        if not absent and wanted == engine.modules:
+            engine.loaded_modules = versions_of(listed)
+            return commands
+
+
+# -- line breaks in the errors of scripts --------------------------------------------------------------------
+# The version does not show this, because distributions backport the fix. front/lanes/reply_frames.py delimits
+# the replies of such an engine.
+
+_FAILING_SCRIPT: Final = encode_command([b"EVAL", b"error(ARGV[1])", b"0", b"first\r\nsecond"])
+
+
+async def splits_script_errors(socket: Path) -> bool:
+    """Run a failing script in the engine at `socket`, and return whether its error ends at the line break.
+    This needs a separate connection, because the reply may not be valid RESP."""
+    reader, writer = await asyncio.open_unix_connection(str(socket))
+    with closing(writer):
+        writer.write(_FAILING_SCRIPT)
+        return b"second" not in await reader.readline()

@@ -9,7 +9,7 @@ import asyncio
 import base64
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from hashlib import sha256
@@ -25,10 +25,11 @@ from starlette.routing import BaseRoute, Route
 from azimuth import __version__
 from azimuth.cluster.az.topology import REPLICAS_MAX
 from azimuth.cluster.control.audit import act, on_behalf
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.rejoin import resume, start
 from azimuth.cluster.control.local.up import NEW_KEY_FILE, UpOptions
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.service.audit import by_login, without_passwords
-from azimuth.cluster.service.console import faults
 from azimuth.cluster.service.console.data_requests import DATA_REQUESTS, DataRequest
 from azimuth.cluster.service.console.database import Login, LoginRequired
 from azimuth.cluster.service.console.details import (
@@ -47,7 +48,7 @@ from azimuth.cluster.service.console.sessions import Sessions
 from azimuth.cluster.service.console.watch import Watch, nodes_of
 from azimuth.cluster.service.registry import Cluster
 from azimuth.cluster.service.service import Service
-from azimuth.cluster.types import SLOT_COUNT
+from azimuth.cluster.types import SLOT_COUNT, NodeId
 
 FILES: Final = Path(__file__).parent / "static"
 LIBRARY: Final = FILES / "uplot"  # the chart library, unmodified
@@ -287,12 +288,12 @@ class Console:
         body = await body_of(request)
         what = str(body.get("what"))
 
-        def strike() -> str:
-            return faults.strike(cluster.launcher(), what, body.get("az"), body.get("node"))
+        def apply_fault() -> str:
+            return strike(cluster.launcher(), what, body.get("az"), body.get("node"))
 
         self.watch(cluster.name).poll_now()
         try:
-            summary = await self._run_audited(request, what[:20], body, strike, cluster)
+            summary = await self._run_audited(request, what[:20], body, apply_fault, cluster)
         finally:
             self.watch(cluster.name).poll_now()
         return JSONResponse({"said": summary})
@@ -419,3 +420,41 @@ def routes(service: Service) -> list[BaseRoute]:
         route("/console/scenarios", console.run_scenario, "POST"),
         route("/console/reports/{run}/{file}", console.report),
     ]
+
+
+# -- faults: kill, pause, isolate and restore ----------------------------------------------------------------
+# Faults bypass the cluster's job queue, because a real zone can fail at any time.
+
+
+def strike(launcher: Launcher, what: str, az: str | None, node: str | None) -> str:
+    """Inject or undo a fault in the zone `az` or on `node`, and return a one-line summary. `what` is kill,
+    start, pause or resume; for a zone it may also be isolate or heal. Raises AzimuthError."""
+    if what in LINKS and az is not None:
+        changed = launcher.isolate(az, cut=LINKS[what])
+        return f"{az}: {'isolated' if LINKS[what] else 'healed'}" + ("" if changed else " already")
+    if what not in NODES or (az is None) == (node is None):
+        raise ConfigError(f"cannot {what[:20]!r} that")
+    nodes = launcher.nodes_of_az(az) if az is not None else [launcher.node(str(node)).id]
+    done = NODES[what](launcher, nodes)
+    return f"{az or node}: {what} {', '.join(done)}" if done else f"{az or node}: nothing to {what}"
+
+
+def kill(launcher: Launcher, nodes: Sequence[NodeId]) -> list[NodeId]:
+    killed = launcher.kill(nodes)
+    launcher.check_unsupervised(nodes)
+    return killed
+
+
+def pause(launcher: Launcher, nodes: Sequence[NodeId]) -> list[NodeId]:
+    paused = launcher.pause(nodes)
+    launcher.check_unsupervised(nodes)
+    return paused
+
+
+LINKS: Final = {"isolate": True, "heal": False}
+NODES: Final[dict[str, Callable[[Launcher, Sequence[NodeId]], list[NodeId]]]] = {
+    "kill": kill,
+    "start": start,
+    "pause": pause,
+    "resume": resume,
+}

@@ -114,7 +114,7 @@ def add_racing_clients(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def add_bursts(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with a few bursts of concurrent operations (sim/bursts.py)."""
+    """Return `config` with a few bursts of concurrent operations (sim/simulation.py)."""
     return config if config.plot in QUIET_PROFILES else replace(config, bursts=rng.randint(2, 6))
 
 

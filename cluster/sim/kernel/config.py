@@ -152,7 +152,7 @@ class SimConfig:
     early_reader: bool = False  # a client that reads the keys of an uncommitted MSET (sim/early_reader.py)
     racing_clients: bool = False  # clients whose commands must keep their order (sim/racing_clients.py)
     reference_load: ReferenceLoad | None = None
-    bursts: int = 0  # of concurrent operations (sim/bursts.py)
+    bursts: int = 0  # of concurrent operations (sim/simulation.py)
     has_varied_subscribers: bool = False  # some name several channels, or read slowly
     followers: int = 0  # clients that send PSYNC (sim/psync_client.py); they need snapshots
     sync_min_us: int = 60

@@ -5,6 +5,7 @@ connection, its messages pass through a socket in memory as gRPC frames. The run
 cluster/runtime/net/peer_transport.py.
 """
 
+import struct
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -12,10 +13,9 @@ from typing import NamedTuple
 
 from azimuth.cluster.front.native.log import HandedOffLink
 from azimuth.cluster.native.inline_core import InlineCore, MemorySocket
-from azimuth.cluster.runtime.net.codec import decode_message, encode_message
+from azimuth.cluster.runtime.net.codec import decode_frame, decode_message, encode_frame, encode_message
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.sim.machine.process import SimProcess
-from azimuth.cluster.sim.native import frames
 from azimuth.cluster.types import NodeId, Subscribers
 
 WINDOW_BYTES = 16 << 20
@@ -52,12 +52,12 @@ class SimLink:
         socket = self._core.open_socket(self._on_output, _closed_by_c)
         self._handoff = _Handoff(socket, reclaim, say)
         self._frames_received = self._owed_bytes = 0
-        return HandedOffLink(socket.descriptor, None, frames.CALL, 0, 0, 0, WINDOW_BYTES, WINDOW_BYTES)
+        return HandedOffLink(socket.descriptor, None, CALL, 0, 0, 0, WINDOW_BYTES, WINDOW_BYTES)
 
     def resume(self, handed_off: HandedOffLink, unread: bytes, unsent: bytes) -> None:
         handoff, self._handoff = self._handoff, None
         assert handoff is not None, "the connection is handed off"
-        self._unread += frames.messages(unread + handoff.socket.withdraw())
+        self._unread += messages(unread + handoff.socket.withdraw())
         self._on_output(unsent)
         assert not self._incomplete, "C has queued only a part of a frame"
         if self._unread:
@@ -85,19 +85,19 @@ class SimLink:
         self._process.sim.network.send(self._process.id, self.peer.id, message)
 
     def _on_output(self, data: bytes) -> None:
-        messages, self._incomplete = frames.parse(self._incomplete + data)
+        messages, self._incomplete = parse(self._incomplete + data)
         for message in messages:
             self._process.point("send")
             self._transmit(message)
         self._owed_bytes += len(data)
         if self._handoff is not None and self._owed_bytes >= CREDIT_BYTES:
-            self._handoff.socket.put(frames.window_updates(self._owed_bytes))
+            self._handoff.socket.put(window_updates(self._owed_bytes))
             self._owed_bytes = 0
 
     def receive(self, message: PeerMessage) -> None:
         if self._handoff is not None:
             self._frames_received += 1
-            data = frames.frame(self._frames_received, message)
+            data = frame(self._frames_received, message)
             if len(data) <= MESSAGE_BYTES_MAX + (1 << 10):
                 self._handoff.socket.put(data)
                 return
@@ -160,3 +160,45 @@ class SimPeerLinks:
 
     def deliver(self, peer: NodeId, message: bytes) -> None:
         self._deliver(peer, decode_message(message))
+
+
+# -- conversion between message objects and gRPC frames ------------------------------------------------------
+
+HEAD_BYTES = 9  # HTTP/2 frame header; the first three bytes are the length
+PREFIX_BYTES = 5  # gRPC message prefix
+CALL = 1  # the HTTP/2 stream id
+_DATA, _WINDOW_UPDATE = 0, 8
+_HEAD = struct.Struct(">HBBBL")  # length in 24 bits as 16 and 8, type, flags, stream
+
+
+def frame(number: int, message: PeerMessage) -> bytes:
+    body = encode_frame(0, number, [encode_message(message)])
+    size = PREFIX_BYTES + len(body)
+    return _HEAD.pack(size >> 8, size & 0xFF, _DATA, 0, CALL) + b"\0" + len(body).to_bytes(4, "big") + body
+
+
+def window_updates(size: int) -> bytes:
+    """Return the frames that let the receiver send `size` more bytes."""
+    return b"".join(_HEAD.pack(0, 4, _WINDOW_UPDATE, 0, call) + size.to_bytes(4, "big") for call in (0, CALL))
+
+
+def parse(stream: bytes) -> tuple[list[PeerMessage], bytes]:
+    """Return the messages of the complete frames in `stream`, and the incomplete frame at its end."""
+    found: list[PeerMessage] = []
+    at = 0
+    while len(stream) - at >= HEAD_BYTES:
+        high, low, kind, _, _ = _HEAD.unpack_from(stream, at)
+        end = at + HEAD_BYTES + (high << 8 | low)
+        if end > len(stream):
+            break
+        if kind == _DATA:
+            found += decode_frame(stream[at + HEAD_BYTES + PREFIX_BYTES : end]).messages
+        at = end
+    return found, stream[at:]
+
+
+def messages(stream: bytes) -> list[PeerMessage]:
+    """Return the messages in `stream`, which must end with a complete frame."""
+    found, rest = parse(stream)
+    assert not rest, "the last frame is incomplete"
+    return found

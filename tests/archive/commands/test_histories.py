@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import click
 import pytest
 
-from azimuth.cli.snapshot import histories
+from azimuth.cli.snapshot import to_time
 from azimuth.cli.snapshot.to_time import choose_time
 from azimuth.cluster.archive.commands.choose import check_complete, choose_plan
 from azimuth.cluster.archive.commands.ends import ends_to_choose_from
@@ -74,17 +74,17 @@ def test_histories_are_listed_with_key_counts(store, has_terminal: bool, monkeyp
     archived(5, store=store)
     start_again_empty(store, (20, 21), 5_000)
     ends = ends_to_choose_from(store, None)
-    monkeypatch.setattr(histories, "has_terminal", lambda: has_terminal)
+    monkeypatch.setattr(to_time, "has_terminal", lambda: has_terminal)
     monkeypatch.setattr(click, "prompt", lambda *text, **options: 2)
 
     def open_replayer(end):
         return SimpleNamespace(size=1, count_keys=lambda report: 5 if end.lost_shards else 0)
 
     if has_terminal:
-        assert histories.ask_for_history("the store", ends, open_replayer) is ends[1]
+        assert to_time.ask_for_history("the store", ends, open_replayer) is ends[1]
     else:
         with pytest.raises(ConfigError, match="2 histories: choose one with --cluster ID --to-time TIME"):
-            histories.ask_for_history("the store", ends, open_replayer)
+            to_time.ask_for_history("the store", ends, open_replayer)
     listed = capsys.readouterr().err
     assert "00:00:05Z, before shard 0001 lost or changed its disks: 5 keys" in listed
     assert "00:00:21Z, after that loss: 0 keys" in listed

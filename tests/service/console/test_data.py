@@ -13,10 +13,10 @@ from azimuth.cluster.control.proof_keys import PREFIX, with_checksum
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.service.console import command_line
 from azimuth.cluster.service.console.command_line import CommandLine, Result
+from azimuth.cluster.service.console.data_requests import slow_log
 from azimuth.cluster.service.console.database import Login, LoginRequired, Refused, connection_line
 from azimuth.cluster.service.console.key_browser import KeyIds, holds_user_keys, read_value, scan
 from azimuth.cluster.service.console.sessions import Sessions
-from azimuth.cluster.service.console.slow_log import slow_log
 from azimuth.cluster.service.console.text import split_command
 from azimuth.cluster.system.valkey.binary import find_engine
 from tests.service.console.data_access import all_keys, all_pages, database_at, fake_launcher
