@@ -15,16 +15,14 @@ does. It has no engine and no users, and stores nothing.
 | `keyless.py`, `keyspace.py`, `merged_replies.py` | how a command without a key covers all shards |
 | `known_scripts.py` | the scripts that clients have sent, for shards that lack them |
 | `monitor.py` | the connections of a client that runs MONITOR |
-| `logins.py` | the check of a login at a node |
-| `login_links.py` | the links whose opening checks a client's first login |
-| `login_requirement.py` | whether clients must log in, and the effect of a change on open connections |
-| `tickets.py` | the tickets that replace the clients' passwords at the nodes |
 | `poller.py`, `routing_table.py` | the nodes' reports; the primaries and slots that follow from them |
 | `running_clock.py` | the time that the router's timeouts count |
 | `zone_reads.py` | the replicas in the router's zone that get reads, and the connections to them |
 | `status.py` | the figures for the metrics and the readiness check |
 | `native_host.py` | the callbacks of the native path, which forwards data commands in C |
 | `returned_commands.py` | the commands that the native path gives back after a redirect or a lost reply |
-| `users.py` | the logins and permissions that a router's sessions see |
 | `host.py` | the interface to the shell, and the settings |
+| `process/` | that shell: sockets, TLS, metrics and the data thread |
+
+Its logins are in cluster/access/router/.
 """

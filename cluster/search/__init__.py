@@ -1,5 +1,7 @@
 """Search across shards: any node answers an FT.* command by asking the shards' primaries.
 
+Read the files in this order:
+
 | module | contents |
 |---|---|
 | service.py | the entry point: checks permissions, and chooses how each command is run |
@@ -8,6 +10,6 @@
 | memory.py | counts and limits the replies of queries in progress |
 | definitions.py | keeps the index definitions equal on all shards |
 | messages.py | the messages between nodes |
-
-cluster/search/queries/ parses the commands and merges the replies.
+| host.py | the access of these parts to other nodes, the slot map and the engine |
+| queries/ | parses the commands, and merges the replies |
 """

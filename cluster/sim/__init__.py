@@ -23,15 +23,14 @@ real processes cover those.
 | `subjects` | the systems under test: Azimuth and the systems it is compared with |
 | `client`, `replica_reader`, `impatient_consumer`, `early_reader`, `racing_clients` | clients |
 | `forwarder_checks` | clients that check what a router or a follower promises to one connection |
-| `workloads` | their operations and the history format |
 | `faults` | faults, operator actions, and how a seed chooses them |
 | `migration` | live migrations: modelled sources, their links, the operator and the checker |
-| `scenario`, `scenario_run` | runs described by a file |
+| `scenario_run` | runs described by a file |
 | `invariants` | checks during a run, liveness deadlines, availability measurement |
-| `checkers` | checks of the whole history |
-| `excuses` | all cases in which a check reports nothing, with the promises that allow them |
 | `simulation`, `outcome` | the phases of a run, and its result |
 | `sweep`, `shrink`, `replay`, `drills` | many seeds, shrinking, replay files, zone failure drills |
+
+Scenarios, workloads, checkers and excuses are in cluster/scenario/, because live runs use them too.
 
 Determinism: neither the simulator nor the code it runs may depend on a real clock, set order, `hash()` or
 `id()`. Every random number comes from a seeded `random.Random`, and time is an integer. `azimuth sim

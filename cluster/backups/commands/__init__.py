@@ -3,6 +3,8 @@
     store.py           the repository interface, and its implementation on a directory
     s3.py              the implementation on S3 (optional, needs boto3)
     locations.py       opens a repository or a file by its path or URL
+    known_stores.py    opens a store for a cluster, which remembers the store's identity
+    claims.py          the claim of a command that is writing into a snapshot's folder
     catalog.py         the manifest, and listing, copying, exporting and deleting snapshots
     data_files.py      data files and their encryption; rewrap.py changes the master key
     create.py          takes a snapshot of a running cluster
@@ -10,6 +12,7 @@
     without_proof_keys.py  removes the test keys of the console and the demo from a new snapshot
     scratch_engine.py  a short-lived engine that loads one data file for inspection
     verify.py          verifies a snapshot without a cluster
+    needed_modules.py  finds the engine modules that a snapshot needs
     rdb_records.py     splits an RDB file into records; functions.py rewrites its libraries
     restore/           loads snapshots and RDB files into a cluster
     imports/           checks and converts the RDB files of other servers before that

@@ -1,1 +1,1 @@
-"""The limits and queues that all clients of one process share, at a node and at a router."""
+"""What all clients of one process share, at a node and at a router: their records, limits and queues."""

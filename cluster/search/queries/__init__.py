@@ -7,6 +7,7 @@
 | hits.py | FT.SEARCH |
 | aggregation.py, rows.py, expressions.py | FT.AGGREGATE |
 | groups.py, distinct.py, added_fields.py | its GROUPBY |
+| replies.py, results.py | decoding the module's replies, and encoding merged ones |
 | cursors.py | FT.CURSOR |
 | summaries.py | FT.INFO, FT.TAGVALS and FT.SPELLCHECK |
 | index_state.py | the check of an index that precedes each query in the engine |
@@ -14,6 +15,8 @@
 | rescan.py | the repair of indexes in an engine that has replayed the log late |
 | definitions.py, definition_store.py | index definitions, and how a shard stores them |
 | definition_guards.py, query_guards.py | what is refused because it can crash the module |
+| document_deletion.py | FT.DROPINDEX … DD |
+| valkey_search.py | the rules that keep the answers of valkey-search complete |
 | permissions.py | a user's right to the documents of an index |
 
 cluster/search/ sends the queries to the shards.

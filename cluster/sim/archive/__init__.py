@@ -1,4 +1,4 @@
-"""The log archive (archive/, archive/) in a simulated run.
+"""The log archive (cluster/archive/) in a simulated run.
 
 store.py    an object store in memory that fails, and the worker through which a node writes to it
 history.py  the true history of each shard, recorded outside the nodes

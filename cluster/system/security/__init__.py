@@ -1,1 +1,1 @@
-"""TLS, IAM tokens, encryption keys and the network allowlist."""
+"""TLS, encryption keys and the network allowlist."""
