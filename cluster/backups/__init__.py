@@ -1,5 +1,5 @@
-"""Backups of a whole cluster, which the manual calls snapshots. Elsewhere in the source, a snapshot is a node's
-own (cluster/shard/snapshot/).
+"""Backups of a whole cluster, which the manual calls snapshots. Elsewhere in the source, a snapshot is a
+node's own (cluster/shard/snapshot/).
 
 Read commands/ first: it takes, stores, verifies and restores backups from outside the nodes. process/ runs
 the daily schedule in a node. A restore to a time is in cluster/archive/.

@@ -128,7 +128,7 @@ class NodeAdmin:
 
     async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferReply:
         try:
-            to = self._node.transfer_on_request(NodeId(request.to_node) if request.to_node else None)
+            to = self._node.transfers.start_on_request(NodeId(request.to_node) if request.to_node else None)
         except ValueError as error:
             return admin_pb2.TransferReply(
                 accepted=False, reason=str(error), is_final=isinstance(error, ClockAhead)
@@ -277,9 +277,9 @@ class NodeAdmin:
         node = self._node
         if node.shard.id != node.topology.shards[0].id or not node.is_primary or node.users.engine is None:
             raise ConfigError(f"{node.node_id} is not the primary of shard {node.topology.shards[0].id}")
-        node.request_newer_users()
-        await self._wait_until(lambda: not node.why_users_cannot_change(), CHANGE_TIMEOUT_S)
-        if reason := node.why_users_cannot_change():
+        node.user_log.request_newer()
+        await self._wait_until(lambda: not node.user_log.why_no_change(), CHANGE_TIMEOUT_S)
+        if reason := node.user_log.why_no_change():
             raise ConfigError(f"{reason}: nothing was changed, see `azimuth status` and try again")
         before = node.users.access
         wanted = users.change(before, action, fields)
@@ -293,9 +293,9 @@ class NodeAdmin:
                     raise ConfigError("the engine does not answer: nothing was changed, try again")
                 if reasons[0]:
                     raise ConfigError(f"access string: {reasons[0]}")
-        if node.users.access is not before or node.why_users_cannot_change():
+        if node.users.access is not before or node.user_log.why_no_change():
             raise ConfigError("the users or the primary changed meanwhile: nothing was changed, try again")
-        node.propose_access(wanted)
+        node.user_log.propose(wanted)
         if not await self._wait_until(lambda: node.users.access.version >= wanted.version, CHANGE_TIMEOUT_S):
             raise ConfigError("not committed in time; it may still commit, so check before you retry")
         if node.users.access != wanted:

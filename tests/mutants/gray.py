@@ -40,8 +40,8 @@ MUTANTS = (
     ),
     Mutant(
         why="a planned failover ignores the target's clock",
-        file="cluster/node/node.py",
-        old="        self.health.check_clock(to)\n",
+        file="cluster/node/transfers.py",
+        old="        self._health.check_clock(to)\n",
         new="",
         test=TESTS + "test_clock_skew_is_reported_and_refuses_a_planned_failover",
     ),

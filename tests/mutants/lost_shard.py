@@ -90,7 +90,7 @@ MUTANTS = (
     ),
     Mutant(
         why="two lists of users get the same version",
-        file="cluster/node/node.py",
+        file="cluster/access/user_log.py",
         old="return is_applied and ",
         new="return ",
         test=NODE_TESTS + "test_no_change_of_users_gets_the_version_of_one_that_may_still_commit",

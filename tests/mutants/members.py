@@ -106,7 +106,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a leader that is to leave waits for a successor for ever",
-        file="cluster/node/node.py",
+        file="cluster/node/transfers.py",
         old="if now_us >= self._revert_at_us:",
         new="if False:",
         test=COMMANDS + "test_change_is_reverted_if_the_only_engine_that_would_stay_is_lost",

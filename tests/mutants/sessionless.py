@@ -15,14 +15,14 @@ MUTANTS = (
     ),
     Mutant(
         why="a client without a session gets no ticket before its password changes",
-        file="cluster/node/node.py",
-        old="        self.clients.before_users_change()\n",
-        new="",
+        file="cluster/access/user_log.py",
+        old="        self._grant_missing_tickets()\n        if self._users.learn",
+        new="        if self._users.learn",
         test=TESTS + "test_login_between_the_proposal_and_the_commit_of_a_new_password_outlasts_a_failover",
     ),
     Mutant(
         why="the client of a deleted user stays connected if it has no session",
-        file="cluster/node/clients/manager.py",
+        file="cluster/access/user_log.py",
         old="all_clients or not users.may_stay(client.user)",
         new="all_clients",
         test=TESTS + "test_client_of_a_deleted_user_is_disconnected",

@@ -91,7 +91,7 @@ class Node:
 @pytest.mark.parametrize("kind", WRITES)
 def test_write_runs_in_c_for_each_user_protocol_and_database(kind):
     node = Node(PlainWorld(1))
-    node.member.node.propose_access(ACCESS)
+    node.member.node.user_log.propose(ACCESS)
     node.world.run(100_000)
     for database, protocol in ((0, 2), (1, 3), (2, 2)):
         client = node.client()
@@ -248,7 +248,7 @@ def test_commands_behind_a_blocking_command_wait_for_it():
 @pytest.mark.parametrize("kind", ["simple", "transaction", "watch", "blocking"])
 def test_read_only_user_cannot_write_on_a_connection_of_another_user(kind):
     node = Node()
-    node.member.node.propose_access(ACCESS)
+    node.member.node.user_log.propose(ACCESS)
     node.world.run(100_000)
     writer, reader = node.client(), node.client()
     node.call(writer, f"AUTH {WRITER} {PASSWORD}")

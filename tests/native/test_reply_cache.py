@@ -117,7 +117,7 @@ def test_ping_needs_the_users_current_permission():
 
     def deny_ping(version, *names):
         users = {name: replace(ACCESS.users[name], access="~* &* +@all -ping") for name in names}
-        member.node.propose_access(replace(ACCESS, version=version, users={**ACCESS.users, **users}))
+        member.node.user_log.propose(replace(ACCESS, version=version, users={**ACCESS.users, **users}))
         world.run(300_000)
 
     deny_ping(1, READER)

@@ -37,7 +37,7 @@ class Cluster(World):
         self.target = self.others[0] if place in ("replica", "plain follower") else self.home
         self.login = ClientStream(self.rng, "", users=users).login()
         if users:
-            self.home.node.propose_access(ACCESS)
+            self.home.node.user_log.propose(ACCESS)
         self.run(300_000)
         self.clients = []
         self.load_script()

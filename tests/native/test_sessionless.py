@@ -29,7 +29,7 @@ both_modes = pytest.mark.parametrize("make_world", [NativeWorld, NativePlainWorl
 
 
 def set_users(world, access):
-    world.primary().node.propose_access(access)
+    world.primary().node.user_log.propose(access)
     world.run(300_000)
 
 
@@ -241,7 +241,7 @@ def test_login_between_the_proposal_and_the_commit_of_a_new_password_outlasts_a_
     world.run(3 * SECOND)  # for the tickets' keys
     login = f"AUTH {WRITER} {temporary_password(1)}"
     leave(sessionless_client(world, login))
-    member.node.propose_access(access_of(2))
+    member.node.user_log.propose(access_of(2))
     client = world.client(member, "test:1")
     assert run(client, login) == [b"OK"]
     assert client.connection.session is None and member.node.users.access.version == 1
@@ -257,7 +257,7 @@ def test_login_outlasts_a_change_of_the_password_that_the_next_primary_commits()
     world, member = with_users(NativePlainWorld)
     world.run(3 * SECOND)  # for the tickets' keys
     client = sessionless_client(world, f"AUTH {WRITER} {temporary_password(1)}")
-    member.node.propose_access(access_of(2))
+    member.node.user_log.propose(access_of(2))
     others = [other for other in world.members.values() if other is not member]
     world.run_until(lambda: any(one.node.raft.last_index == member.node.raft.last_index for one in others))
     world.isolate(member.id)

@@ -24,7 +24,7 @@ def parameters_of(member):
 def set_users(world: World, **rules: str) -> None:
     leader = world.primary().node
     users = {name: User(name, access) for name, access in rules.items()}
-    leader.propose_access(Access(leader.users.access.version + 1, users))
+    leader.user_log.propose(Access(leader.users.access.version + 1, users))
     world.run(SECOND)
 
 

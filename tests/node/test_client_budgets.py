@@ -230,7 +230,7 @@ def test_only_the_first_reads_of_a_pipeline_run_if_the_client_does_not_read(worl
 
 def set_users(world: World, names: list[str]) -> Member:
     member = world.primary()
-    member.node.propose_access(Access(1, {name: User(name, "~* &* +@all") for name in names}))
+    member.node.user_log.propose(Access(1, {name: User(name, "~* &* +@all") for name in names}))
     world.run_until(lambda: member.node.users.access.version == 1)
     world.run(10_000)
     return member

@@ -37,7 +37,7 @@ def test_history_id_changes_only_with_the_loss_of_all_disks(world) -> None:
 
 
 def test_lost_shard_admits_nobody_until_it_has_the_users_again(world) -> None:
-    world.primary().node.propose_access(USERS)
+    world.primary().node.user_log.propose(USERS)
     world.run_until(lambda: all(node.users.access == USERS for node in world.nodes("0002")))
     world.lose_and_accept()
     for node in world.nodes("0002"):
@@ -112,12 +112,12 @@ def test_restarted_shard_still_knows_that_the_lost_one_has_served(world) -> None
 def test_no_change_of_users_gets_the_version_of_one_that_may_still_commit(world, monkeypatch) -> None:
     monkeypatch.setattr(admin, "CHANGE_TIMEOUT_S", 0)
     node = world.primary().node
-    node.propose_access(replace(USERS, version=1))
+    node.user_log.propose(replace(USERS, version=1))
     service, last_index = admin.NodeAdmin(node, None, asyncio.sleep), node.raft.last_index
     with pytest.raises(ConfigError, match="may still commit"):
         asyncio.run(service._change_access("acl apply", {"name": "open-access"}))
     assert node.raft.last_index == last_index
-    world.run_until(lambda: node.has_settled_users)
+    world.run_until(lambda: node.user_log.is_settled)
 
 
 def test_no_version_is_logged_between_the_pieces_of_an_upload(world) -> None:
@@ -131,7 +131,7 @@ def test_no_version_is_logged_between_the_pieces_of_an_upload(world) -> None:
 
 def test_first_shard_on_older_disks_changes_users_only_after_it_has_the_newest(world) -> None:
     copies = {node.node_id: deepcopy(world.members[node.node_id].storage) for node in world.nodes()}
-    world.primary().node.propose_access(USERS)
+    world.primary().node.user_log.propose(USERS)
     world.run_until(lambda: all(node.users.access == USERS for node in world.nodes("0002")))
     for name in world.members:
         world.crash(name)
@@ -141,8 +141,8 @@ def test_first_shard_on_older_disks_changes_users_only_after_it_has_the_newest(w
         world.start(name)
     node = world.primary().node
     world.run(SECOND)
-    assert "may have newer users" in node.why_users_cannot_change()
+    assert "may have newer users" in node.user_log.why_no_change()
     for name in sorted(world.members.keys() - copies):
         world.start(name)
-    world.run_until(lambda: not node.why_users_cannot_change())
+    world.run_until(lambda: not node.user_log.why_no_change())
     assert node.users.access == USERS

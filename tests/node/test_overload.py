@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.node.clients.manager import PARKED_BYTES_MAX
-from azimuth.cluster.node.node import UNWRITTEN_BYTES_MAX
+from azimuth.cluster.node.transfers import UNWRITTEN_BYTES_MAX
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.shard.replica import DRAIN_LIMIT_US
 from azimuth.cluster.shard.replica_host import Serving
@@ -70,7 +70,7 @@ def test_users_change_while_another_shard_hands_over() -> None:
     world.pause(silent.id)
     second.node.transfer(silent.id)
     world.run_until(lambda: second.node.raft.transferring_to is not None)
-    first.node.propose_access(Access(1, {"default": User("default", "~* &* +@all")}))
+    first.node.user_log.propose(Access(1, {"default": User("default", "~* &* +@all")}))
     world.run(SECOND)
     world.resume(silent.id)
     world.run_until(lambda: world.primary("0002").node.users.access.version == 1)

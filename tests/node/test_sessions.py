@@ -311,7 +311,7 @@ def test_configuring_the_first_user_disconnects_existing_clients(
 ) -> None:
     """Their engine connections still have the previous permissions."""
     assert client.call("SET", "a", 1) == b"OK"
-    primary.node.propose_access(Access(1, {"default": User("default", "~* &* +@all")}))
+    primary.node.user_log.propose(Access(1, {"default": User("default", "~* &* +@all")}))
     world.run_until(lambda: primary.node.users.access.version == 1)
     world.run(10_000)
     assert client.closed
@@ -381,7 +381,7 @@ def test_booting_engine_receives_its_users_on_one_connection(
     world: World, primary: Member, replica: Member
 ) -> None:
     """A tick may run after the engine's socket is ready but before the node learns that it has booted."""
-    primary.node.propose_access(Access(1, {"default": User("default", "~* &* +@all")}))
+    primary.node.user_log.propose(Access(1, {"default": User("default", "~* &* +@all")}))
     world.run(SECOND)
     slow_engine(world, replica)
     replica.engine.crash("by the test")
@@ -421,7 +421,7 @@ def test_subscriptions_are_renewed_as_the_new_user_after_a_login(
 
     monkeypatch.setattr(ModelEngine, "execute", with_names)
     rules = "~* &* +@all"
-    primary.node.propose_access(Access(1, {name: User(name, rules) for name in ("alice", "bob")}))
+    primary.node.user_log.propose(Access(1, {name: User(name, rules) for name in ("alice", "bob")}))
     world.run(SECOND)
     client = world.client(primary)
     client.call("HELLO", 3, "AUTH", "alice", "x")
@@ -529,7 +529,7 @@ def test_node_on_a_public_address_requires_a_login(world: World, primary: Member
     assert [str(reply).split()[0] for reply in refused] == ["NOAUTH"] * 3
     assert not node.users.log_in("default", b"")
     password = hashlib.sha256(b"secret").hexdigest()
-    node.propose_access(Access(1, {"app": User("app", "~* +@all", (password,))}))
+    node.user_log.propose(Access(1, {"app": User("app", "~* +@all", (password,))}))
     world.run(SECOND)
     assert node.users.log_in("app", b"secret") and not node.users.log_in("app", b"")
     assert not node.users.log_in("default", b"")
@@ -668,7 +668,7 @@ def test_token_login_expires_and_is_rejected_inside_a_transaction() -> None:
     node = world.primary().node
     node.users.may = lambda user, spec: True  # this engine has no ACL
     node.users._verify_token = lambda user, token: (user, token) == ("app", "signed")
-    node.propose_access(Access(1, {"app": User("app", "~* &* +@all", (BY_TOKEN,))}))
+    node.user_log.propose(Access(1, {"app": User("app", "~* &* +@all", (BY_TOKEN,))}))
     world.run(SECOND)
     client = world.client(world.primary())
     assert client.call("HELLO", 2, "AUTH", "app", "signed")

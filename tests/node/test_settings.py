@@ -188,7 +188,7 @@ def test_user_whose_new_rules_the_engine_rejects_loses_the_old_ones_and_is_repor
     world, leader = started()
 
     def set_rules(version: int, rules: str) -> None:
-        leader.node.propose_access(Access(version, {"default": User("default", rules)}))
+        leader.node.user_log.propose(Access(version, {"default": User("default", rules)}))
         world.run(SECOND)
 
     set_rules(1, "~* +@all")

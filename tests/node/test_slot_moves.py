@@ -73,7 +73,7 @@ def test_move_completes_when_the_first_user_is_configured(after_us: int) -> None
     first.moves.start({key_slot(key.encode())}, SECOND_SHARD)
     world.run(after_us)
     assert first.moves.busy
-    first.propose_access(Access(1, {"default": User("default", "~* &* +@all")}))
+    first.user_log.propose(Access(1, {"default": User("default", "~* &* +@all")}))
     world.run_until(lambda: not first.moves.busy and not second.moves.busy, 30 * SECOND)
 
 

@@ -25,7 +25,7 @@ def started(kind: type[World] = World, access: str = "") -> tuple[World, Member,
     primary = world.primary()
     world.converge()
     if access:
-        primary.node.propose_access(Access(1, {"default": User("default", access)}))
+        primary.node.user_log.propose(Access(1, {"default": User("default", access)}))
         world.run(SECOND)
     return world, primary, next(member for member in world.members.values() if member is not primary)
 
@@ -237,7 +237,7 @@ def test_users_that_change_while_the_engine_is_busy_take_effect_afterwards() -> 
     client = world.client(primary)
     assert pipeline(client, "ECHO x") == [b"x"]
     primary.engine.busy_reply = BUSY
-    primary.node.propose_access(Access(2, {"default": User("default", "~* +@all -echo")}))
+    primary.node.user_log.propose(Access(2, {"default": User("default", "~* +@all -echo")}))
     world.run(SECOND)
     primary.engine.busy_reply = b""
     assert pipeline(client, "ECHO x", "INCR n") == ["NOPERM", 1]
@@ -286,6 +286,6 @@ def test_select_waits_for_a_followers_engine_only_if_the_users_own_rules_have_ch
     client = world.client(follower)
     follower.node.users.sync_engine = lambda: None
     users = {"default": User("default", rules), "other": User("other", "+get")}
-    primary.node.propose_access(Access(2, users))
+    primary.node.user_log.propose(Access(2, users))
     world.run_until(lambda: follower.node.users.access.version == 2)
     assert pipeline(client, "SELECT 1") == [expected]

@@ -39,7 +39,7 @@ def propose_passwords(world, **passwords):
         name: User(name, rules[name], (hashlib.sha256(password.encode()).hexdigest(),) if password else ())
         for name, password in passwords.items()
     }
-    node.propose_access(Access(node.users.access.version + 1, users))
+    node.user_log.propose(Access(node.users.access.version + 1, users))
 
 
 def fail_primary(world, fault):

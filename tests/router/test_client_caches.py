@@ -316,7 +316,7 @@ def test_changes_name_only_the_keys_that_the_user_may_read(rules, expected, monk
     world, keys = setup.world, [b"a", b"a" * 5000, b"b1", b"c"]
     write(setup, *keys)
     assert RouterClient(world, world.primary()).call("SPUBLISH", "a channel", "message") == 0
-    world.primary().node.propose_access(Access(1, {"app": User("app", "~* +@all")}))
+    world.primary().node.user_log.propose(Access(1, {"app": User("app", "~* +@all")}))
     world.run(SECOND)
     # The model engine does not accept all of these rules.
     monkeypatch.setattr(world.primary().node.users, "rules_of", {"app": rules}.get)

@@ -414,7 +414,7 @@ def test_watched_transaction_that_the_node_aborts_gets_the_reason_and_does_not_r
     a, _ = keys
     aborted = b"-EXECABORT Transaction discarded because of: NOPERM"
     user = User("app", "~* &* +@all -incr", (hashlib.sha256(b"secret").hexdigest(),))
-    world.primary().node.propose_access(Access(1, {"app": user}))
+    world.primary().node.user_log.propose(Access(1, {"app": user}))
     world.run(SECOND)
     router = WorldRouter(world)
     client = router.client()

@@ -39,7 +39,7 @@ def administer(world, action, wait_us=SECOND // 10, **fields):
     if "password" in fields:
         fields["passwords"] = [hashlib.sha256(fields.pop("password").encode()).hexdigest()]
     node = world.primary().node
-    node.propose_access(change(node.users.access, action, fields))
+    node.user_log.propose(change(node.users.access, action, fields))
     world.run(wait_us)
 
 

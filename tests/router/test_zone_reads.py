@@ -115,7 +115,7 @@ def set_rules(world, **rules: str) -> None:
     """Replace the users with some that need no password, and wait until the primary has them."""
     node = world.primary().node
     version = node.users.access.version + 1
-    node.propose_access(Access(version, {name: User(name, text, ()) for name, text in rules.items()}))
+    node.user_log.propose(Access(version, {name: User(name, text, ()) for name, text in rules.items()}))
     world.run_until(lambda: node.users.access.version == version and node.users.lanes_open)
 
 

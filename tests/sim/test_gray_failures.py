@@ -180,13 +180,13 @@ def test_clock_skew_is_reported_and_refuses_a_planned_failover():
         problems = [gray_failure_problems(stage.node(one).inner.health) for one in (primary, ahead, right)]
         assert problems == [[], ["its clock is 600 s ahead of the other members': run NTP"], []]
         with pytest.raises(ClockAhead, match=f"{ahead.id} is 600 s ahead"):
-            node.transfer_on_request(ahead.id)
-        assert node.transfer_on_request(None) == right.id
+            node.transfers.start_on_request(ahead.id)
+        assert node.transfers.start_on_request(None) == right.id
         stage.primary(but=primary)
         repair()
         stage.go(3 * SECOND)
         assert not stage.node(ahead).inner.health.clock_skew_ms
-        stage.node(right).inner.transfer_on_request(ahead.id)
+        stage.node(right).inner.transfers.start_on_request(ahead.id)
 
     play(Stage("session", snapshot_bytes=1 << 30), script)
 
@@ -200,7 +200,7 @@ def test_clock_stays_known_to_be_ahead_while_no_probe_arrives():
         stage.go(5 * SECOND)
         release()
         with pytest.raises(ClockAhead):
-            stage.node(primary).inner.transfer_on_request(ahead.id)
+            stage.node(primary).inner.transfers.start_on_request(ahead.id)
 
     play(Stage("session", snapshot_bytes=1 << 30), script)
 

@@ -276,7 +276,7 @@ def test_delayed_write_does_not_run_in_a_later_term_of_its_primary(is_native) ->
         write = stage.incr(follower, client)
         for source, target in (primary, other), (other, primary):
             stage.go(100 * MS)
-            source.process.guarded(partial(stage.node(source).inner.transfer_on_request, target.id))
+            source.process.guarded(partial(stage.node(source).inner.transfers.start_on_request, target.id))
             assert stage.primary(but=source) is target
             stage.acked(write)
         stage.go(2 * SECOND)

@@ -28,7 +28,7 @@ from azimuth.cluster.front.clients.memory_meter import write_bytes_max
 from azimuth.cluster.front.clients.wait_queue import HeldClients
 from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.commands.client_counts import OWN_FIELD, forwarder_field
-from azimuth.cluster.front.commands.client_pause import ClientPause, Pause
+from azimuth.cluster.front.commands.client_pause import Pause
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.front.commands.monitor import Monitors
@@ -47,7 +47,6 @@ from azimuth.cluster.front.native.path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.rules.effect_guards import effect_bytes_max
-from azimuth.cluster.front.rules.rule_table import needs_long_name_expiry
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
 from azimuth.cluster.front.session.client_links import is_control_connection
 from azimuth.cluster.front.session.host import (
@@ -65,6 +64,7 @@ from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.sessionless import SessionlessClients
 from azimuth.cluster.node.applied_indexes import AppliedIndexes
+from azimuth.cluster.node.clients.active_expiry import ActiveExpiry
 from azimuth.cluster.node.clients.availability import Availability
 from azimuth.cluster.node.clients.client_ids import ClientIds
 from azimuth.cluster.node.clients.fallback_reasons import fallback_reason
@@ -85,8 +85,6 @@ from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.server import PsyncServer
 from azimuth.cluster.node.router_leases import RouterLeases
 from azimuth.cluster.node.settlement.service import SettlementService
-from azimuth.cluster.shard.expiry_pacing import ExpiryPacing
-from azimuth.cluster.shard.long_name_expiry import LongNameExpiry
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import number_of
 from azimuth.cluster.slot_moves.barrier import Carries, Settling
@@ -178,9 +176,7 @@ class Clients(Part):
         self._ids = ClientIds(number_of(context.node_id) if is_plain else None, context.wall_ms, sessions)
         self._pause = Pause()
         self._lane_loss: object = None  # identifies a loss of lanes that the engine may still be reading
-        self._client_pause = ClientPause(users.engine)
-        self._expiry_pacing = ExpiryPacing()
-        self._long_name_expiry: LongNameExpiry | None = None  # only for an engine that needs it
+        self.expiry = ActiveExpiry(context, lanes, lambda: self.is_paused)
         changes = KeySearch(context, self.keys_of)
         self.open_sessions = OpenSessions(
             host,
@@ -343,7 +339,7 @@ class Clients(Part):
         self.sessionless.sweep(needs_direct=self._idle_timeout_s > 0 or self._tickets.forwards_logins)
         self.open_sessions.sweep(self._check_login_expiry, self._idle_timeout_s)
         self._follow_scripts()
-        self._set_active_expiry()
+        self.expiry.update()
         if self.native_path is not None:
             self.native_path.sweep()
 
@@ -355,41 +351,6 @@ class Clients(Part):
         """Disconnect a client whose login has expired."""
         if session.login_ends_us and self.now_us() > session.login_ends_us:
             session.give_up(CloseReason.ACCESS_ENDED)
-
-    def before_users_change(self) -> None:
-        """End the logins that C repeats, and grant their tickets while the passwords are still valid."""
-        self.sessionless.forget_decisions()
-        self.grant_missing_tickets()
-
-    def grant_missing_tickets(self) -> None:
-        """Let the clients that C has admitted get their tickets, if this node may have to forward them."""
-        if self._tickets.forwards_logins:
-            self.sessionless.open_direct()
-
-    def set_users_without_transactions(self, denied: frozenset[str]) -> None:
-        """Pass the users that lack MULTI, EXEC or UNWATCH to the native path, for all clients."""
-        native_path = self.native_path
-        if native_path is None or not (changed := denied ^ native_path.users_without_transactions):
-            return
-        native_path.users_without_transactions = denied
-        self.sessionless.forget_decisions()
-        self.sessionless.open_where(lambda client: client.user in changed)
-        for session in self.sessions.values():
-            session.native.on_users_changed()
-
-    def disconnect_unauthorized(self, *, all_clients: bool) -> None:
-        """Disconnect the clients whose ACL user may no longer log in.
-
-        `all_clients=True` disconnects every client. Use it when authentication is turned on or off, because
-        existing connections would keep their old permissions.
-        """
-        users = self.users
-        self.sessionless.open_where(lambda client: all_clients or not users.may_stay(client.user))
-        for session_id in sorted(self.sessions):
-            session = self.sessions[session_id]
-            if all_clients or not users.may_stay(session.user):
-                session.give_up(CloseReason.ACCESS_ENDED)
-        self.lanes.keep_only(users.engine_names())
 
     def disconnect_hosts(self, may_not_stay: Callable[[str], bool]) -> None:
         """Disconnect the clients, and close the multiplexed connections, of the hosts that `may_not_stay`."""
@@ -705,57 +666,13 @@ class Clients(Part):
         """Apply CLIENT PAUSE. If pauses overlap, the later end and the stricter mode apply."""
         self._pause.holds_reads = self.holds_all or not writes_only
         self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
-        self._set_active_expiry()
+        self.expiry.update()
         self.publish_state()
 
     def _end_pause(self) -> None:
         self._pause.until_us = 0
         if self.is_primary:
-            self._set_active_expiry()
-
-    def on_effects(self, data: bytes) -> None:
-        """Observe the next bytes of the primary's effect stream."""
-        if self.native_path is not None:
-            self.native_path.on_effects(data)
-        elif self._long_name_expiry is not None:
-            self._long_name_expiry.on_effects(data)
-
-    def pace_expiry(self) -> None:
-        """Stop or resume the engine's active expiry, depending on the backlog of the log. Call this on every
-        tick."""
-        replica = self._context.replica
-        backlog_bytes = replica.batcher.executed - replica.commit_offset if self.is_primary else 0
-        has_changed = self._expiry_pacing.update(self.now_us(), replica.commit_offset, backlog_bytes)
-        if (long_names := self._long_name_expiry) is not None and self.is_primary:
-            if self.native_path is not None and self.native_path.core.take_long_name():
-                long_names.on_long_name()
-            if self._expiry_pacing.is_waiting:
-                long_names.on_backlog()
-            elif not self.is_paused and replica.draining_to is None:
-                long_names.step()
-            has_changed |= long_names.update()
-        if has_changed:
-            self._set_active_expiry()
-
-    def _prepare_long_name_expiry(self, serving: Serving) -> None:
-        """End the search for expired fields of hashes with long names. If the engine has become a replica
-        that needs one, turn its active expiry off, so that the search comes first after a promotion."""
-        if self._long_name_expiry is not None:
-            self._long_name_expiry.close()
-        self._long_name_expiry, engine = None, self._context.replica.engine
-        if serving is Serving.REPLICA and engine and self.table and needs_long_name_expiry(self.table):
-            self._long_name_expiry = LongNameExpiry(engine, self._context.wall_ms, self._context.log)
-            self._set_active_expiry()
-
-    def _set_active_expiry(self) -> None:
-        if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
-            self._client_pause.tell(
-                paused=self.is_paused or self._expiry_pacing.is_waiting or self._awaits_long_name_expiry
-            )
-
-    @property
-    def _awaits_long_name_expiry(self) -> bool:
-        return self._long_name_expiry is not None and self._long_name_expiry.stops_active_expiry
+            self.expiry.update()
 
     def unpause_clients(self) -> None:
         self._end_pause()
@@ -790,7 +707,7 @@ class Clients(Part):
         """Whether a client is waiting for something that is checked only on timer ticks. If so, the node must
         not skip ticks."""
         is_moving = self.forwarder is not None and self.forwarder.awaits_tick
-        is_expiring = self._awaits_long_name_expiry and self.is_primary
+        is_expiring = self.expiry.awaits_long_names and self.is_primary
         return (
             is_moving or is_expiring or bool(self._waiting or self._lane_queue or self.replicas.are_awaited)
         )
@@ -806,7 +723,7 @@ class Clients(Part):
         elif self._context.replica.draining_to is not None:
             self.unblock_for_failover()
         if serving not in (Serving.PROMOTING, Serving.PRIMARY):
-            self._prepare_long_name_expiry(serving)
+            self.expiry.prepare(serving, self.table)
         self.update_native_path()
 
     def on_slow_tick(self, now_us: int) -> None:

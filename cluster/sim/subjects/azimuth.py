@@ -300,11 +300,11 @@ class AzimuthNode:
         """Propose a log entry that sets the cluster's users and their permissions. Does nothing if this node
         is not the leader."""
         with suppress(NotLeader):
-            self.inner.propose_access(access)
+            self.inner.user_log.propose(access)
 
     def transfer(self, to: NodeId | None = None) -> bool:
         try:
-            self.inner.transfer_on_request(to)
+            self.inner.transfers.start_on_request(to)
         except (ValueError, ReplyError):
             return False
         return True
