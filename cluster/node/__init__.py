@@ -1,33 +1,19 @@
-"""One node without I/O, which joins the Raft, shard and front layers.
+"""One node without I/O, which joins the Raft, shard and front layers, and assembles the features.
 
-| module | owns |
+Read `node` first: it is the loop around the Raft core, and applies committed entries. It calls the lifecycle
+hooks of `part` on its parts, which share the state in `context`. `host` is its interface to its shell.
+
+| subject | modules |
 |---|---|
-| `node` | the loop around the Raft core, membership, and applying committed entries |
-| `part` | the lifecycle hooks that `node` calls on its parts |
-| `clients` | sessions, routing, waiting, forwarding and lanes |
-| `auto_replace` | detecting members that should be replaced |
-| `balancing` | moving primaries back to a recovered zone |
-| `bootstrap` | evidence on whether the shard has formed before |
-| `cross_shard` | committed effects that concern other shards |
-| `data_directory` | the start with an intact, missing or corrupt log |
-| `disk_guard` | the refusal of writes while disks are full |
-| `gossip` | periodic exchange of leaders, health and record versions, and side messages |
-| `grace` | grace periods for large commands |
-| `history` | the history id, and the stored versions of functions and indexes |
-| `native_handoff` | handing the log to the native path and reclaiming it |
-| `parameters` | engine settings, including CONFIG SET |
-| `psync` | PSYNC clients, such as outside replicas |
-| `records` | log records in envelopes |
-| `script_replication` | replication of the script cache |
-| `search` | search across shards |
-| `setting_names` | the names of the settings that the node reads |
-| `shard_memory` | the automatic `maxmemory` of the shard's members |
-| `shard_version` | the record of the lowest version among the shard's members |
-| `snapshot_copies` | requests for another member's snapshot |
-| `users` | logins |
-| `shard_host` | the node's services for functions and slot moves |
-| `context` | state shared by all of these |
-| `host` | the node's interface to its shell |
+| the start | `data_directory`, `bootstrap`, `first_slots`, `layout_store`, `shard_version` |
+| the log | `records`, `stored_formats`, `history`, `contradictions`, `snapshot_copies`, `native_handoff` |
+| clients | `clients`, `command_table`, `messages`, `psync`, `applied_indexes`, `script_replication` |
+| routers and followers | `settlement`, `router_leases`, `key_uses` |
+| other shards | `gossip`, `cross_shard`, `publication_queue`, `shard_host` |
+| settings | `settings`, `setting_names`, `parameters`, `modules`, `shard_memory` |
+| the choice of a primary | `transfers`, `health`, `balancing`, `preferred_region`, `shutdown` |
+| protection | `disk_guard`, `grace`, `backoff`, `flush_log` |
+| the operator's requests | `admin`, `member_changes`, `shard_changes`, `auto_replace`, `write_stop` |
 """
 
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Members with different timeouts return no stale data, and keep their primary."""
 
-from dataclasses import replace
-
 import pytest
 
 from azimuth.cluster.raft import RaftConfig, native_handoff
