@@ -10,12 +10,11 @@ from azimuth.cluster.sim.model import connection_commands
 from azimuth.cluster.sim.model import data as model_data
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.replies import Refused
-from tests.router.forwarders import FOLLOWERS, ROUTERS, Forwarding, every_forwarder
+from tests.router.forwarders import Forwarding, every_forwarder
 from tests.router.router_world import MOMENT, SECOND
 from tests.support.node_world import Client
 
 pytestmark = pytest.mark.nightly
-in_c = pytest.mark.parametrize("kind", [kind for kind in (*FOLLOWERS, *ROUTERS) if kind.endswith("native")])
 
 
 @pytest.fixture
@@ -64,14 +63,13 @@ def test_read_of_new_stream_entries_continues_at_its_position(
     assert stream_reads == [(0, last_id)] * 2 and not (reader.closed or reader.replies)
 
 
-@in_c
-def test_position_is_found_without_python(kind, stream_reads, monkeypatch):
+@every_forwarder
+def test_read_behind_another_command_of_a_pipeline_gets_its_position(kind, stream_reads, monkeypatch):
     setup = Forwarding(kind, monkeypatch)
     reader = setup.client()
-    borrowed = reader.session.input.bytes_in
     reader.send_all(("GET", setup.key), ("XREAD", "BLOCK", 0, "STREAMS", setup.key + "allowed", "$"))
-    setup.world.run(MOMENT)
-    assert (stream_reads, reader.replies, reader.session.input.bytes_in) == ([(0, b"1-7")], [None], borrowed)
+    setup.world.run_until(lambda: bool(stream_reads))
+    assert (stream_reads, reader.replies) == ([(0, b"1-7")], [None])
 
 
 @every_forwarder

@@ -6,7 +6,7 @@ the entries that were added meanwhile. With IDs it can be sent again like any ot
 Only XINFO STREAM has that ID. A user who may not run it gets the ID of the last entry, which is lower after
 XSETID or after the newest entries were deleted.
 
-The native path does the same for a user who may run XINFO STREAM (cluster/native/c/stream_positions.c).
+A forwarder's native path leaves these commands to Python.
 """
 
 import re

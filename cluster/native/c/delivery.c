@@ -185,8 +185,6 @@ static void lose_reply(Front *front, Reply *reply, uint64_t begin, const LostRep
     Client *client = reply->client;
     if (reply->kind == REPLY_UNWATCH) {
         finish(front, reply, OK); /* the engine forgets watched keys with the connection */
-    } else if (reply->kind == REPLY_STREAM_POSITIONS) {
-        reply_drop(front, reply); /* the client's command is still in its input */
     } else if (reply->writes && lost->undone.size > 0 && begin >= lost->undone_from) {
         finish(front, reply, lost->undone);
     } else {

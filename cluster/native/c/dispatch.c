@@ -186,8 +186,6 @@ static bool take_command(Front *front, Client *client) {
         client->zone.is_in_run = plan == READ_IN_RUN;
         size_t queued = buffer_size(&client->transaction.commands);
         bool needs_admission = client->large_reply_bytes > 0 && !request.writes && memory_is_short(front);
-        if (request.blocks && !needs_admission && stream_positions_maybe_ask(front, client, &request))
-            return false;
         reason = needs_admission ? REASON_BACKLOG : dispatch(front, client, &request);
         if (client->inflight > inflight) {
             client_count_command(front, client, &request);

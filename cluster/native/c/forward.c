@@ -201,7 +201,7 @@ HandoffReason forward_begin_blocking(Client *client, const Request *request, Rep
     if (client->ended || client->lost)
         return REASON_CLOSED; /* nobody would receive the element */
     if (!request->writes && find_word(request->args, request->count, 1, "$") > 0)
-        return REASON_ARGUMENTS; /* a rare form that stream_positions.c has left as it is */
+        return REASON_ARGUMENTS; /* cluster/front/session/stream_positions.py replaces the `$` of an XREAD */
     *reply = (Reply){.kind = REPLY_BLOCKING, .client = client, .writes = true};
     reply->request = request->writes ? REQUEST_WRITE : REQUEST_READ;
     client->blocking = (Blocking){.size = request->bytes.size, .slot = NO_SLOT, .waits = true, .since_us = now_us()};
@@ -324,24 +324,6 @@ static void take_push(Front *front, Upstream *upstream, const Reply *reply, Slic
     upstream_note(front, upstream);
 }
 
-/* Finish the queries for an XREAD. Unless C has rewritten that command with their replies, Python runs it. */
-static void finish_queries(Front *front, Reply *reply, bool is_rewritten) {
-    if (!is_rewritten && reply->client->holder == HERE)
-        client_hand_off(front, reply->client, REASON_ARGUMENTS);
-    reply_drop(front, reply);
-}
-
-void forward_drop_queries(Front *front, Upstream *upstream) {
-    Lane *lane = &upstream->lane;
-    for (; lane->replies.left < lane->replies.queued; pop_reply(lane)) {
-        Reply *oldest = reply_at(lane, lane->replies.left);
-        if (oldest->kind != REPLY_STREAM_POSITIONS)
-            return;
-        if (!oldest->is_done)
-            finish_queries(front, oldest, false);
-    }
-}
-
 /* Pass the reply `text` to sharding.c. An EXECABORT gets its reason first, which is in one of the skipped replies. */
 static void add_shards_reply(Front *front, Upstream *upstream, const Reply *reply, Slice text) {
     Buffer aborted = {0};
@@ -381,10 +363,7 @@ static void take_replies(Front *front, Upstream *upstream) {
         reply->position = lane->received_before;
         zone_count(front, upstream->leader, reply->request == REQUEST_READ && text.data[0] != '-', 0);
         bool is_removed = false;
-        Slice all = {buffer_start(&lane->received), reply->size};
-        if (!reply->is_done && reply->kind == REPLY_STREAM_POSITIONS)
-            finish_queries(front, reply, stream_positions_apply(front, reply->client, all));
-        else if (!reply->is_done && upstream->kind == UPSTREAM_SHARD)
+        if (!reply->is_done && upstream->kind == UPSTREAM_SHARD)
             add_shards_reply(front, upstream, reply, text);
         else if (!reply->is_done)
             is_removed = reply_deliver(front, lane, reply);

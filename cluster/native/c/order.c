@@ -410,15 +410,6 @@ static void mark_input(Front *front, Client *client) {
     own->incomplete = incomplete;
 }
 
-void order_move_start(ClientOrder *own, int64_t old_start, int64_t new_start) {
-    if (own->oldest != NULL && own->oldest->start == old_start)
-        own->oldest->start = new_start;
-    int64_t *positions[] = {&own->marked_until, &own->searched_until, &own->exempt_until};
-    for (size_t i = 0; i < sizeof positions / sizeof *positions; i++)
-        if (*positions[i] <= old_start && *positions[i] > new_start)
-            *positions[i] = new_start;
-}
-
 /* Return whether input that has not been searched yet has a command that observes later commands. */
 static bool find_observer(const Front *front, Client *client) {
     ClientOrder *own = &client->order;

@@ -37,7 +37,6 @@ void upstream_close(Front *front, Upstream *upstream, const LostReplies *lost) {
     *storage_of(upstream) = NULL;
     message_reads_release(front, upstream);
     partial_message_release(upstream);
-    forward_drop_queries(front, upstream);
     if (upstream->kind == UPSTREAM_COMMANDS)
         forward_on_lost(front, upstream, lost);
     else if (upstream->kind == UPSTREAM_SHARD)

@@ -48,8 +48,6 @@ Reply forward_encode_transaction(Front *front, Client *client);
    Returns why C cannot send it instead, and otherwise REASON_NONE. */
 HandoffReason forward_begin_blocking(Client *client, const Request *request, Reply *reply);
 HandoffReason forward_dispatch(Front *front, Client *client, const Request *request);
-/* End the queries of stream_positions.c on a lost upstream, if it has any, and leave their XREAD to Python. */
-void forward_drop_queries(Front *front, Upstream *upstream);
 void forward_on_replies(Front *front, Upstream *upstream);
 bool forward_may_repeat(const Upstream *upstream); /* whether `forward_on_lost` would put them back */
 /* Discard incomplete replies after the connection was lost, so that Python can supply whole ones. */
@@ -76,12 +74,6 @@ void partial_message_begin(Front *front, Upstream *upstream);
 void partial_message_continue(Upstream *upstream);
 void partial_message_release(Upstream *upstream);        /* discards the bytes that were moved, if any */
 size_t partial_message_memory(const Upstream *upstream); /* the upstream's share */
-
-/* -- stream_positions.c -- */
-/* Send the queries for the IDs of a forwarded blocking XREAD with `$`. Returns false if the request needs none. */
-bool stream_positions_maybe_ask(Front *front, Client *client, const Request *request);
-/* Rewrite that XREAD in the client's input with the `replies` to all queries. Returns false if an ID is missing. */
-bool stream_positions_apply(Front *front, Client *client, Slice replies);
 
 /* -- opening_send.c -- */
 /* Open an upstream to the primary of `slot`, if the client has neither that nor a session. Returns whether it did. */

@@ -13,7 +13,6 @@
 
    On a follower of a plain cluster, forward.c replaces steps 3 to 5. pubsub.c delivers messages (forward.h).
    At a router in front of a sharded cluster, sharding.c chooses the connection for forward.c.
-   stream_positions.c replaces the `$` of a forwarded XREAD.
    zone_reads.c sends a router's reads to replicas instead, where replica_reads.c runs them.
    reply_cache.c answers commands such as PING and AUTH without the engine. completions.c and ledger.c record the replies
    to forwarded commands, so that they can be settled after a failover. admission.c opens and closes clients that need no

@@ -45,7 +45,6 @@ typedef enum {
     REPLY_REPLICA_READ, /* to the transaction of an AZIMUTH.READ (replica_reads.c) */
     REPLY_ATTEMPT,  /* to a blocking command that was sent inside MULTI, so that it cannot block */
     REPLY_BLOCKING, /* to a blocking command on a dedicated lane */
-    REPLY_STREAM_POSITIONS, /* to a forwarder's queries for an XREAD (stream_positions.c); not for the client */
 } ReplyKind;
 
 /* How the ledger counts a numbered command. */

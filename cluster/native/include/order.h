@@ -64,9 +64,6 @@ typedef struct {
     Mark *wildcards[ACCESS_KINDS], *buckets[ORDER_BUCKETS][2];
 } Order;
 
-/* Record that the first command of a client's input was rewritten, and so starts at another position. */
-void order_move_start(ClientOrder *own, int64_t old_start, int64_t new_start);
-
 /* Return whether a client's state needs no update while it has no input. */
 static inline bool order_is_idle(const ClientOrder *own) {
     return own->oldest == NULL && own->incomplete.data == NULL && own->shards == 0;
