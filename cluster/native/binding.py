@@ -144,8 +144,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         it changes permissions."""
         if policy.holds_commands:
             self.forget_replies()
-        mark = b"%d" % policy.cursor_mark if policy.cursor_mark else b""
-        self._front.policy = {**policy._asdict(), "cursor_mark": mark}
+        self._front.policy = policy._asdict()
 
     @locked
     def set_memory_limits(self, limits: MemoryLimits) -> None:

@@ -112,7 +112,7 @@ static bool execute_data(Connection *connection, const Slice *args, int count) {
         engine.elements -= pops;
         execute_ticket(connection, ticket, slice_is(args[0], "evalsha"));
     } else {
-        append_text(&connection->out, "*2\r\n$2\r\n17\r\n*0\r\n"); /* also a valid reply to a scan */
+        append_text(&connection->out, "*2\r\n$2\r\n17\r\n*0\r\n");
     }
     return true;
 }

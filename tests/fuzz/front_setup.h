@@ -50,14 +50,11 @@ static void fill_tables(bool has_all_kinds) {
     add_data_command("blpop", 3, RULE_NONE, writes | COMMAND_BLOCKS, first);
     add_data_command("xread", -4, RULE_NONE, COMMAND_BLOCKS_WITH_OPTION, streams);
     add_data_command("xreadgroup", -7, RULE_XREADGROUP, writes | COMMAND_BLOCKS_WITH_OPTION, streams);
-    add_data_command("xautoclaim", -6, RULE_XAUTOCLAIM, writes, first);
-    add_data_command("xclaim", -6, RULE_XCLAIM, writes, first);
     add_data_command("spop", -2, RULE_SPOP, writes, first);
     add_data_command("hdel", -3, RULE_HDEL, writes, first);
     add_data_command("hpersist", -5, RULE_FIELDS, writes, first);
     add_data_command("hexpire", -6, RULE_FIELD_EXPIRY, writes, first);
-    add_data_command("hscan", -3, RULE_KEY_SCAN, 0, first);
-    add_command("scan", -2, KIND_DATA, RULE_SCAN, 0);
+    add_command("keys", 2, KIND_DATA, RULE_NONE, 0);
     strcpy(add_data_command("sort", -2, RULE_LUA, writes | COMMAND_STORES, first)->python_options[0], "by");
     add_command("object", -2, KIND_CONTAINER, RULE_NONE, 0);
     add_data_command("object|encoding", 3, RULE_NONE, 0, (KeySpec){.begin = 2, .step = 1});
@@ -85,7 +82,7 @@ static void start_front(size_t command_bytes_max, bool has_all_kinds) {
     int foreign = key_slot(FOREIGN_KEY, strlen(FOREIGN_KEY));
     front.served[foreign / 8] &= (uint8_t) ~(1 << foreign % 8);
     memcpy(front.owned, front.served, sizeof front.owned);
-    front.policy = (Policy){.checks_slots = true, .has_other_shards = true, .cursor_mark = "1234567890123"};
+    front.policy = (Policy){.checks_slots = true, .has_other_shards = true};
     front.route = ROUTE_PRIMARY;
     front.upstreams.forwards_until_us = INT64_MAX;
     front.command_bytes_max = command_bytes_max;

@@ -82,8 +82,8 @@ static void send_with_ticket(Peer *peer, const char *name, bool writes, int choi
 
 /* Send a command that the front must parse and rewrite, with arbitrary arguments. */
 static void send_arbitrary(Peer *peer) {
-    static const char *const NAMES[] = {"del",  "xread",    "xreadgroup", "xautoclaim", "xclaim", "spop",   "hdel",
-                                        "scan", "hpersist", "hexpire",    "hscan",      "sort",   "object", "evalsha"};
+    static const char *const NAMES[] = {"del",      "xread",   "xreadgroup", "spop",   "hdel",   "keys",
+                                        "hpersist", "hexpire", "sort",       "object", "evalsha"};
     static const char *const WORDS[] = {"{a}", "{b}", "0", "1", "2", "-1", "", "999999999999999999", "1345678901234517",
                                         "streams", "group", "count", "block", "noack", ">", "$", "fields", "store", "by",
                                         "encoding", SCRIPT_DIGEST};

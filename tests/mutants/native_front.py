@@ -351,13 +351,6 @@ MUTANTS = (
         test=TRANSLATION,
     ),
     Mutant(
-        why="XAUTOCLAIM may claim more than fits into a log entry",
-        file="cluster/native/c/translation.c",
-        old="count >= 0 && count <= claims_max(front, request->args)",
-        new="true",
-        test=TRANSLATION,
-    ),
-    Mutant(
         why="a command that replicas would execute differently is sent unchanged",
         file="cluster/native/c/translation.c",
         old="else if (is_replaced_with_lua(request))",
@@ -365,10 +358,10 @@ MUTANTS = (
         test=TRANSLATION,
     ),
     Mutant(
-        why="a cursor of another engine process is used",
-        file="cluster/native/c/translation.c",
-        old="== 0 ? position : 0;",
-        new="== 0 ? position : position;",
+        why="C sends the engine a cursor that Python must translate",
+        file="cluster/front/native/commands.py",
+        old="and name not in _PYTHON_COMMANDS",
+        new="",
         test=TRANSLATION,
     ),
     Mutant(

@@ -71,6 +71,7 @@ MORE_READS = (
 MORE_READS += (
     "SORT_RO Q",
     "HSCAN K 0",
+    "ZSCAN Z 0",
     "LPOS Q N",
     "XREAD COUNT 1 STREAMS S X 0 0",
     "XLEN S",
@@ -104,6 +105,8 @@ MORE_WRITES += (
     "FCALL missing 0",
     "HDEL K N N",
     "HEXPIREAT K 4102444800 FIELDS 2 N N",
+    "XAUTOCLAIM S g d 0 0 COUNT N",
+    "XCLAIM S g d 0 1-0 1-1",
 )
 LIBRARY = """#!lua name=test
 redis.register_function('call', function(keys, args) return redis.call(args[1], keys[1]) end)"""

@@ -12,7 +12,6 @@ from tests.support.stock_engine import stock_engine, valkey_binary
 
 FOR_EVER_US = 1 << 60
 ALL_SLOTS = b"\xff" * (SLOT_COUNT // 8)
-MARK = 1_234_567_890_123
 OK, QUEUED = b"+OK\r\n", b"+QUEUED\r\n"
 
 
@@ -41,7 +40,7 @@ class ScriptedFront:
         self._replies: dict[int, bytes] = defaultdict(bytes)
         for command in native_commands(table):
             assert self.core.learn(command), command.name
-        self.core.set_policy(Policy(cursor_mark=MARK, **policy))
+        self.core.set_policy(Policy(**policy))
         self.core.own(ALL_SLOTS)
         self.core.serve()
         self.commit(0)

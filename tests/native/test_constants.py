@@ -40,7 +40,6 @@ TWINS = {
 }
 # The constants of Python that only share their name with one of C.
 UNRELATED = {
-    "search.queries.cursors:CURSOR_BYTES_MAX",
     "migration.applier:LARGE_BATCH_BYTES",
     "node.publication_queue:WAITING_BYTES_MAX",
     "node.script_replication:BATCH_BYTES_MAX",

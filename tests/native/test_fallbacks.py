@@ -26,6 +26,7 @@ needs_native = pytest.mark.skipif(native.core is None, reason="the native path i
         ([["PING"], ["PING", "GET k", "PING"], ["PING"]], {"control": 1}),
         ([["MSET a 1 b 2"]], {"redirect": 1}),
         ([["GET"], ["NO SUCH"]], {"command": 2}),
+        ([["SCAN 0"], ["GET k"]], {"command": 1}),
         ([["SET k " + "v" * 70_000]], {}),
         ([["RESTORE k 0 " + "v" * 70_000]], {"size": 1}),
         ([["EVALSHA " + "0" * 40 + " 0"]], {"script": 1}),

@@ -6,7 +6,6 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.commands import cursors
 from azimuth.cluster.front.native.commands import native_commands
 from azimuth.cluster.front.native.core import Kind, LostReplies, Rule
 from azimuth.cluster.front.protocol.command_table import Disposition
@@ -15,7 +14,7 @@ from azimuth.cluster.front.rules import determinism
 from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_check
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT
-from tests.native.scripted_front import MARK, ScriptedFront, encode, role
+from tests.native.scripted_front import ScriptedFront, encode
 from tests.support.seeds import seeds
 
 pytestmark = [
@@ -42,15 +41,11 @@ COMMON = [
     "XREADGROUP NOACK GROUP g streams STREAMS {a}1 >",
     "XREADGROUP COUNT 1 GROUP streams c STREAMS {a}1 >",
     "XREAD COUNT 1 STREAMS {a}1 0",
-    "XAUTOCLAIM {a}1 g c 0 0 COUNT 25",
-    "XCLAIM {a}1 g c 0 1-1 2-1",
     "XGROUP CREATE {a}1 g $ MKSTREAM",
     "XINFO STREAM {a}1",
     "ZUNIONSTORE {a}1 2 {a}1 {a}2",
     "LMPOP 2 {a}1 {a}2 LEFT",
     "FCALL f 0",
-    "SSCAN {a}1 0 COUNT 100",
-    "SCAN 0",
     "SPOP {a}1",
     "COPY {a}1 {a}2",
     "TIME",
@@ -94,8 +89,6 @@ def sent_by_python(table, args):
         return None
     if spec.name == "spop" and pop_size_check(args):
         return None
-    if spec.name in cursors.CURSOR_AT:
-        return cursors.for_engine(args, cursors.CURSOR_AT[spec.name], MARK)
     return determinism.as_script(args, spec, table) or command.raw
 
 
@@ -139,18 +132,19 @@ def test_effects_are_limited_as_in_python(front, table, text):
     assert sent_by_c(front, args) == (sent_by_python(table, args) if args[0] == b"XREADGROUP" else None)
 
 
-@pytest.mark.parametrize("position", [0, 1, 9, 10, 4_096, 9_999_999_999])
-def test_cursors_are_marked_as_in_python(table, position):
+@pytest.mark.parametrize(
+    "text",
+    [
+        "SCAN 0",
+        "HSCAN {a}1 0",
+        "SSCAN {a}1 0 COUNT 100",
+        "ZSCAN {a}1 0",
+        "XAUTOCLAIM {a}1 g c 0 0 COUNT 25",
+        "XCLAIM {a}1 g c 0 1-1 2-1",
+    ],
+)
+def test_command_whose_rule_exists_only_in_python_is_handed_off_unchanged(table, text):
     front = ScriptedFront(table)
     client = front.client()
-    reply = b"*2\r\n$%d\r\n%d\r\n*1\r\n$1\r\nk\r\n" % (len(str(position)), position)
-    front.send(client, "SCAN 0")
-    front.answer(front.shared, reply + role())
-    marked = front.replies(client)
-    assert marked == cursors.for_client(reply, MARK)
-    front.sent(front.shared)
-    own, foreign = (it.split()[2].decode() for it in (marked, cursors.for_client(reply, 2 * MARK)))
-    front.send(client, f"SCAN {own}; SSCAN {{a}}1 {foreign}")
-    assert front.sent(front.shared) == encode(f"SCAN {position}; SSCAN {{a}}1 0; ROLE")
-    if position:
-        assert sent_by_c(ScriptedFront(table), [b"SCAN", foreign.encode()]) is None
+    front.send(client, text)
+    assert (front.sent(front.shared), front.unread[client]) == (b"", encode(text))

@@ -1,5 +1,5 @@
 """For random calls of every Valkey command, C either leaves the call to Python or sends the engine exactly
-what Python would: with the same slot check, effect limits, deterministic replacements and scan cursors."""
+what Python would: with the same slot check, effect limits and deterministic replacements."""
 
 import random
 from collections import Counter
@@ -7,12 +7,11 @@ from collections import Counter
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.commands import cursors
 from azimuth.cluster.front.native.commands import native_commands
 from azimuth.cluster.front.native.core import Policy
 from tests.front.protocol.engine_table import read_table
 from tests.native.stepped_core import SteppedCore
-from tests.native.translation import MARK, OTHER_MARK, SERVED_SLOT, run_in_c, run_in_python
+from tests.native.translation import SERVED_SLOT, run_in_c, run_in_python
 from tests.support.seeds import seeds
 from tests.support.stock_engine import stock_engine, valkey_binary
 
@@ -52,7 +51,7 @@ EXAMPLES = (
     "ZUNIONSTORE {a}1 2 {a}2 {a}3",
     "BLMPOP 0 2 {a}1 {a}2 LEFT",
     "SPOP {a}1 2",
-    *(f"HSCAN {{a}}1 {cursors._marked(17, mark).decode()}" for mark in (MARK, OTHER_MARK)),
+    "HSCAN {a}1 0",
 )
 
 
@@ -86,9 +85,9 @@ def test_c_sends_the_engine_what_python_would(table, seed):
     for command in native_commands(table):
         core.learn(command)
     core.own((1 << SERVED_SLOT).to_bytes(2048, "little"))
-    core.set_policy(Policy(cursor_mark=MARK))
+    core.set_policy(Policy())
     for args in random_calls(table, random.Random(seed)):
         if args[0] not in (b"WATCH", b"UNWATCH") and (in_c := run_in_c(core, args)):
             assert in_c == run_in_python(table, args), args
             taken[args[0]] += 1
-    assert len(taken) > 150 and {b"XREADGROUP", b"HDEL", b"HSCAN", b"BLMPOP", b"SORT"} <= taken.keys()
+    assert len(taken) > 150 and {b"XREADGROUP", b"HDEL", b"BLMPOP", b"SORT"} <= taken.keys()

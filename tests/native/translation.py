@@ -10,7 +10,6 @@ from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_
 from azimuth.cluster.shard.routing.slots import key_slot
 
 ROLE = encode_command([b"ROLE"])
-MARK, OTHER_MARK = 1234567890123, 1999999999999
 SERVED_SLOT = key_slot(b"a")
 
 
@@ -45,5 +44,5 @@ def run_in_python(table, args):
     if spec.name == "spop" and pop_size_check(args):
         return "its size must be checked"
     if spec.name in cursors.CURSOR_AT:
-        return cursors.for_engine(args, cursors.CURSOR_AT[spec.name], MARK), b"try again"
+        return "its cursor must be translated"
     return as_script(args, spec, table) or command.raw, b"in doubt" if spec.is_write else b"try again"

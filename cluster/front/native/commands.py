@@ -22,9 +22,10 @@ _TRANSACTION: Final = {"multi": Kind.MULTI, "exec": Kind.EXEC, "watch": Kind.WAT
 _RULES: Final = rule_table.by_command(CommandRule, EntryPoint.NATIVE)
 _TRANSLATED: Final = {
     **dict.fromkeys(("eval", "eval_ro", "evalsha", "evalsha_ro"), Rule.SCRIPT),
-    **{name: Rule.SCAN if at == 1 else Rule.KEY_SCAN for name, at in CURSOR_AT.items()},
     **dict.fromkeys(rule_table.RESTORES, Rule.RESTORE),  # payloads are converted for every engine
 }
+# Python may change these commands for any engine, although no row of the rule table requires it.
+_PYTHON_COMMANDS: Final = frozenset(CURSOR_AT)
 # With one of these words, a command may use other slots or databases.
 _PYTHON_OPTIONS: Final = {"copy": (b"db",), "sort": (b"by", b"get"), "sort_ro": (b"by", b"get")}
 # The commands whose `CommandSpec.variant` C recognizes, or leaves to Python.
@@ -55,6 +56,7 @@ def _describe(spec: CommandSpec, table: CommandTable) -> NativeCommand:
     options = [*_PYTHON_OPTIONS.get(name, ()), *(word for rule in rules for word in rule.native_options)]
     is_described = (
         key_specs is not None
+        and name not in _PYTHON_COMMANDS
         and (spec.variant is None or name in _VARIANTS_KNOWN)
         and all(rule.native is not None or rule.native_options for rule in rules)
         and len(needed) <= 1  # C has one check for each command
@@ -90,7 +92,7 @@ def _key_specs(spec: CommandSpec) -> tuple[KeySpec, ...] | None:
 
 def _flags(spec: CommandSpec, *, knows_keys: bool, limits_names: bool) -> Flag:
     flags = {
-        Flag.READS_A_KEY: spec.key_at > 0 and spec.is_read and spec.name not in CURSOR_AT,
+        Flag.READS_A_KEY: spec.key_at > 0 and spec.is_read,
         Flag.MAY_WRITE: spec.is_write,
         Flag.CHANGES_KEYS: "write" in spec.flags or bool(spec.subcommands) or not knows_keys,
         Flag.BLOCKS: spec.is_blocking,

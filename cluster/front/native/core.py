@@ -27,8 +27,8 @@ HOLDS_SHARED_STATE = False
 Kind = Enum("Kind", "PYTHON DATA CONTAINER MULTI EXEC WATCH UNWATCH")
 Rule = Enum(
     "Rule",
-    "NONE SCRIPT LUA HDEL FIELDS FIELD_EXPIRY XREADGROUP XAUTOCLAIM XCLAIM SPOP SCAN KEY_SCAN JSON_PATH "
-    "JSON_UPDATE JSON_READ VALKEY_JSON_STEP VALKEY_JSON_SET VALKEY_JSON_UPDATE NEW_FILTER RESTORE SPUBLISH",
+    "NONE SCRIPT LUA HDEL FIELDS FIELD_EXPIRY XREADGROUP SPOP JSON_PATH JSON_UPDATE JSON_READ "
+    "VALKEY_JSON_STEP VALKEY_JSON_SET VALKEY_JSON_UPDATE RESTORE SPUBLISH",
 )
 NativeRoute = Enum("NativeRoute", "PRIMARY REPLICA LEADER SHARDS")
 
@@ -110,7 +110,6 @@ class Policy(NamedTuple):
     reads_ahead: bool = False  # the memory budget has room for input that cannot be handled yet
     groups_by_shard: bool = False  # at a router: all primaries accept an MGET for several of their slots
     slow_us: int = 1 << 62  # a batch that takes this long is reported for SLOWLOG
-    cursor_mark: int = 0  # front/commands/cursors.py
     command_bytes_max: int = 0  # at a router: the limit of the nodes, which may be lower than its own
 
 

@@ -1,7 +1,7 @@
 """Limits and conditions for the rules that keep the effects of one command small enough for one log entry.
 
 Most commands are logged as the client sent them, so the limit on a command also bounds its effects.
-rule_table.py lists the exceptions. cluster/native/c/translation.c has the same arithmetic.
+rule_table.py lists the exceptions. cluster/native/c/translation.c repeats the limit of XREADGROUP.
 """
 
 from collections.abc import Mapping, Sequence

@@ -17,7 +17,7 @@ FILTER_BYTES_MAX: Final = 512 << 20  # like the largest string, which one SETRAN
 
 def has_unusual_options(args: Sequence[bytes]) -> bool:
     """Return whether BF.INSERT, CF.INSERT or CF.INSERTNX has options that the Lua must check. Any other
-    filter starts with less than 64 MB. translation.c has the same test."""
+    filter starts with less than 64 MB."""
     options = takewhile(lambda word: word[:1] not in (b"i", b"I"), args[2:])
     return any(_is_unusual(word[:2].lower(), number) for word, number in pairwise(options))
 

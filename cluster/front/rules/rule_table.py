@@ -341,7 +341,6 @@ RULES: Final[tuple[CommandRule, ...]] = (
         reason="Each entry is logged as an XCLAIM. COUNT is lowered, and the cursor leads to the rest.",
         exempt=_ABOUT_EFFECTS,
         limit=effect_guards.limit_xautoclaim,
-        native=Rule.XAUTOCLAIM,
         examples=(Example("XAUTOCLAIM k g c 0 0 COUNT <9*6>", _STREAM),),
     ),
     EffectLimit(
@@ -350,7 +349,6 @@ RULES: Final[tuple[CommandRule, ...]] = (
         reason="Each ID is logged as an XCLAIM of its own. Too many IDs are refused.",
         exempt=_ABOUT_EFFECTS,
         limit=effect_guards.limit_xclaim,
-        native=Rule.XCLAIM,
         examples=(Example("XCLAIM k g <c*30000> 0 <1 *2000>", _STREAM, error="XCLAIM would write more"),),
     ),
     EffectLimit(
@@ -661,7 +659,6 @@ RULES: Final[tuple[CommandRule, ...]] = (
         name="size of a filter that an insert creates",
         commands=("bf.insert", "cf.insert", "cf.insertnx"),
         applies=filter_guards.has_unusual_options,
-        native=Rule.NEW_FILTER,
         examples=(_huge_filter("BF.INSERT|CF.INSERT|CF.INSERTNX k CAPACITY <9*12> ITEMS a"),),
     ),
     Replacement(

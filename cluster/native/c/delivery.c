@@ -103,7 +103,7 @@ Slice reply_translate(Front *front, const Lane *lane, const Reply *reply, Buffer
         append_text(out, "-ERR ");
         return (Slice){text.data + 1, text.size - 1};
     }
-    return reply->kind == REPLY_SCAN ? translate_scan_reply(front, text, out) : text;
+    return text;
 }
 
 /* Append to the client's output all that precedes the unchanged part of the engine's reply, and return that part. */

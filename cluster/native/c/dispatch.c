@@ -107,7 +107,7 @@ static HandoffReason submit_command(Front *front, Client *client, const Request 
     const CommandSpec *spec = request->spec;
     Lane *lane = request->lane;
     Reply reply = {
-        .kind = spec->rule == RULE_SCAN || spec->rule == RULE_KEY_SCAN ? REPLY_SCAN : REPLY_COMMAND,
+        .kind = REPLY_COMMAND,
         .client = client,
         .writes = spec->flags & COMMAND_MAY_WRITE,
         .runs_script = spec->flags & COMMAND_RUNS_SCRIPT,

@@ -52,9 +52,7 @@ static bool may_be_refused(const Front *front, const Client *client, const Reque
 
 static HandoffReason queue_command(Front *front, Client *client, const Request *request) {
     Transaction *transaction = &client->transaction;
-    CommandRule rule = request->spec->rule;
-    if (rule == RULE_SCAN || rule == RULE_KEY_SCAN || (rule != RULE_HDEL && is_replaced_with_lua(request)) ||
-        may_be_refused(front, client, request))
+    if ((request->spec->rule != RULE_HDEL && is_replaced_with_lua(request)) || may_be_refused(front, client, request))
         return REASON_TRANSACTION;
     size_t size = buffer_size(&transaction->commands) + request->bytes.size;
     if (size > request_bytes_max(front) || transaction->count >= TRANSACTION_COMMANDS_MAX)

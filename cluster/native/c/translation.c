@@ -5,7 +5,6 @@
    * commands that a replica would execute differently: commands/determinism.py and commands/module_rewrites.py
    * commands whose effects may not fit into a log entry: session/effect_limits.py
    * payloads of RESTORE: session/restore.py
-   * scan cursors: engine/cursors.py
 
    A form that needs an error message or a look at the data is left to Python. */
 
@@ -13,7 +12,7 @@
 
 #include "front.h"
 
-enum { CLAIM_BYTES = 240, AUTOCLAIM_DEFAULT_COUNT = 100, CURSOR_BYTES_MAX = 48 };
+enum { CLAIM_BYTES = 240 };
 enum { STREAM_BYTES_DIVISOR = 4 }; /* as in commands/effect_guards.py */
 enum { COMPARED_KEYS_MAX = 256 }; /* the search for a repeated key takes quadratic time */
 enum { HUGE_NUMBER_DIGITS = 19, PATH_PARTS_MAX = 1000 }; /* as in commands/json_guards.py */
@@ -90,10 +89,6 @@ static bool may_match_several(Slice path) {
             return true;
     }
     return false;
-}
-
-static bool has_letter(Slice word, size_t at, char lower) {
-    return word.size > at && (word.data[at] | 0x20) == lower;
 }
 
 /* Return whether a JSON path may have too many parts, or an array index that does not fit into 64 bits. */
@@ -179,30 +174,6 @@ static bool may_be_unsafe_valkey_update(const Request *request) {
     return false;
 }
 
-static bool is_plain_decimal(Slice number) {
-    for (size_t at = 0; at < number.size; at++)
-        if (number.data[at] != '.' && (number.data[at] < '0' || number.data[at] > '9'))
-            return false;
-    return true;
-}
-
-static bool is_unusual_option(Slice option, Slice number) {
-    if (has_letter(option, 0, 'e') && has_letter(option, 1, 'r'))
-        return number.size > 10 || !is_plain_decimal(number);
-    if (has_letter(option, 0, 'e'))
-        return slice_is(number, "1") || number.size > 1;
-    return has_letter(option, 0, 'c') && number.size > 7;
-}
-
-/* Return whether BF.INSERT, CF.INSERT or CF.INSERTNX has options that commands/filter_guards.py must check. */
-static bool has_unusual_options(const Request *request) {
-    const Slice *args = request->args;
-    for (int at = 2; at + 1 < request->count && !has_letter(args[at], 0, 'i'); at++)
-        if (is_unusual_option(args[at], args[at + 1]))
-            return true;
-    return false;
-}
-
 /* -- effect limits --------------------------------------------------------------------------------------- */
 
 typedef struct {
@@ -262,20 +233,6 @@ static void limit_xreadgroup(const Front *front, const Request *request, Buffer 
     append_arguments(out, request, read.streams_at, request->count);
 }
 
-/* Return how many entries an XCLAIM or XAUTOCLAIM may claim. */
-static int64_t claims_max(const Front *front, const Slice *args) {
-    size_t claim_bytes = CLAIM_BYTES + args[1].size + args[2].size + args[3].size;
-    return (int64_t)(front->memory_limits.effect_bytes_max / claim_bytes);
-}
-
-static bool xautoclaim_fits(const Front *front, const Request *request) {
-    int64_t count = AUTOCLAIM_DEFAULT_COUNT;
-    for (int at = 6; at + 1 < request->count; at++)
-        if (option_is(request->args[at], "count"))
-            count = slice_number(request->args[at + 1]);
-    return count >= 0 && count <= claims_max(front, request->args);
-}
-
 /* -- payloads -------------------------------------------------------------------------------------------- */
 
 enum { PAYLOAD_TRAILER_BYTES = 10, RDB_COMMON_VERSION = 11, RDB_VALKEY_VERSION = 80 };
@@ -300,55 +257,6 @@ bool may_be_reserved(Slice channel) {
     return channel.size >= sizeof PREFIX - 1 && memcmp(channel.data, PREFIX, sizeof PREFIX - 1) == 0;
 }
 
-/* -- cursors --------------------------------------------------------------------------------------------- */
-
-/* Write the cursor that clients get for the engine's `position` to `text`, and return it. */
-static Slice marked_cursor(const Front *front, int64_t position, char *text) {
-    char digits[24];
-    int size = snprintf(digits, sizeof digits, "%02lld", (long long)position);
-    const char *mark = front->policy.cursor_mark + (size < CURSOR_MARK_DIGITS ? size : CURSOR_MARK_DIGITS);
-    return (Slice){text, (size_t)snprintf(text, CURSOR_BYTES_MAX, "%d%s%s", size - 1, mark, digits)};
-}
-
-/* Return the engine's position for a client's valid cursor, or 0 if another engine process issued the cursor. */
-static int64_t cursor_position(const Front *front, Slice cursor) {
-    char text[CURSOR_BYTES_MAX];
-    size_t size = (size_t)(cursor.data[0] - '0') + 1;
-    int64_t position = 0;
-    for (size_t at = size < cursor.size ? cursor.size - size : 0; at < cursor.size; at++)
-        position = position * 10 + (cursor.data[at] - '0');
-    Slice marked = marked_cursor(front, position, text);
-    return marked.size == cursor.size && memcmp(marked.data, cursor.data, cursor.size) == 0 ? position : 0;
-}
-
-static int cursor_place(const Request *request) { return request->spec->rule == RULE_SCAN ? 1 : 2; }
-
-static void translate_scan(const Front *front, const Request *request, Buffer *out) {
-    char digits[24];
-    int at = cursor_place(request);
-    long long position = cursor_position(front, request->args[at]);
-    append_header(out, '*', (size_t)request->count);
-    append_arguments(out, request, 0, at);
-    append_bulk(out, (Slice){digits, (size_t)snprintf(digits, sizeof digits, "%lld", position)});
-    append_arguments(out, request, at + 1, request->count);
-}
-
-Slice translate_scan_reply(const Front *front, Slice reply, Buffer *out) {
-    static const char HEAD[] = "*2\r\n$";
-    char text[CURSOR_BYTES_MAX];
-    const char *end = reply.data + reply.size;
-    if (reply.size < sizeof HEAD || memcmp(reply.data, HEAD, sizeof HEAD - 1) != 0)
-        return reply;
-    const char *digits = (const char *)memchr(reply.data + sizeof HEAD - 1, '\n', reply.size - sizeof HEAD + 1) + 1;
-    const char *line_end = memchr(digits, '\r', (size_t)(end - digits));
-    int64_t position = line_end == NULL ? 0 : slice_number((Slice){digits, (size_t)(line_end - digits)});
-    if (position <= 0 || end - line_end < 2)
-        return reply;
-    append_text(out, "*2\r\n");
-    append_bulk(out, marked_cursor(front, position, text));
-    return (Slice){line_end + 2, (size_t)(end - line_end - 2)};
-}
-
 /* -- all rules ------------------------------------------------------------------------------------------- */
 
 HandoffReason check_translation(Front *front, Request *request) {
@@ -360,10 +268,6 @@ HandoffReason check_translation(Front *front, Request *request) {
         return request->script->spec != NULL ? REASON_NONE : REASON_SCRIPT;
     case RULE_XREADGROUP:
         return parse_xreadgroup(front, request).count_max > 0 ? REASON_NONE : REASON_EFFECTS;
-    case RULE_XAUTOCLAIM:
-        return xautoclaim_fits(front, request) ? REASON_NONE : REASON_EFFECTS;
-    case RULE_XCLAIM:
-        return request->count - 5 <= claims_max(front, args) ? REASON_NONE : REASON_EFFECTS;
     case RULE_SPOP:
         return request->count == 2 || slice_is(args[2], "1") ? REASON_NONE : REASON_EFFECTS;
     case RULE_JSON_PATH:
@@ -380,20 +284,10 @@ HandoffReason check_translation(Front *front, Request *request) {
         return may_be_unsafe_valkey_set(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_VALKEY_JSON_UPDATE:
         return may_be_unsafe_valkey_update(request) ? REASON_ARGUMENTS : REASON_NONE;
-    case RULE_NEW_FILTER:
-        return has_unusual_options(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_RESTORE:
         return is_plain_restore(request) ? REASON_NONE : REASON_ARGUMENTS;
     case RULE_SPUBLISH:
         return may_be_reserved(args[1]) ? REASON_ARGUMENTS : REASON_NONE;
-    case RULE_SCAN:
-    case RULE_KEY_SCAN:
-        if (front->policy.cursor_mark[0] == 0 || slice_number(args[cursor_place(request)]) < 0)
-            return REASON_ARGUMENTS;
-        /* Python restarts a SCAN, because its cursor may come from another shard. */
-        if (request->spec->rule == RULE_SCAN && slice_number(args[1]) > 0 && cursor_position(front, args[1]) == 0)
-            return REASON_ARGUMENTS;
-        return REASON_NONE;
     default:
         return REASON_NONE;
     }
@@ -405,8 +299,6 @@ void translate(const Front *front, const Request *request, Batch *batch) {
         translate_script(request, batch);
     else if (rule == RULE_XREADGROUP)
         limit_xreadgroup(front, request, &batch->commands);
-    else if (rule == RULE_SCAN || rule == RULE_KEY_SCAN)
-        translate_scan(front, request, &batch->commands);
     else if (is_replaced_with_lua(request))
         replace_with_lua(request, &batch->commands);
     else

@@ -34,18 +34,13 @@ typedef enum {
     RULE_FIELDS,       /* likewise, with the fields from the fifth word on */
     RULE_FIELD_EXPIRY, /* likewise, with options before the keyword FIELDS */
     RULE_XREADGROUP,
-    RULE_XAUTOCLAIM,
-    RULE_XCLAIM,
     RULE_SPOP,
-    RULE_SCAN,     /* the first argument is a cursor */
-    RULE_KEY_SCAN, /* the second argument is a cursor */
     RULE_JSON_PATH,    /* left to Python if its path may have several matches */
     RULE_JSON_UPDATE,  /* left to Python if it repeats a key, or a path has `..`, a filter or a huge number */
     RULE_JSON_READ,    /* left to Python if an argument has a huge number */
     RULE_VALKEY_JSON_STEP,   /* left to Python if an argument may have a slice with a huge step */
     RULE_VALKEY_JSON_SET,    /* likewise, or if it repeats a key, or a name in a path may have `/` or `~` */
     RULE_VALKEY_JSON_UPDATE, /* left to Python for several matches, a deep value or an unusual number */
-    RULE_NEW_FILTER,   /* left to Python if it has unusual options */
     RULE_RESTORE,
     RULE_SPUBLISH, /* left to Python if the channel may be reserved */
 } CommandRule;

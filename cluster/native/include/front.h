@@ -36,7 +36,6 @@ enum {
     SLOT_BITMAP_BYTES = 16384 / 8,
     NO_SLOT = -1,
     SEVERAL_SLOTS = -2, /* of an MGET that a router splits, or of its part for one shard */
-    CURSOR_MARK_DIGITS = 13,
     SLOW_BYTES_MAX = 64 << 10,
 };
 
@@ -46,7 +45,6 @@ typedef struct {
     bool holds_writes, holds_listings, has_clients, is_unavailable, reads_ahead, groups_by_shard;
     int64_t slow_us;
     size_t command_bytes_max;
-    char cursor_mark[CURSOR_MARK_DIGITS + 1];
 } Policy;
 
 /* The state of the clients' memory budget. Python sets it; see `MemoryLimits` in native_core.py. */
@@ -292,8 +290,6 @@ bool opening_maybe_answer(Front *front, Client *client, Request *request); /* as
 HandoffReason check_translation(Front *front, Request *request); /* also looks up the request's script */
 void translate(const Front *front, const Request *request, Batch *batch); /* appends what the engine gets */
 bool is_replaced_with_lua(const Request *request);
-/* Append the head of a scan's reply to `out`, with the cursor that clients get. Returns the rest of the reply. */
-Slice translate_scan_reply(const Front *front, Slice reply, Buffer *out);
 bool may_be_reserved(Slice channel); /* for the marks that nodes write to the log */
 
 /* -- transaction.c -- */

@@ -38,7 +38,6 @@ typedef enum {
 typedef enum {
     REPLY_ROLE, /* to the lane's own ROLE */
     REPLY_COMMAND,
-    REPLY_SCAN, /* its cursor must be translated */
     REPLY_EXEC,
     REPLY_WATCH,
     REPLY_UNWATCH,

@@ -989,7 +989,6 @@ class Clients(Part):
             has_clients=self.is_primary
             or not all(map(is_control_connection, reversed(self.sessions.values()))),
             slow_us=self.lanes.slow_clients.slow_us(),
-            cursor_mark=self.engine_mark,
         )
 
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None:

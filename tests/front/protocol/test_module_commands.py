@@ -146,7 +146,7 @@ def test_c_sends_the_engine_what_python_would(table):
             taken.add(table.lookup(args).name)
     assert taken >= {name for name in module_commands.SUPPORTED if name.startswith("json.arr")} - {
         "json.arrindex", "json.arrlen",
-    } | {"json.set", "json.mset", "json.mget", "bf.add", "bf.insert", "cf.add", "cms.merge"}  # fmt: skip
+    } | {"json.set", "json.mset", "json.mget", "bf.add", "cf.add", "cms.merge"}  # fmt: skip
 
 
 @pytest.mark.parametrize("call", ["'JSON.MGET'", "'json.' .. 'mget'"])
