@@ -130,7 +130,7 @@ class Connection:
         self._acceptance = Event.ACCEPTED_UNBOUND if self.bound is None else Event.ACCEPTED_BOUND
         self.on_event(self._acceptance)
         if self.bound is not None and self.upstream is not None:
-            self.upstream.bind(self.bound.term)
+            self.upstream.bind()
 
     # -- requests ------------------------------------------------------------------------------------------
 

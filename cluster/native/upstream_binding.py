@@ -272,14 +272,11 @@ class UpstreamBinding(Guarded):
         self._state.commit_index = index
 
     @locked
-    def bind(self, number: int, term: int) -> None:
-        """Let C number its writes on the upstream, which the leader has bound to `term`. C may then open
-        further streams on the same multiplexed connection."""
+    def bind(self, number: int) -> None:
+        """Let C number its writes on the upstream, which the leader has bound."""
         upstream = lib.upstream_find(self._front, number)
         if upstream and not upstream.next_number:
-            upstream.next_number, stream = lib.FIRST_NUMBER, upstream.lane.wire.stream
-            if stream and stream.multiplexer:
-                stream.multiplexer.bound_term = term
+            upstream.next_number = lib.FIRST_NUMBER
 
     @locked
     def needs_settlement(self, number: int) -> bool:

@@ -172,7 +172,7 @@ def test_loss_of_the_connection_ends_all_streams(sides) -> None:
 
 
 def connect_many(follower: Side, leader: Side, count: int) -> list[tuple[End, End]]:
-    """Open streams on a connection whose follower accepts REPEAT frames."""
+    """Open streams on a connection that has begun with the follower's announcement."""
     lib.multiplexer_announce(follower.multiplexer, False)
     return [connect(follower, leader) for _ in range(count)]
 
@@ -188,9 +188,9 @@ def test_shared_data_cross_the_connection_once(sides) -> None:
     assert [near.read() for near, _ in pairs[1:]] == [first + second] * 49
 
 
-def test_data_are_not_shared_with_a_follower_of_an_older_release(sides) -> None:
-    _, far = connect(*sides)
-    assert not lib.stream_write_shared(far.stream, as_slice(b"x"))
+def test_only_the_side_that_accepts_streams_shares_data(sides) -> None:
+    near, _ = connect(*sides)
+    assert not lib.stream_write_shared(near.stream, as_slice(b"x"))
 
 
 def test_shared_data_stay_within_the_window(sides) -> None:

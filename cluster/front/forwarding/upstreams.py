@@ -108,10 +108,10 @@ class Upstream:
                 self._client.on_loss(CloseReason.CANNOT_SETTLE)
             self._client.give_up_after_loss()
 
-    def bind(self, term: int) -> None:
-        """Let C number its writes, because the leader has bound the connection to `term`."""
+    def bind(self) -> None:
+        """Let C number its writes, because the leader has bound the connection."""
         self._is_bound = True
-        self._core.bind(self.number, term)
+        self._core.bind(self.number)
 
     @property
     def has_client_ended(self) -> bool:

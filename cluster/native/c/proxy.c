@@ -139,8 +139,7 @@ bool proxy_attach_stream(Proxy *proxy, Front *front, Upstream *upstream, int ind
 Upstream *proxy_open_upstream(Proxy *proxy, Client *client, uint32_t place, const OpeningTarget *target) {
     for (int index = 0; index < proxy->count; index++) {
         Multiplexer *multiplexer = &proxy->connections[index].multiplexer;
-        bool is_bound = multiplexer->node == target->node && multiplexer->bound_term == target->term;
-        Stream *stream = is_bound ? multiplexer_open(multiplexer) : NULL;
+        Stream *stream = multiplexer->node == target->node ? multiplexer_open(multiplexer) : NULL;
         if (stream != NULL) {
             Upstream *upstream = upstream_open(client, place, target->node);
             use_stream(proxy, upstream, stream);

@@ -25,8 +25,8 @@
    | LEASE    | like POSITION, in an answer that grants a read lease                |
 
    KEEP and REPEAT carry published messages, which thus cross the connection once for all their subscribers. Only the
-   side that accepts streams sends them, and only after the other side has sent CREDIT for stream 0 with ACCEPTS_REPEAT
-   in its size. No stream has that id, so older releases ignore the frame.
+   side that accepts streams sends them. The other side begins with CREDIT for stream 0, which no stream has as its id.
+   The size of that frame always has ACCEPTS_REPEAT, without which a node of 0.7.0 sends neither.
 
    The last three are for zone_reads.h. After ACCEPTS_POSITIONS in that same frame, POSITION with the id 0 precedes the
    first data, and all data that follow a change of the position. With another id it answers CONFIRM, and then the time
@@ -86,7 +86,6 @@ struct Multiplexer {
     Buffer opened; /* the ids of streams that the other side has opened, until `multiplexer_accept` */
     size_t unaccepted_bytes; /* grows with these streams, until `opened` is empty */
     Buffer stalled;          /* the ids of streams that wait until `out` is small again */
-    bool sends_repeat;       /* the other side accepts KEEP and REPEAT */
     Buffer kept;             /* the payload of the last KEEP frame */
     size_t repeated_bytes;   /* copied for REPEAT frames. The user resets this while it has memory for more */
     bool has_login;          /* a client has logged in on one of the accepted streams */
@@ -98,7 +97,6 @@ struct Multiplexer {
     uint64_t request; /* the last CONFIRM that has arrived or was answered, until the user has handled it; or 0 */
     int64_t time_ms;  /* in that answer */
     bool is_lease;    /* that request asks for a read lease, or that answer grants one */
-    uint64_t bound_term; /* in which `node` has last bound a stream (opening.h) */
     Stream **streams;
     uint32_t capacity, count, next_index, generation;
 };

@@ -2,11 +2,7 @@
 
    C sends a pipelined AZIMUTH.OPEN (cluster/front/forwarding/opening.py), and the client's commands directly
    behind it. The upstream counts as bound from the start. If the primary refuses the opening, it has run none
-   of those commands, and the client's new session sends them again.
-
-   A node that does not know AZIMUTH.OPEN would run the commands without the login. So C uses only a
-   multiplexed connection on which the node has bound a stream in the term in which it reports to know that
-   command. */
+   of those commands, and the client's new session sends them again. */
 
 #pragma once
 
@@ -20,7 +16,7 @@ typedef struct Proxy Proxy;
 typedef struct {
     uint64_t node; /* as in `Upstream.leader`; 0 if the shard has no primary */
     uint64_t term, epoch;
-    Slice identity; /* the arguments of AZIMUTH.EXPECT as bulk strings; empty if the node is too old */
+    Slice identity; /* the arguments of AZIMUTH.EXPECT as bulk strings; empty if there is no primary */
     int64_t paused_until_us;
 } OpeningTarget;
 

@@ -31,7 +31,7 @@ struct Proxy {
 bool proxy_watch_connection(Proxy *proxy, int index);
 bool proxy_attach_socket(Proxy *proxy, Front *front, Upstream *upstream, int socket);
 bool proxy_attach_stream(Proxy *proxy, Front *front, Upstream *upstream, int index);
-/* Create the client's upstream at `place`, with a stream of the connection on which the target has bound one in its term.
+/* Create the client's upstream at `place`, with a stream of the multiplexed connection to the target.
    Returns NULL if there is no such connection, or it is full. */
 Upstream *proxy_open_upstream(Proxy *proxy, Client *client, uint32_t place, const OpeningTarget *target);
 void proxy_detach(Proxy *proxy, Upstream *upstream); /* closes the upstream's socket or stream */

@@ -4,7 +4,7 @@
    A client has an upstream to each shard that it uses. forward.c sends and numbers the commands on each, and
    Python settles each when it is lost, as at a follower. This part chooses the upstream, splits MGET into one
    part for each shard, and puts the replies into the client's order. Only a node's native path accepts such a
-   part. After its Python path has answered CROSSSLOT, or if a node is too old, there is a part for each slot.
+   part. After its Python path has answered CROSSSLOT, or if a primary lacks C, each slot has a part.
 
    WATCH, UNWATCH, a blocking command and a transaction for one slot are in flight alone. The transaction
    stays open until it has a reply. Keys count as watched once the primary has confirmed their WATCH, and
