@@ -30,8 +30,6 @@ TWINS = {
     "PADDED": "runtime.net.grpc_stream:_PADDED",
     "PIPELINED_GATHER_BYTES": "shard.pipelining:GATHER_BYTES",
     "PREFIX_BYTES": "runtime.net.grpc_stream:_PREFIX.size",
-    "RDB_COMMON_VERSION": "rdb.encoding:COMMON_VERSION",
-    "RDB_VALKEY_VERSION": "rdb.encoding:VALKEY_VERSION",
     "RECORD_HEAD_BYTES": "wal.format:RECORD_HEADER_BYTES",
     "RECORD_IN_DOUBT": "shard.ledger:Marker.IN_DOUBT",
     "RECORD_WAITING": "shard.ledger:Marker.WAITING",

@@ -28,7 +28,8 @@ needs_native = pytest.mark.skipif(native.core is None, reason="the native path i
         ([["GET"], ["NO SUCH"]], {"command": 2}),
         ([["SCAN 0"], ["GET k"]], {"command": 1}),
         ([["SET k " + "v" * 70_000]], {}),
-        ([["RESTORE k 0 " + "v" * 70_000]], {"size": 1}),
+        ([["RESTORE k 0 " + "v" * 70_000]], {"command": 1}),
+        ([["RPUSH k FIELDS " + "f" * 70_000]], {"size": 1}),  # C takes it for a long field name
         ([["EVALSHA " + "0" * 40 + " 0"]], {"script": 1}),
         ([["CLIENT REPLY SKIP", "GET k", "PING"]], {"control": 2, "client_state": 1}),
         ([["CLIENT PAUSE 10000 WRITE"], ["GET k"]], {"control": 1, "unavailable": 1}),

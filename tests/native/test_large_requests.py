@@ -85,9 +85,8 @@ def test_slots_of_all_keys_are_checked_in_a_command_with_many_arguments(front):
         [b"SET", b"k", bytes(NATIVE_COMMAND_BYTES_MAX)],
         [b"RPUSH", *[b""] * ParserLimits().command_args_max],
         [b"HEXPIRE", b"k", b"9", b"FIELDS", b"2", b"f", bytes(EXPIRING_FIELD_BYTES_MAX + 1)],
-        [b"RESTORE", b"k", b"0", bytes(70_000)],
     ],
-    ids=["bytes", "arguments", "field", "payload"],
+    ids=["bytes", "arguments", "field"],
 )
 def test_command_that_may_exceed_a_limit_is_left_to_python(front, words):
     client = front.client()

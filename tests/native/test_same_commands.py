@@ -141,6 +141,7 @@ def test_effects_are_limited_as_in_python(front, table, text):
         "ZSCAN {a}1 0",
         "XAUTOCLAIM {a}1 g c 0 0 COUNT 25",
         "XCLAIM {a}1 g c 0 1-1 2-1",
+        "RESTORE {a}1 0 payload",
     ],
 )
 def test_command_whose_rule_exists_only_in_python_is_handed_off_unchanged(table, text):

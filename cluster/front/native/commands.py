@@ -20,16 +20,13 @@ HOLDS_SHARED_STATE = True
 KEY_SPECS_MAX: Final = 2  # as in commands.h
 _TRANSACTION: Final = {"multi": Kind.MULTI, "exec": Kind.EXEC, "watch": Kind.WATCH, "unwatch": Kind.UNWATCH}
 _RULES: Final = rule_table.by_command(CommandRule, EntryPoint.NATIVE)
-_TRANSLATED: Final = {
-    **dict.fromkeys(("eval", "eval_ro", "evalsha", "evalsha_ro"), Rule.SCRIPT),
-    **dict.fromkeys(rule_table.RESTORES, Rule.RESTORE),  # payloads are converted for every engine
-}
+_TRANSLATED: Final = dict.fromkeys(("eval", "eval_ro", "evalsha", "evalsha_ro"), Rule.SCRIPT)
 # Python may change these commands for any engine, although no row of the rule table requires it.
-_PYTHON_COMMANDS: Final = frozenset(CURSOR_AT)
+_PYTHON_COMMANDS: Final = frozenset({*CURSOR_AT, *rule_table.RESTORES})
 # With one of these words, a command may use other slots or databases.
 _PYTHON_OPTIONS: Final = {"copy": (b"db",), "sort": (b"by", b"get"), "sort_ro": (b"by", b"get")}
 # The commands whose `CommandSpec.variant` C recognizes, or leaves to Python.
-_VARIANTS_KNOWN: Final = frozenset({"copy", "eval", "restore", "restore-asking", "xread", "xreadgroup"})
+_VARIANTS_KNOWN: Final = frozenset({"copy", "eval", "xread", "xreadgroup"})
 
 
 @lru_cache(maxsize=1)  # the nodes of a simulation share one table

@@ -263,7 +263,6 @@ RULES: Final[tuple[CommandRule, ...]] = (
         engine=_has_field_expiry,
         applies=None,  # rdb/values.py decides, while the payload is converted
         lua=_lua("lua/refusals/long_restored_field.lua"),
-        native=Rule.RESTORE,
         examples=(
             Example(
                 "RESTORE|RESTORE-ASKING {k}2 0 <dump>",
@@ -316,7 +315,6 @@ RULES: Final[tuple[CommandRule, ...]] = (
         engine=_has_redis_bloom,
         applies=None,  # rdb/bloom.py decides, for `CommandTable.lookup` and for the RDB parser
         lua=_lua("lua/refusals/restored_bloom.lua"),
-        native=Rule.RESTORE,
         examples=(
             Example(
                 "RESTORE|RESTORE-ASKING {k}2 0 <dump>",

@@ -4,7 +4,7 @@ A payload in a format that the engine does not read is converted (cluster/rdb/pa
 the cluster must not hold is rejected. RESTORE-ASKING, which MIGRATE sends from a server in cluster mode,
 becomes RESTORE: a slot is never served by two shards, so asking changes nothing.
 
-The native path leaves every such command to Python (cluster/native/c/translation.c).
+The native path leaves both commands to Python.
 """
 
 from collections.abc import Generator

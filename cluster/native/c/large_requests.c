@@ -54,8 +54,6 @@ bool request_is_oversized(const Front *front, const Request *request) {
 bool large_request_needs_check(const Request *request) {
     if (request->bytes.size <= LARGE_REQUEST_BYTES)
         return false;
-    if (request->spec->rule == RULE_RESTORE)
-        return true;
     for (int at = find_word(request->args, request->count, 2, "fields"); at > 0 && at < request->count; at++)
         if (request->args[at].size > EXPIRING_FIELD_BYTES_MAX)
             return true;

@@ -4,7 +4,6 @@
    * scripts: commands/scripts.py
    * commands that a replica would execute differently: commands/determinism.py and commands/module_rewrites.py
    * commands whose effects may not fit into a log entry: session/effect_limits.py
-   * payloads of RESTORE: session/restore.py
 
    A form that needs an error message or a look at the data is left to Python. */
 
@@ -233,23 +232,6 @@ static void limit_xreadgroup(const Front *front, const Request *request, Buffer 
     append_arguments(out, request, read.streams_at, request->count);
 }
 
-/* -- payloads -------------------------------------------------------------------------------------------- */
-
-enum { PAYLOAD_TRAILER_BYTES = 10, RDB_COMMON_VERSION = 11, RDB_VALKEY_VERSION = 80 };
-enum { RDB_TYPE_MODULE = 7, RDB_FIRST_LISTPACK_TYPE = 15, RDB_TYPE_HASH_EXPIRING = 22 };
-
-/* Return whether the command is a RESTORE whose payload needs neither a conversion nor a check. */
-static bool is_plain_restore(const Request *request) {
-    const unsigned char *payload = (const unsigned char *)request->args[3].data;
-    size_t size = request->args[3].size;
-    if (!slice_is(request->args[0], "restore") || size <= PAYLOAD_TRAILER_BYTES)
-        return false;
-    int version = payload[size - PAYLOAD_TRAILER_BYTES] | payload[size - PAYLOAD_TRAILER_BYTES + 1] << 8;
-    if (payload[0] == RDB_TYPE_MODULE || payload[0] == RDB_TYPE_HASH_EXPIRING)
-        return false;
-    return version == RDB_VALKEY_VERSION || (version <= RDB_COMMON_VERSION && payload[0] < RDB_FIRST_LISTPACK_TYPE);
-}
-
 /* -- channels -------------------------------------------------------------------------------------------- */
 
 bool may_be_reserved(Slice channel) {
@@ -284,8 +266,6 @@ HandoffReason check_translation(Front *front, Request *request) {
         return may_be_unsafe_valkey_set(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_VALKEY_JSON_UPDATE:
         return may_be_unsafe_valkey_update(request) ? REASON_ARGUMENTS : REASON_NONE;
-    case RULE_RESTORE:
-        return is_plain_restore(request) ? REASON_NONE : REASON_ARGUMENTS;
     case RULE_SPUBLISH:
         return may_be_reserved(args[1]) ? REASON_ARGUMENTS : REASON_NONE;
     default:

@@ -41,7 +41,6 @@ typedef enum {
     RULE_VALKEY_JSON_STEP,   /* left to Python if an argument may have a slice with a huge step */
     RULE_VALKEY_JSON_SET,    /* likewise, or if it repeats a key, or a name in a path may have `/` or `~` */
     RULE_VALKEY_JSON_UPDATE, /* left to Python for several matches, a deep value or an unusual number */
-    RULE_RESTORE,
     RULE_SPUBLISH, /* left to Python if the channel may be reserved */
 } CommandRule;
 
