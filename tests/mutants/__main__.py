@@ -100,7 +100,7 @@ def run_mutants(copies: ScratchCopies, chosen: Mapping[str, Mutant], options: ar
     )
     if tests:
         print(f"running {len(tests)} tests without a mutant", flush=True)
-        workers = ["-n", str(options.jobs)] if len(tests) > 1 else []
+        workers = ["-n", str(options.jobs), "--dist", "loadgroup"] if len(tests) > 1 else []
         with copies.make(None) as tree:
             code, output = copies.run_module(tree, [*pytest_command(tests, options), *workers])
         if code not in (ExitCode.OK, ExitCode.NO_TESTS_COLLECTED):
