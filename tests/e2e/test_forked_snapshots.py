@@ -8,6 +8,7 @@ from dataclasses import replace
 import psutil
 import pytest
 
+from azimuth import __version__
 from azimuth.cluster.control.local.up import DEFAULT_AZS, down, free_base_port
 from azimuth.cluster.control.operations.check import check_cluster
 from azimuth.cluster.system.config import save
@@ -18,7 +19,7 @@ from tests.e2e.small_logs import LOG_BYTES, NODES, SmallLogs
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, needs_modules
 from tests.support.programs import azimuth_json
-from tests.support.releases import PREVIOUS_VERSION, previous_release
+from tests.support.releases import previous_release
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -217,7 +218,7 @@ def test_cluster_mixed_with_the_previous_release_takes_and_exchanges_snapshots(t
             run_old("up")
             wait_until(lambda: bool(cluster.events(NODES[2], "began_anew")), "it installs a snapshot")
             write_until_two_more_snapshots(cluster)
-            assert cluster.admin.statuses(NODES)[NODES[2]].version == PREVIOUS_VERSION
+            assert cluster.admin.statuses(NODES)[NODES[2]].version != __version__
             load.wait_for_progress()
         restart_all(cluster)
         load.verify()

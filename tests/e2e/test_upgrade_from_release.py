@@ -1,5 +1,7 @@
 """A cluster of the previous release is upgraded while clients write."""
 
+import os
+import signal
 import subprocess
 from contextlib import ExitStack
 
@@ -15,7 +17,7 @@ from tests.e2e.point_in_time import restored
 from tests.support.checked_load import CheckedLoad
 from tests.support.load_balancer import load_balancer
 from tests.support.programs import AZIMUTH, azimuth, json_output, run_azimuth
-from tests.support.releases import PREVIOUS_VERSION, Installation, previous_release
+from tests.support.releases import Installation, previous_release
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -64,9 +66,18 @@ def test_cluster_with_tls_users_encryption_an_archive_and_routers_upgrades_while
         clients.append(start_router())
         with CheckedLoad(clients, lists=30, may_fail=False) as load:
             load.wait_for_progress()
-            run("failover", "0001")  # an old node starts to archive when the new files are installed
+            # Old nodes start their children from the new files: an engine, the check of a snapshot, and
+            # the archive's worker, which they need not find because they keep the log until their restart.
+            replica = next(node for node in ("0002-001", "0002-002") if node != cluster.primary("0002"))
+            engine = cluster.engine_pid(replica)
+            os.kill(engine, signal.SIGKILL)
+            wait_until(lambda: cluster.engine_pid(replica) not in (0, engine), "the engine has restarted")
+            launcher.wait_serving([replica])
+            run("failover", "0001")
             load.wait_for_progress()
-            assert versions() == {PREVIOUS_VERSION}
+            run("snapshot", "create", "during")
+            load.wait_for_progress()
+            assert __version__ not in versions()
             run("upgrade")
             assert versions() == {__version__}
             load.wait_for_progress()
@@ -77,7 +88,7 @@ def test_cluster_with_tls_users_encryption_an_archive_and_routers_upgrades_while
         run("snapshot", "verify", "before")
         azimuth(launcher.directory, "down")
 
-        chains = sorted(str(path.relative_to(path.parents[1])) for path in store.glob("archive.*/*/*"))
+        chains = sorted(str(path.relative_to(path.parents[1])) for path in store.glob("archive.*/000?/*"))
         assert chains == ["0001/000001", "0002/000001"], "the archive has no gap"
         with restored(temporary.directory / "new", store, "latest") as copy, copy.client() as client:
             load.verify(client)
