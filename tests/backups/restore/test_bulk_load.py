@@ -2,8 +2,6 @@
 qualify."""
 
 import random
-import re
-import tarfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +22,6 @@ from azimuth.cluster.backups.commands.restore.key_writer import RestoreFailed
 from azimuth.cluster.backups.commands.restore.run import restore_set
 from azimuth.cluster.backups.commands.store import DirectoryRepository
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.types import NodeId
@@ -356,33 +353,3 @@ def test_an_encrypted_plain_cluster_with_tls_takes_several_databases(
     cluster.assert_replicas_agree()
     files = [path for path in launcher.directory.glob("nodes/**/*") if path.is_file()]
     assert not any(b"secret" in path.read_bytes() for path in files)
-
-
-@pytest.mark.nightly
-def test_cluster_of_format_1_starts_and_accepts_a_bulk_load(tmp_path: Path) -> None:
-    """The archive holds a cluster written by version 0.1, with a snapshot taken between its writes."""
-    directory, port = tmp_path / "old", free_base_port(1, 2, DEFAULT_AZS)
-    with tarfile.open(Path(__file__).with_name("format-1.tar.gz")) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
-        archive.extractall(directory)
-    config = directory / "cluster.toml"
-    config.write_text(
-        re.sub(r"\b1?740\d$", lambda old: str(int(old[0]) - 7401 + port), config.read_text(), flags=re.M)
-    )
-    cluster = RunningCluster(Launcher(directory))
-    try:
-        cluster.again()
-        with cluster.client() as client:
-            assert client.mget_nonatomic("before", "after") == ["snapshot"] * 2
-            assert client.expiretime("hash") == 35184372088
-            client.flushall()
-        wait_until(lambda: bool(bulk_load.plan(cluster.launcher, 1)), "the shard serves")
-        restore_set(DirectoryRepository(directory / "snapshots"), "old", cluster.launcher, None, no_report)
-        assert loads(cluster.launcher) == {"0001": 1}
-        for az in cluster.launcher.topology.azs:
-            cluster.kill_az(az)
-        cluster.again()
-        assert sorted(cluster.client().keys()) == ["before", "hash", "list"]
-        assert cluster.client().lrange("list", 0, -1) == ["x", "y", "z"]
-    finally:
-        cluster.close()

@@ -1,0 +1,1 @@
+"""The data of every release as files, and the test that opens them with today's code."""
