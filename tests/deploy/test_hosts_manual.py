@@ -25,6 +25,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.live.faults.netns import CLIENTS
 from azimuth.cluster.system.config import load
 from azimuth.cluster.types import SLOT_COUNT, Az
+from azimuth.cluster.version import OLDEST_RELEASE
 from tests.deploy.remote import write_script
 from tests.live.faults.namespaces import needs_root
 from tests.support import port_mapping
@@ -35,7 +36,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 HOSTS, SPARE = ["10.0.1.5", "10.0.2.5", "10.0.3.5"], "10.0.3.6"
 GATEWAYS = ["203.0.113.1", "203.0.113.2", "203.0.113.3"]
 NAT = "NAT, port mapping and tunnels"
-OLD_VERSION = "0.2.99"
+OLD_VERSION = OLDEST_RELEASE
 
 
 class Cluster:

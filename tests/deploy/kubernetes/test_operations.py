@@ -15,6 +15,8 @@ import requests
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.upgrade_steps import upgrade_steps
 from azimuth.cluster.live.faults.netns import CLIENTS
 from tests.deploy.kubernetes.cluster import RELEASE, SERVICE, KubernetesCluster
 from tests.deploy.kubernetes.control_plane import NAMESPACE
@@ -392,6 +394,13 @@ def test_manifests_give_a_cluster_that_can_be_administered_and_updated(kubernete
         kubernetes.check_healthy()
         kubernetes.check_one_pod_at_a_time()
         load.wait_for_progress()
+
+    # The steps for a release that is too old for a rollout keep the data.
+    stop = upgrade_steps(Launcher(here).topology, here, ())[0].partition("kubectl ")[2]
+    kubernetes.kubectl(*stop.split())
+    assert not kubernetes.pods()
+    apply("2")
+    kubernetes.wait_until(lambda: sum(map(kubernetes.is_ready, kubernetes.pods())) == 3, "the pods are ready")
     load.verify()
 
 
