@@ -272,6 +272,7 @@ DIRECTED_RUNS = {
     Excuse.LATE_WRITE_IN_DOUBT: directed(
         *at("pause_followers", 200, lasts_ms=600),
         forwarder_checks=("order",) * 4,
+        primary_wait_us=100 * MS,
         **SHARDED_ROUTER,
     ),
     Excuse.OVERTAKEN_IN_OUTAGE: directed(

@@ -36,7 +36,7 @@ def edited(change: Callable[[dict[str, Any]], object]) -> str:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (lambda file: file.update(format=2), "not a replay of this version"),
+        (lambda file: file.update(format=3), "not a replay of this version"),
         (lambda file: file.update(colour=1), "x: unknown key 'colour'"),
         (lambda file: file.update(subject="redis"), "x: subject must be one of azimuth, async, pysyncobj"),
         (lambda file: file.pop("config"), "x: config must be an object"),
