@@ -315,7 +315,7 @@ def test_the_runtime_holds_only_what_a_node_process_loads() -> None:
     paths = [path for path in (ROOT / "cluster" / "runtime").rglob("*.py") if "pb" not in path.parts]
     imported = {
         prefix
-        for path in paths
+        for path in (*paths, *(ROOT / "cluster").glob("*/process/*.py"))
         for _, name in imports(ast.parse(path.read_bytes()), module_name(path, ROOT), package=False)
         for prefix in (name, name.rpartition(".")[0])
     }
