@@ -21,7 +21,8 @@ def using_real_topology(
     """Use the nodes' shards, members and addresses while the command with the full name `command` runs.
 
     Raises ConfigError if another cluster has the addresses; a read-only command only gets a warning. Raises
-    AzimuthError after the command if it has missed some nodes.
+    UnsupportedRelease if nodes that are too old have them, and AzimuthError after the command if it has
+    missed some nodes.
     """
 
     def refuse_or_warn(problem: str) -> None:
@@ -35,6 +36,8 @@ def using_real_topology(
     unfinished = {shard for words in begun if words.startswith(command) for shard in begun[words]}
     with platform.admin(allow_expired_certificate=True) as admin:
         replies = _request_layouts(platform, admin)
+        if admin.foreign_replies and not with_files:  # they may be from our own nodes, if those are too old
+            admin.statuses(platform.node_ids())
         topology = current_topology(admin, platform.topology, replies=replies)
         removed = {it.id for it in platform.topology.shards} - {it.id for it in topology.shards}
         unfinished &= {it.id for it in platform.topology.shards}

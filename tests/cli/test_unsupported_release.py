@@ -12,6 +12,7 @@ from azimuth import __version__
 from azimuth.cli import kubernetes as kubernetes_commands
 from azimuth.cli.main import Ending, run_command
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.certificates import ensure_certificates
 from azimuth.cluster.control.kubernetes import hooks, preflight
 from azimuth.cluster.control.kubernetes.state import STATE_KEY
 from azimuth.cluster.control.local import rejoin
@@ -21,8 +22,9 @@ from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.errors import ConfigError, UnsupportedRelease
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.unfinished import UPGRADE
-from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
+from azimuth.cluster.runtime.pb.admin_pb2 import LayoutReply, StatusReply
 from azimuth.cluster.system.config import ClusterConfig, save
+from azimuth.cluster.system.security.tls import caller
 from tests.control.kubernetes.fakes import FakeKubernetes, make_release
 from tests.support.topologies import make_topology
 
@@ -125,6 +127,43 @@ def test_steps_for_several_hosts_name_each_unit(tmp_path, versions, refusal_of) 
     install = text.index("ssh root@10.0.1.5 '/opt/azimuth/bin/pip install --upgrade")
     assert stop < install < text.index("ssh root@10.0.1.5 systemctl start azimuth-0001-001.service\n")
     assert "azimuth down" not in text
+
+
+@pytest.mark.parametrize("command", ["upgrade --restart false", "status"])
+def test_old_nodes_on_other_hosts_are_not_taken_for_another_cluster(
+    tmp_path, versions, refusal_of, monkeypatch, command
+) -> None:
+    make_directory(tmp_path, ["10.0.1.5", "10.0.2.5", "10.0.3.5"])
+    versions.update(dict.fromkeys(versions, "0.6.0.dev0"))
+    answer_others = AdminClient.call_each
+
+    def call_each(admin, requests, method, timeout_s):
+        if method == "Layout":  # this release does not name the node
+            return {node: LayoutReply(cluster_id=admin.cluster_id) for node in requests}
+        return answer_others(admin, requests, method, timeout_s)
+
+    monkeypatch.setattr(AdminClient, "call_each", call_each)
+    text = refusal_of(*command.split(), "--dir", tmp_path)
+    assert text.startswith("azimuth: a release older than 0.7.0 runs on 0001-001, 0001-002, 0001-003, so")
+    assert "ssh root@10.0.3.5 systemctl stop" in text
+
+
+def test_up_reissues_a_missing_certificate_before_it_asks_for_the_versions(tmp_path, monkeypatch) -> None:
+    save(ClusterConfig(TOPOLOGY, tls="tls"), tmp_path / "cluster.toml")
+    for node in TOPOLOGY.nodes:
+        (tmp_path / "nodes" / node.id).mkdir(parents=True)
+    ensure_certificates(tmp_path / "tls", TOPOLOGY)
+    (tmp_path / "tls" / "admin.crt").unlink()
+
+    def call_each(admin, requests, method, timeout_s):
+        caller(Launcher(tmp_path).config, tmp_path).caller()  # as for each new channel
+        return {node: StatusReply(cluster_id=admin.cluster_id, version="0.6.0") for node in requests}
+
+    monkeypatch.setattr(AdminClient, "call_each", call_each)
+    monkeypatch.setattr(Launcher, "running", lambda launcher: dict.fromkeys(launcher.node_ids()))
+    monkeypatch.setattr(Launcher, "paused", lambda launcher: set())
+    with pytest.raises(UnsupportedRelease):
+        up(Launcher(tmp_path), UpOptions())
 
 
 def test_rollout_without_helm_prints_the_steps_for_its_statefulset(

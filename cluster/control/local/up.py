@@ -182,8 +182,8 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
     check_same_modules(launcher, options.modules)
     warnings = check_survives_a_zone(config, launcher.config_path)
     with launcher.locked(on_progress):
+        launcher.renew_certificates()  # the nodes cannot be asked without a valid certificate
         launcher.check_releases(launcher.running())
-        launcher.renew_certificates()
         if len(launcher.running()) == len(launcher.node_ids()):
             _wait_again(launcher, on_progress)
             _cancel_deletion(launcher)
