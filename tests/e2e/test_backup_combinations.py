@@ -214,13 +214,14 @@ def test_followers_keep_their_data_when_the_source_is_upgraded_and_then_emptied(
             wait_until(lambda: client.get(last_key) == "new", "the standby continues")
         with source.node_client(followed) as client:
             assert client.info()["sync_full"] == 0
+        assert [link["copies"] for link in links(standby)] == [1]
 
         start_without_volumes(source, emptied)
         log = Path(replica.call(b"CONFIG", b"GET", b"dir")[1].decode(), "log")
         wait_until(lambda: OTHER_HISTORY in log.read_text(encoding="utf-8"), "the replica is refused")
         assert replica.call(b"DBSIZE") == KEYS
-    wait_until(lambda: OTHER_HISTORY in str(links(standby)), "the old standby is refused")
-    assert [link["copies"] for link in links(standby)] == [1]
+    wait_until(lambda: state_of(standby) == "stopped", "the old standby stops")
+    assert OTHER_HISTORY in azimuth_json(standby, "replication", "status")["reason"]
     assert_holds(standby, "new")
 
 
