@@ -129,6 +129,13 @@ def test_steps_for_several_hosts_name_each_unit(tmp_path, versions, refusal_of) 
     assert "azimuth down" not in text
 
 
+def test_steps_remove_the_wheel_of_the_last_upgrade(tmp_path, versions, refusal_of) -> None:
+    make_directory(tmp_path, ["10.0.1.5", "10.0.2.5", "10.0.3.5"])
+    text = refusal_of("upgrade", "--dir", tmp_path)
+    removal = text.index("ssh root@10.0.2.5 'rm -f /opt/azimuth/wheels/azimuth*.whl'\n")
+    assert removal < text.index("scp -r wheels root@10.0.2.5:")
+
+
 @pytest.mark.parametrize("command", ["upgrade --restart false", "status"])
 def test_old_nodes_on_other_hosts_are_not_taken_for_another_cluster(
     tmp_path, versions, refusal_of, monkeypatch, command

@@ -202,7 +202,9 @@ def install_old_version(operator: Operator) -> None:
         programs = operator.files(host) / "opt" / "bin"
         (programs / "azimuth").rename(programs / "new")
         write_script(programs / "azimuth", f'exec {sys.executable} -P -c "{old}" "$@"')
-        write_script(programs / "pip", f'test -f "$3" && mv {programs}/new {programs}/azimuth')
+        write_script(programs / "pip", f'test $# = 3 -a -f "$3" && mv {programs}/new {programs}/azimuth')
+        (programs.parent / "wheels").mkdir()
+        (programs.parent / "wheels" / f"azimuth-{OLD_VERSION}.whl").touch()  # from the last upgrade
     (operator.home / "wheels").mkdir()
     (operator.home / "wheels" / f"azimuth-{__version__}.whl").touch()
 

@@ -56,7 +56,8 @@ def upgrade_steps(topology: Topology, directory: Path, supervised: Collection[No
             commands.append(f"azimuth {local_command} {dir_option}")
         return "".join(f"\n     {command}" for command in commands)
 
-    install = "".join(
+    install = "".join(  # pip would refuse the new wheel together with that of the last upgrade
+        f"\n     ssh root@{host} 'rm -f /opt/azimuth/wheels/azimuth*.whl'"
         f"\n     scp -r wheels root@{host}:/opt/azimuth/ && "
         f"ssh root@{host} '/opt/azimuth/bin/pip install --upgrade /opt/azimuth/wheels/azimuth*.whl'"
         for host in units
