@@ -22,9 +22,10 @@ SETTLEMENT_FILES = (
     "cluster/shard/ledger.py",
 )
 SIMULATED_OPERATIONS = (
-    "accept_loss", "change_members", "drain", "failover", "layout", "move_slots", "replace_node", "replicas",
-    "rolling_restart", "shard_members", "shard_steps", "shards", "upgrade", "users",
+    "accept_loss", "change_members", "drain", "failover", "layout", "replace_node", "replicas",
+    "rolling_restart", "shard_members", "shard_steps", "shards", "upgrade",
 )  # fmt: skip
+OPERATIONS_OF_FEATURES = ("cluster/access/operations.py", "cluster/slot_moves/operations/move_slots.py")
 MEMBERSHIP_FILES = (
     "cluster/shard/routing/member*.py",
     "cluster/node/first_slots.py",
@@ -109,7 +110,7 @@ AREAS = {
         ),
     ),
     "operations": Area(
-        tuple(f"cluster/operations/{name}.py" for name in SIMULATED_OPERATIONS),
+        (*(f"cluster/operations/{name}.py" for name in SIMULATED_OPERATIONS), *OPERATIONS_OF_FEATURES),
         ("tests/operations", "tests/control"),
     ),
     "membership": Area(

@@ -5,7 +5,7 @@ from itertools import count, islice
 
 from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.kernel.config import SimConfig
-from tests.mutations.areas import MEMBERSHIP_FILES, SETTLEMENT_FILES
+from tests.mutations.areas import MEMBERSHIP_FILES, OPERATIONS_OF_FEATURES, SETTLEMENT_FILES
 
 _FORWARDING_IN_C = ("completions", "forward", "ledger", "multiplex", "proxy", "upstream")
 FORWARDING_FILES = (*SETTLEMENT_FILES, *(f"cluster/native/c/{name}.c" for name in _FORWARDING_IN_C))
@@ -32,7 +32,10 @@ NEEDS = (
     ("cluster/slot_moves/*.py", _moves_slots),
     ("cluster/shard/uncommitted.py", lambda run: run.read_mode == "lease" and not run.uses_native_path),
     ("cluster/wal/encrypted_files.py", lambda run: run.encrypted),
-    *((pattern, lambda run: run.commands) for pattern in ("cluster/operations/*.py", *MEMBERSHIP_FILES)),
+    *(
+        (pattern, lambda run: run.commands)
+        for pattern in ("cluster/operations/*.py", *OPERATIONS_OF_FEATURES, *MEMBERSHIP_FILES)
+    ),
     *((pattern, _forwards) for pattern in FORWARDING_FILES),
 )
 

@@ -183,10 +183,16 @@ def test_bug_in_a_reply_callback_closes_the_connection_of_the_client_that_it_wor
     world.run_until(lambda: client.closed)
 
 
-@pytest.mark.parametrize("package", [f"azimuth.cluster.{name}" for name in ("front", "forwarder", "router")])
+@pytest.mark.parametrize(
+    "package",
+    [
+        f"azimuth.cluster.{name}"
+        for name in ("front", "forwarder", "router", "access.router", "access.tickets")
+    ],
+)
 def test_every_module_that_works_for_clients_declares_whether_it_holds_shared_state(package: str) -> None:
     modules = walk_packages(import_module(package).__path__, f"{package}.")
-    names = [import_module(module.name).__name__ for module in modules if not module.ispkg]
+    names = [import_module(it.name).__name__ for it in modules if not it.ispkg and ".process." not in it.name]
     assert names and [name for name in names if declared_sharing(name) is None] == []
 
 

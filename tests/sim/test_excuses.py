@@ -32,7 +32,8 @@ def judge(history):
 
 
 def test_every_excuse_is_used_by_a_check():
-    source = "".join(file.read_text(encoding="utf-8") for file in (CLUSTER_DIRECTORY / "sim").rglob("*.py"))
+    files = [file for name in ("scenario", "sim") for file in (CLUSTER_DIRECTORY / name).rglob("*.py")]
+    source = "".join(file.read_text(encoding="utf-8") for file in files)
     assert set(re.findall(r"\bExcuse\.([A-Z_]+)", source)) == set(Excuse.__members__)
 
 

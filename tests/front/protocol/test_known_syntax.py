@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster import front, node, router
+from azimuth.cluster import access, front, migration, node, router, search
 from azimuth.cluster.front.commands import command_info, scripts
 from azimuth.cluster.front.commands.cursors import CURSOR_AT
 from azimuth.cluster.front.protocol import command_sets, command_table
@@ -63,7 +63,8 @@ def interpreted_commands():
         *LISTING_ALL_SHARDS,
         *SPLIT_COMMANDS,
     }
-    for package in (front, node, router):  # some handlers are chosen by a comparison instead of a table
+    # Some handlers are chosen by a comparison instead of a table.
+    for package in (access, front, migration, node, router, search):
         for path in Path(package.__file__).parent.rglob("*.py"):
             if 'name == "' in (source := path.read_text(encoding="utf-8")) or "name in (" in source:
                 names.update(compared_with_a_name(source))
