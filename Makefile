@@ -6,10 +6,11 @@ BIN := $(VENV)/bin
 SEED ?= 42
 SEEDS ?= 0..300
 MINUTES ?= 60
+FUZZ_SECONDS ?= 120
 C_FILES = $(filter-out $(shell grep -v '^\#' .clang-format-ignore),$(shell git ls-files '*.c' '*.h'))
 VALKEY := $(VENV)/valkey/bin/valkey-server
 
-.PHONY: demo test test-ci test-release test-sample test-processes test-stories test-features test-kubernetes tools test-python test-in-venv check cross-compile docs lock bench sim sweep soak soak-retry compat proto wheels modules valkey helm redis8 kubernetes coredns clean
+.PHONY: demo test test-ci test-release test-sample test-processes test-stories test-features test-kubernetes tools test-python test-in-venv check cross-compile docs lock bench sim sweep soak soak-retry mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes coredns clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -168,6 +169,14 @@ sim: $(VENV)/.installed
 # Many: make sweep SEEDS=0..10000.
 sweep: $(VENV)/.installed
 	$(BIN)/azimuth sim sweep --seeds $(SEEDS)
+
+# Breaks one rule after another in scratch copies, and shows that its regression script and the random sweep notice.
+mutants: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.mutants
+
+# Coverage-guided fuzzers for the command parsers and the C front. Needs clang with libFuzzer.
+fuzz: $(VENV)/.installed-dev $(VENV)/.installed-fuzz
+	$(BIN)/python -m tests.fuzz --seconds $(FUZZ_SECONDS)
 
 # Every family of commands through four stock clients, a stock Valkey's replies beside ours, and redis-py's own
 # published tests, against real clusters. About six minutes.
