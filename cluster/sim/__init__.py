@@ -4,7 +4,7 @@
     outcome = run_scenario(scenario, seed)             # scenario_run.py
 
 Real: `cluster/node/` and everything it imports (Raft core, shard, front), the WAL's format and recovery, and
-RESP between client and node. A little over half of the seeds also run the C extension, with the turns of its
+RESP between client and node. Three quarters of the seeds also run the C extension, with the turns of its
 data thread and its disk thread, and the peer message codec.
 
 Simulated: the networks between nodes and to clients, the disk, the clocks, event loop turns, and the engine
