@@ -17,7 +17,7 @@ PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constrai
 
 # Keeps a working environment. Otherwise checks $(PYTHON) before it creates anything, because pip's error for an old
 # Python names no version. `venv` does not replace the links to an earlier interpreter, so they are removed first.
-PYTHON_MIN := 3.11
+PYTHON_MIN := 3.14
 CHECK_VERSION := -c 'import sys; sys.exit(sys.version_info < tuple(map(int, "$(PYTHON_MIN)".split("."))))'
 define CREATE_VENV
 @if [ -x $(BIN)/pip ] && $(BIN)/python $(CHECK_VERSION) 2>/dev/null; then :; \

@@ -5,8 +5,6 @@ The requests of operations are answered in cluster/node/admin.py. In a cluster w
 the cluster's certificates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import platform
 import re

@@ -41,7 +41,7 @@ class Users:
         )
         listens = self.app.stdout.readline()
         if not listens:
-            raise ConfigError("app.js did not start: it needs Node.js 20 or newer")
+            raise ConfigError("app.js did not start: it needs Node.js 26 or newer")
         self.port = int(listens.split()[-1])
 
     def visit(self, user: int, turn: int) -> None:

@@ -74,7 +74,6 @@ def prepare(directory: Path) -> tuple[Path, Path]:
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", ":all:"]
     subprocess.run([*command, "--dest", str(directory), wanted], check=True, stderr=subprocess.DEVNULL)
     with tarfile.open(next(directory.glob("redis-*.tar.gz"))) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(directory)
     source = next(path for path in directory.glob("redis-*") if path.is_dir())
     (source / "redis").rename(source / "redis-as-source")  # the installed package is tested, not this copy

@@ -53,7 +53,7 @@ def test_the_native_tls_path_is_off_if_the_buffers_are_not_shared() -> None:
 
 
 def test_the_core_keeps_the_ssl_object_alive_until_it_closes_the_client() -> None:
-    """Python 3.12 and newer shut the connection down when they free that object."""
+    """Python shuts the connection down when it frees that object."""
     core, tls = native.make_core(), Tls(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     client, owner = core.adopt(-1, tls.for_core), weakref.ref(tls.object)
     del tls

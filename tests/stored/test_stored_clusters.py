@@ -40,7 +40,6 @@ def test_previous_release_is_stored():
 def unpack(name, directory):
     """Unpack a stored cluster, and give it free ports and the new path of its master key."""
     with tarfile.open(CLUSTERS / f"{name}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
         archive.extractall(directory)
     path = directory / CLUSTER / "cluster.toml"
     config = tomllib.loads(path.read_text())

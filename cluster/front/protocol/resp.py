@@ -407,8 +407,7 @@ def strict_integer(digits: bytes) -> int | None:
 _UNQUOTED_WORD: Final = re.compile(rb"[^ \t\r\n]+")
 _BLANKS: Final = re.compile(rb"[ \t\r\n\v\f]*")
 # A part of a word. A backslash before a quote that ends the line does not escape it (an off-by-one in 9.1).
-# The alternatives are mutually exclusive, so there is no backtracking and no need for possessive quantifiers,
-# which the `re` of Python 3.11.2 gets wrong.
+# The alternatives are mutually exclusive, so there is no backtracking.
 _DOUBLE: Final = rb'"(?:[^"\\]|\\(?="\Z)|\\(?!"\Z)[\s\S])*"'
 _SINGLE: Final = rb"'(?:[^'\\]|\\'(?!\Z)|\\(?!'(?!\Z)))*'"
 _PIECE: Final = re.compile(rb"[^ \t\r\n\"']+|" + _DOUBLE + rb"|" + _SINGLE)

@@ -21,7 +21,6 @@ import psutil
 from azimuth.cluster.control.local.processes import (
     ProcessRef,
     identify,
-    is_alive,
     kill_families,
     session_pids,
     signal_all,
@@ -37,7 +36,6 @@ HEAD_BYTES: Final = 16 << 10
 TAIL_BYTES: Final = 48 << 10
 READ_BYTES: Final = 64 << 10
 READ_PAUSE_S: Final = 0.002  # backpressure, so that endless output does not take the nodes' processor time
-EXIT_POLL_S: Final = 0.01
 TERMINATE_TIMEOUT_S: Final = 2.0  # from SIGTERM to SIGKILL
 KILL_TIMEOUT_S: Final = 10.0
 
@@ -142,12 +140,8 @@ class Program:
 
     def _wait(self) -> None:
         """Note when the shell exits. It is not reaped yet, so that its session id cannot be reused."""
-        if hasattr(os, "waitid"):
-            with suppress(ChildProcessError):
-                os.waitid(os.P_PID, self._process.pid, os.WEXITED | os.WNOWAIT)
-        elif shell := identify(self._process.pid):  # macOS has `waitid` only from Python 3.13
-            while is_alive(shell):
-                time.sleep(EXIT_POLL_S)
+        with suppress(ChildProcessError):
+            os.waitid(os.P_PID, self._process.pid, os.WEXITED | os.WNOWAIT)
         self._ended_us = time.monotonic_ns() // 1000
 
     def finish(self, timeout_s: float) -> ProgramExit:

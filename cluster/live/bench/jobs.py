@@ -38,7 +38,7 @@ def _node_environment() -> dict[str, str]:
 
 def _missing_for_bullmq() -> str:
     if shutil.which("node") is None:
-        return "Node.js 20 or newer is not installed (Debian: nodejs, npm)"
+        return "Node.js 26 or newer is not installed"
     probe = ["node", "-e", "require.resolve('bullmq'); require.resolve('ioredis')"]
     if subprocess.run(
         probe, env=_node_environment(), cwd=Path(__file__).parent, capture_output=True

@@ -63,7 +63,7 @@ class SourceConfig:
             context = ssl.create_default_context(cadata=self.ca or None)
         except (ssl.SSLError, ValueError, TypeError):
             raise ConfigError("--cacert is not a certificate in PEM form") from None
-        # Python 3.13 rejects certificates that lack optional extensions, which Redis' own tools accept.
+        # Python rejects certificates that lack optional extensions, which Redis' own tools accept.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if self.certificate:

@@ -1,8 +1,8 @@
 """Builds container images with Buildah, as archives that a container runtime can import.
 
 The Containerfile is used unchanged. Its two base images are either pulled, or replaced by stand-ins that need
-no image registry: Debian with its own Python, and the Valkey that `make valkey` installs. Buildah keeps its
-state in the given directory, and its mounts in a namespace of their own.
+no image registry: Debian with conda-forge's Python, and the Valkey that `make valkey` installs. Buildah keeps
+its state in the given directory, and its mounts in a namespace of their own.
 """
 
 import os
@@ -17,7 +17,8 @@ from tests.support.releases import PREVIOUS_COMMIT, PREVIOUS_VERSION
 REPOSITORY = "localhost/azimuth"
 CURRENT, PREVIOUS = "current", PREVIOUS_VERSION  # the tags of this checkout and of the previous release
 PAUSE_IMAGE = "localhost/pause:1"
-DEBIAN = "bookworm"  # has Python 3.11, as does the Containerfile's base image
+DEBIAN = "bookworm"
+PYTHON = (ROOT / ".python-version").read_text(encoding="utf-8").strip()
 AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
 
 
@@ -63,10 +64,14 @@ class Images:
         if self._pulls_base_images:
             return []
         python, valkey, root = "localhost/python:1", "localhost/valkey:1", self._scratch / "debian"
-        packages = "python3-venv,python3-dev,python-is-python3,ca-certificates"
-        self._run("debootstrap", "--variant=minbase", f"--include={packages}", DEBIAN, root)
+        self._run("debootstrap", "--variant=minbase", "--include=ca-certificates", DEBIAN, root)
+        interpreter = self._scratch / "python"
+        options = ["--yes", "--always-copy", "--override-channels", "--channel=conda-forge"]
+        places = [f"--prefix={interpreter}", "--relocate-prefix=/usr/local"]
+        self._run("micromamba", "create", *options, *places, f"python={PYTHON}")
+        self._run("cp", "--archive", "--remove-destination", f"{interpreter}/.", root / "usr" / "local")
         # The published image has no byte code either.
-        for path in [*root.glob("var/cache/apt/archives/*.deb"), *root.glob("usr/lib/**/*.pyc")]:
+        for path in [*root.glob("var/cache/apt/archives/*.deb"), *root.glob("usr/local/**/*.pyc")]:
             path.unlink()
         # With this machine's CAs, pip works behind a proxy that has a private one.
         shutil.copy(AUTHORITIES, root / AUTHORITIES.relative_to("/"))

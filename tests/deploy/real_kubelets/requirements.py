@@ -31,6 +31,7 @@ def missing_requirements(*, starts_kubelets: bool) -> list[str]:
     servers = (*CONTROL_PLANE, "coredns", "kubelet", "kube-proxy") if starts_kubelets else ("helm", "kubectl")
     remedies = {name: f"install Debian's package {package}" for name, package in packages.items()}
     remedies |= dict.fromkeys((*servers, "valkey-server"), "run `make kubernetes coredns valkey`")
+    remedies["micromamba"] = "install it from conda-forge"
     missing = [name for name in remedies if shutil.which(name, path=SEARCH_PATH) is None]
     if missing:
         return [f"{name} is not installed: {remedies[name]}." for name in missing]

@@ -46,8 +46,7 @@ def test_the_exit_is_reported(start, command, code, ending):
     assert (end.code, end.timed_out, end.describe()) == (code, False, ending)
 
 
-def test_the_exit_is_awaited_where_python_has_no_waitid(start, tmp_path, monkeypatch):
-    monkeypatch.delattr("os.waitid", raising=False)
+def test_the_exit_is_awaited(start, tmp_path):
     program = start("echo $$ > pids; until [ -e stop ]; do sleep 0.01; done; exit 3")
     wait_for_pids(tmp_path / "pids", 1)
     assert program.is_running
