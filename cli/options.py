@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -19,7 +19,6 @@ from azimuth.cluster.types import Az
 
 DEFAULT_DIRECTORY = Path(".azimuth")
 METRICS_HOST = "127.0.0.1"
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 class GivenPath(click.Path):
@@ -98,7 +97,9 @@ module_option = click.option(
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object on stdout instead.")
 
 
-def metrics_host_option(flag: str, port_flag: str) -> Callable[[_Command], _Command]:
+def metrics_host_option[Command: Callable[..., Any]](
+    flag: str, port_flag: str
+) -> Callable[[Command], Command]:
     """Return the option `flag`, for the address of the metrics port `port_flag`. Its value is None if it is
     omitted, and the command then uses `METRICS_HOST`."""
     warning = "Whoever can reach it can read the metrics."
@@ -107,13 +108,15 @@ def metrics_host_option(flag: str, port_flag: str) -> Callable[[_Command], _Comm
     )
 
 
-def config_flags(name: CreatingCommand, **overrides: Mapping[str, Any]) -> Callable[[_Command], _Command]:
+def config_flags[Command: Callable[..., Any]](
+    name: CreatingCommand, **overrides: Mapping[str, Any]
+) -> Callable[[Command], Command]:
     """Return a decorator that adds the flags which system/config.py declares for the command `name`.
 
     An omitted flag has the value None. `overrides` has further arguments of `click.option`, by key name.
     """
 
-    def decorate(command: _Command) -> _Command:
+    def decorate(command: Command) -> Command:
         for key in reversed(KEYS):
             if (flag := key.option.flag) and name in flag.commands:
                 arguments = {**_click_arguments(key, flag), **overrides.get(key.name, {})}
@@ -152,7 +155,7 @@ def parse_regions(
     return tuple(regions)
 
 
-def region_options(command: _Command) -> _Command:
+def region_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options that spread a new cluster over regions to `command`."""
     command = click.option(
         "--round-trip-ms",

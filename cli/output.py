@@ -64,7 +64,7 @@ def stderr_console() -> Console:
     return LiteralConsole(stderr=True)
 
 
-def text_column(template: str) -> "TextColumn":
+def text_column(template: str) -> TextColumn:
     """Return a progress bar column that shows the format string `template` without interpreting markup."""
     from rich.progress import TextColumn
 

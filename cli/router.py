@@ -298,7 +298,7 @@ def _read_seeds(directory: Path, cluster_id: str) -> list[Address]:
     now holds another cluster than `cluster_id`."""
     try:
         config = Launcher(directory).config
-    except (ConfigError, OSError):  # the cluster is being replaced
+    except ConfigError, OSError:  # the cluster is being replaced
         return []
     if config.topology.cluster_id != cluster_id:
         raise ConfigError(f"{directory} now holds another cluster; start the router again to serve that one")

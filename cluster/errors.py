@@ -180,7 +180,7 @@ class ClientRefused(ReplyError):
     code = "REFUSED"
 
     @classmethod
-    def because(cls, cause: str) -> "ClientRefused":
+    def because(cls, cause: str) -> ClientRefused:
         return cls(f"Not executed, because {cause}")
 
 

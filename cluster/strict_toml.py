@@ -18,20 +18,18 @@ import tomllib
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from azimuth.cluster.errors import ConfigError, clipped, one_line, shown
 
 MESSAGE_CHARS_MAX: Final = 500
 Path = tuple[str | int, ...]
-_Value = TypeVar("_Value")
-_Word = TypeVar("_Word", bound=str)
 
 
 # -- reading -----------------------------------------------------------------------------------------------
 
 
-def read_toml(text: str, file: str) -> "Table":
+def read_toml(text: str, file: str) -> Table:
     """Parse `text` and return its root table. Raises ConfigError, with the file and line, if it is not valid
     TOML."""
     file = one_line(file)
@@ -134,14 +132,16 @@ class Table:
             if key not in keys:
                 self.fail(f"is unknown here; there are {', '.join(keys)}", key)
 
-    def take(self, key: str, kind: type[_Value], default: _Value | None = None) -> _Value:
+    def take[Value](self, key: str, kind: type[Value], default: Value | None = None) -> Value:
         if key not in self.values:
             if default is None:
                 self.fail(f"{key} is missing; it must be {_NAMES[kind]}")
             return default
         return self._typed(key, self.values[key], kind)
 
-    def take_list(self, key: str, kind: type[_Value], default: list[_Value] | None = None) -> list[_Value]:
+    def take_list[Value](
+        self, key: str, kind: type[Value], default: list[Value] | None = None
+    ) -> list[Value]:
         values = self.take(key, list, default)
         return [self._typed(key, value, kind, index) for index, value in enumerate(values)]
 
@@ -158,14 +158,14 @@ class Table:
                 self.fail(f"must be from {least} to {most}, not {shown(number)}", key, index)
         return numbers
 
-    def word(self, key: str, words: Sequence[_Word], default: _Word | None = None) -> _Word:
+    def word[Word: str](self, key: str, words: Sequence[Word], default: Word | None = None) -> Word:
         value = self.take(key, str, None if default is None else str(default))
         return self._known(key, value, words)
 
-    def words(self, key: str, words: Sequence[_Word], default: list[str]) -> list[_Word]:
+    def words[Word: str](self, key: str, words: Sequence[Word], default: list[str]) -> list[Word]:
         """Return the list of strings at `key`. Raises ConfigError if an element is repeated or is not one of
         the allowed values in `words`."""
-        found: list[_Word] = []
+        found: list[Word] = []
         for index, value in enumerate(self.take_list(key, str, default)):
             word = self._known(key, value, words, index)
             if word in found:
@@ -173,15 +173,15 @@ class Table:
             found.append(word)
         return found
 
-    def table(self, key: str) -> "Table":
+    def table(self, key: str) -> Table:
         """Return the subtable at `key`, or an empty table if it is missing."""
         return Table(self._source, (*self._path, key), self.take(key, dict, {}))
 
-    def tables(self, key: str) -> list["Table"]:
+    def tables(self, key: str) -> list[Table]:
         values = self.take_list(key, dict, [])
         return [Table(self._source, (*self._path, key, index), each) for index, each in enumerate(values)]
 
-    def _typed(self, key: str, value: Any, kind: type[_Value], index: int | None = None) -> _Value:
+    def _typed[Value](self, key: str, value: Any, kind: type[Value], index: int | None = None) -> Value:
         if kind is float and type(value) is int and abs(value) < 1 << 53:
             value = float(value)
         if type(value) is not kind:  # not isinstance, which would accept a bool as an int
@@ -190,7 +190,9 @@ class Table:
             self.fail(f"must be {_NAMES[kind]}, not {actual}", key, index)
         return value
 
-    def _known(self, key: str, value: str, words: Sequence[_Word], index: int | None = None) -> _Word:
+    def _known[Word: str](
+        self, key: str, value: str, words: Sequence[Word], index: int | None = None
+    ) -> Word:
         known = next((word for word in words if word == value), None)
         if known is None:
             self.fail(f"{shown(value)} is unknown; there are {', '.join(words)}", key, index)

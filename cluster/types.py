@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from types import GenericAlias
-from typing import Generic, NewType, ParamSpec, Protocol
+from typing import NewType, Protocol
 
 NodeId = NewType("NodeId", str)  # "0001-002"
 ShardId = NewType("ShardId", str)  # "0001"
@@ -42,10 +42,7 @@ class NullLog:
     def error(self, event: str, **fields: object) -> None: ...
 
 
-P = ParamSpec("P")
-
-
-class Subscribers(Generic[P]):
+class Subscribers[**P]:
     """The callbacks for an event that any number of objects, or none, may want to receive. An object that
     cannot work without a callback takes it in its constructor instead."""
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -46,13 +46,12 @@ ADDRESS_HELP = {
     "announce-host": "The host that clients are given. With TLS, the node's certificate must name it.",
     "announce-port": "The port that clients are given.",
 }
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
-def address_options(*names: str) -> Callable[[_Command], _Command]:
+def address_options[Command: Callable[..., Any]](*names: str) -> Callable[[Command], Command]:
     """Return a decorator that adds options which override a node's bind and announce settings."""
 
-    def decorate(command: _Command) -> _Command:
+    def decorate(command: Command) -> Command:
         for name in reversed(names):
             is_port = name.endswith("port")
             command = click.option(

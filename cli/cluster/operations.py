@@ -156,7 +156,7 @@ class Since(click.ParamType[str]):
             else:
                 when = datetime.fromisoformat(value.strip()).astimezone(UTC)
             return when.isoformat()
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             self.fail(f"{value!r} is neither like 15m, 2h or 3d, nor like 2026-05-04T10:00", param, ctx)
 
 

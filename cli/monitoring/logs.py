@@ -94,7 +94,7 @@ def logs(
         return
     from azimuth.cluster.control.monitoring.logs import ClusterLogs, ServiceLogs
 
-    def reader(positions: "Positions | None" = None) -> "Reader":
+    def reader(positions: Positions | None = None) -> Reader:
         if is_service:
             return ServiceLogs(launcher.directory, positions)
         return ClusterLogs(launcher, wanted, None if node is None else [node], positions)
@@ -136,7 +136,7 @@ def show_node(launcher: Launcher, node: str, *, follow: bool, lines: int) -> Non
             click.echo(data.decode(errors="replace"), nl=False)
 
 
-def show(reader: "Reader", *, follow: bool, lines: int) -> None:
+def show(reader: Reader, *, follow: bool, lines: int) -> None:
     found = reader.read()
     for line in found[-lines:] if lines else []:
         print_json(line)
@@ -149,12 +149,12 @@ def show(reader: "Reader", *, follow: bool, lines: int) -> None:
         warn_about_silent_nodes(reader, known)
 
 
-def warn_about_silent_nodes(reader: "Reader", known: "set[NodeId]") -> None:
+def warn_about_silent_nodes(reader: Reader, known: set[NodeId]) -> None:
     if new := sorted(reader.silent - known):
         click.echo(f"azimuth: without {', '.join(new)}, which does not answer", err=True)
 
 
-def deliver(reader: "Reader", forwarder: "Forwarder", *, follow: bool) -> None:
+def deliver(reader: Reader, forwarder: Forwarder, *, follow: bool) -> None:
     """Forward the new lines of `reader`, for `azimuth logs --to`.
 
     With `follow`, keep forwarding, and retry failed lines. A failure is then raised only if the first attempt

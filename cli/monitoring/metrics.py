@@ -78,7 +78,7 @@ def metrics(
         show(watcher, bind_host or METRICS_HOST, port)
 
 
-def show(watcher: "ClusterPoller", host: str, port: int | None) -> None:
+def show(watcher: ClusterPoller, host: str, port: int | None) -> None:
     from prometheus_client import CollectorRegistry, generate_latest, start_http_server
 
     from azimuth.cluster.control.monitoring.metrics import ClusterCollector
@@ -101,7 +101,7 @@ def show(watcher: "ClusterPoller", host: str, port: int | None) -> None:
 
 
 def send(
-    watcher: "ClusterPoller", endpoint_url: str | None, namespace: str | None, period_s: float, *, once: bool
+    watcher: ClusterPoller, endpoint_url: str | None, namespace: str | None, period_s: float, *, once: bool
 ) -> None:
     """Send metrics to CloudWatch every `period_s`, or for one period with `once`.
 

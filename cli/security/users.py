@@ -7,7 +7,7 @@ or from a file. Only their hashes leave this process.
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from rich.table import Table
@@ -22,10 +22,8 @@ from azimuth.cluster.access.passwords import hash_passwords
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
-
-def password_options(command: Command) -> Command:
+def password_options[Command: Callable[..., Any]](command: Command) -> Command:
     for option in (
         click.option("--no-password", is_flag=True, help="Let this user log in without a password."),
         click.option(

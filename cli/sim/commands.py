@@ -74,12 +74,12 @@ class RunChoice:
 
     seed: int
     scenario: Scenario | None = None
-    config: "SimConfig | None" = None  # set for a replay
+    config: SimConfig | None = None  # set for a replay
     options: tuple[str, ...] = ()
     file: Path | None = None  # the scenario or replay file, which is the last of `options`
     subject: str = "azimuth"  # simulated unless --subject is given
 
-    def drawn(self) -> "SimConfig":
+    def drawn(self) -> SimConfig:
         if self.config is not None:
             return self.config
         if self.scenario is not None:
@@ -90,7 +90,7 @@ class RunChoice:
 
         return draw_config(self.seed)
 
-    def run(self, subject: str, sink: "Sink | None") -> "Outcome":
+    def run(self, subject: str, sink: Sink | None) -> Outcome:
         from azimuth.cluster.sim.sweep import run_config, run_seed
 
         if self.config is not None:
@@ -113,7 +113,7 @@ class RunChoice:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    outcome: "Outcome"
+    outcome: Outcome
     wall_s: float
 
 
@@ -226,7 +226,7 @@ def read_wanted(seed: int | None, scenario: str | None, replay: Path | None, siz
     return RunChoice(seed, options=called(seed, None))
 
 
-def load_replay(path: Path) -> "tuple[SimConfig, str]":
+def load_replay(path: Path) -> tuple[SimConfig, str]:
     from azimuth.cluster.sim.replay import load as parse
 
     return parse(read_text(path, REPLAY_BYTES_MAX, "replay file"), one_line(str(path)))
@@ -256,7 +256,7 @@ def write_report(wanted: RunChoice, done: dict[str, Done], directory: Path, cons
     click.echo(f"report: {page}", err=console.stderr)
 
 
-def make_sink(console: Console) -> "Sink":
+def make_sink(console: Console) -> Sink:
     """Return a callback that prints each simulator event to `console`. While the cluster boots, the printed
     times count from the start of the run. Afterwards they count from the start of the workloads."""
     from azimuth.cli.sim.views import trace_line

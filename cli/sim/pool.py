@@ -52,7 +52,7 @@ class Worker:
         assert self.process.stdout is not None
         try:
             answer: Summary = pickle.load(self.process.stdout)
-        except (EOFError, pickle.UnpicklingError):
+        except EOFError, pickle.UnpicklingError:
             raise self._ended() from None
         self.task = None
         return answer

@@ -57,14 +57,14 @@ class Tally:
     virtual_us: int = 0
     acked: int = 0
     lost: int = 0
-    failures: "list[Summary]" = field(default_factory=list)
+    failures: list[Summary] = field(default_factory=list)
     marks: Counter[str] = field(default_factory=Counter)  # the total of each mark that a seed has reached
     seeds_with_mark: Counter[str] = field(default_factory=Counter)
     began: float = field(default_factory=time.perf_counter)
     wall_s: float = 0.0
     cpu_s: float = 0.0  # CPU time of the workers, including start-up; known only after they exit
 
-    def add(self, summary: "Summary") -> None:
+    def add(self, summary: Summary) -> None:
         self.seeds += 1
         self.virtual_us += summary.virtual_us
         self.acked += summary.acked
@@ -144,7 +144,7 @@ def sweep(
     for subject in chosen:
         tally = Tally(asked=len(seeds))
 
-        def call_again(summary: "Summary", subject: str = subject) -> str:
+        def call_again(summary: Summary, subject: str = subject) -> str:
             return repeat(called(summary.seed, scenario), (subject,))
 
         interrupted = 0  # the exit code, if a signal interrupts the sweep
@@ -184,7 +184,7 @@ def sweep(
         context.exit(interrupted or EXIT_FAILED)
 
 
-def start_measuring(context: click.Context, scope: str, subjects: Sequence[str]) -> "Measurement":
+def start_measuring(context: click.Context, scope: str, subjects: Sequence[str]) -> Measurement:
     """Prepare a measurement of coverage, whose files are removed when the command ends."""
     if list(subjects) != ["azimuth"]:
         raise click.UsageError("--coverage measures only the subject azimuth: leave --subject out")
@@ -199,8 +199,8 @@ def sweeping(
     subject: str,
     scenario: Scenario | None,
     tally: Tally,
-    measurement: "Measurement | None",
-) -> "Generator[Summary]":
+    measurement: Measurement | None,
+) -> Generator[Summary]:
     """Simulate `seeds` in worker processes, and yield the summary of each run.
 
     Also adds each summary to `tally` and shows a progress bar. Closing the generator kills the workers.
@@ -226,7 +226,7 @@ def ended_workers_cpu_s() -> float:
 
 
 @contextmanager
-def sweep_progress(tally: Tally) -> "Iterator[Callable[[Summary], None]]":
+def sweep_progress(tally: Tally) -> Iterator[Callable[[Summary], None]]:
     """Yield a callback that reports each finished simulation of `azimuth sim sweep` on stderr.
 
     The callback prints the seed if the run failed. On a terminal it also updates a progress bar.
@@ -247,7 +247,7 @@ def sweep_progress(tally: Tally) -> "Iterator[Callable[[Summary], None]]":
     ) as bar:
         shown = bar.add_task("", total=tally.asked, seeds="–", virtual="–", failures="no failure")
 
-        def show(summary: "Summary") -> None:
+        def show(summary: Summary) -> None:
             if not summary.ok:
                 line = f"seed {summary.seed}: {in_short(summary.violations[0])}"
                 console.print(Text(line, "red"), soft_wrap=True)
@@ -267,7 +267,7 @@ def keep_failure(path: Path, command: str, violation: Violation) -> None:
         file.write(f"{command}  # {in_short(violation)}\n")
 
 
-def tally_object(tally: Tally, call_again: "Callable[[Summary], str]", interrupted: bool) -> dict[str, Any]:
+def tally_object(tally: Tally, call_again: Callable[[Summary], str], interrupted: bool) -> dict[str, Any]:
     return {
         "seeds": tally.seeds,
         "asked": tally.asked,
@@ -303,7 +303,7 @@ def tally_object(tally: Tally, call_again: "Callable[[Summary], str]", interrupt
 
 
 def print_tally(
-    console: Console, tally: Tally, call_again: "Callable[[Summary], str]", interrupted: bool
+    console: Console, tally: Tally, call_again: Callable[[Summary], str], interrupted: bool
 ) -> None:
     from azimuth.cli.sim.views import violation_text
 
@@ -409,7 +409,7 @@ def determinism(
 
 def comparing(
     seeds: Sequence[int], subject: str, scenario: Scenario | None
-) -> "Iterator[list[dict[str, Any]]]":
+) -> Iterator[list[dict[str, Any]]]:
     """Check determinism by simulating each seed twice, with different values of PYTHONHASHSEED.
 
     Yields one list per seed: `[]` if the two runs agree, otherwise `[difference]`, where `difference` is a
@@ -423,7 +423,7 @@ def comparing(
             yield [] if first == second else [difference(first, second)]
 
 
-def difference(first: "Summary", second: "Summary") -> dict[str, Any]:
+def difference(first: Summary, second: Summary) -> dict[str, Any]:
     """Compare the summaries of two runs of the same seed. Returns a dict with the seed, and with both values
     of each field that differs."""
     one, two = asdict(first), asdict(second)

@@ -32,7 +32,7 @@ def absolute_store(context: click.Context, parameter: click.Parameter, store: st
     return store if store.startswith(S3) else str(Path(expanded(store)).absolute())
 
 
-def archive_json(archive: "ArchiveSummary") -> dict[str, Any]:
+def archive_json(archive: ArchiveSummary) -> dict[str, Any]:
     """Describe an archive for `--json`. `from` and `to` are the ends of its first and last range."""
     ranges = [{"from": time_text(first), "to": time_text(last)} for first, last in archive.ranges]
     return {
@@ -57,7 +57,7 @@ def archive_json(archive: "ArchiveSummary") -> dict[str, Any]:
     }
 
 
-def print_archives(archives: Sequence["ArchiveSummary"]) -> None:
+def print_archives(archives: Sequence[ArchiveSummary]) -> None:
     """Print the restorable times of each archive, with a line for each gap between them."""
     for archive in archives:
         if archive.damage:

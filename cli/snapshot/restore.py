@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -36,10 +36,8 @@ from azimuth.cluster.system.directory import expanded
 if TYPE_CHECKING:
     from azimuth.cluster.backups.commands.restore.shard_link import Login
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 
-
-def new_cluster_options(command: Command) -> Command:
+def new_cluster_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options of `azimuth up` that describe a new cluster to `command`."""
     for option in reversed(
         (
@@ -68,7 +66,7 @@ def new_cluster_options(command: Command) -> Command:
 dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be written, and where.")
 
 
-def running_cluster_options(command: Command) -> Command:
+def running_cluster_options[Command: Callable[..., Any]](command: Command) -> Command:
     user = click.option("--user", help="If the cluster has users: a user with all rights.")
     password = click.option(
         "--password-file", type=GivenFile("r"), help="This user's password; - reads the standard input."
@@ -219,7 +217,7 @@ def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | N
     return None
 
 
-def read_login(user: str | None, password_file: Any) -> "Login | None":
+def read_login(user: str | None, password_file: Any) -> Login | None:
     from azimuth.cluster.backups.commands.restore.shard_link import Login
 
     if (user is None) != (password_file is None):

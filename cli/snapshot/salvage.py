@@ -106,7 +106,7 @@ def salvage(
     click.echo(f"next: {shlex.join([*restore, *_restore_options(done, launcher, modules)])}")
 
 
-def _restore_options(done: "Salvaged", launcher: Launcher, modules: Sequence[str]) -> Iterator[str]:
+def _restore_options(done: Salvaged, launcher: Launcher, modules: Sequence[str]) -> Iterator[str]:
     """Yield the options that make a restored cluster like the old one."""
     from azimuth.cluster.backups.commands.needed_modules import modules_in
 
@@ -123,7 +123,7 @@ def _time_text(time_ms: int) -> str:
     return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _shard_json(copy: "Copy", keys: int) -> dict[str, Any]:
+def _shard_json(copy: Copy, keys: int) -> dict[str, Any]:
     return {
         "shard": copy.shard,
         "salvaged": copy.path is not None,
@@ -139,7 +139,7 @@ def _shard_json(copy: "Copy", keys: int) -> dict[str, Any]:
     }
 
 
-def _warnings(done: "Salvaged") -> Iterator[str]:
+def _warnings(done: Salvaged) -> Iterator[str]:
     """Yield one sentence for each way in which the snapshot may differ from what clients were told."""
     for copy in (copy for copy in done.copies if copy.path is not None):
         shard, index = f"shard {copy.shard}", copy.history.index

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -26,13 +26,12 @@ if TYPE_CHECKING:
     from azimuth.cluster.archive.commands.replayer import Replayer
     from azimuth.cluster.archive.commands.restore import TimeRestore
 
-Command = TypeVar("Command", bound=Callable[..., Any])
 IMPRECISE_MS = 1_100  # an idle shard has a time mark every second
 
 cluster_option = click.option("--cluster", metavar="ID", help="Whose archive, if the store has several.")
 
 
-def time_options(command: Command) -> Command:
+def time_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options of a point-in-time restore to `command`."""
     to_time = click.option(
         "--to-time",
@@ -60,7 +59,7 @@ def check_source(name: str | None, to_time: str | None, cluster: str | None, shi
 class Prepared(NamedTuple):
     """A point-in-time restore that is ready to run, and its description for the output."""
 
-    restore: "TimeRestore"
+    restore: TimeRestore
     options: UpOptions | None
     what: str
     fields: dict[str, object]
@@ -71,12 +70,12 @@ def choose_time(
     to_time: str,
     cluster: str | None,
     current: Launcher,
-    open_replayer: Callable[["Choice"], "Replayer"],
+    open_replayer: Callable[[Choice], Replayer],
     *,
     target_id: str = "",
     is_rehearsal: bool = False,
     allow_incomplete: bool = False,
-) -> "Choice":
+) -> Choice:
     """Plan the restore of `to_time`, and ask the user if that could mean several histories.
 
     `current` is the cluster that other commands would use, which need not exist. Its archive is the default
@@ -125,7 +124,7 @@ def choose_time(
     return choice
 
 
-def _warn_about(choice: "Choice") -> None:
+def _warn_about(choice: Choice) -> None:
     from azimuth.cluster.archive.commands.listing import UNKNOWN_NAME
     from azimuth.cluster.archive.histories import history_changes
 
@@ -150,7 +149,7 @@ def _warn_about(choice: "Choice") -> None:
         click.echo(f"azimuth: warning: {warning}", err=True)
 
 
-def describe_choice(choice: "Choice") -> tuple[str, dict[str, object]]:
+def describe_choice(choice: Choice) -> tuple[str, dict[str, object]]:
     """Describe the chosen cluster and time in words, and as fields for `--json`."""
     info, plan, time = choice.cluster, choice.plan, time_text(choice.plan.time_ms)
     fields: dict[str, object] = {
@@ -185,7 +184,7 @@ def prepare(
     from azimuth.cluster.archive.commands.choose import check_complete
     from azimuth.cluster.archive.commands.keys import read_key
 
-    def open_replayer(choice: "Choice") -> "Replayer":
+    def open_replayer(choice: Choice) -> Replayer:
         return _prepare_choice(choice, current, target, options).restore.replayer
 
     target_id = target.config.topology.cluster_id if options is None else ""
@@ -208,7 +207,7 @@ def prepare(
 
 
 def _prepare_choice(
-    choice: "Choice", current: Launcher, target: Launcher, options: UpOptions | None
+    choice: Choice, current: Launcher, target: Launcher, options: UpOptions | None
 ) -> Prepared:
     from azimuth.cluster.archive.commands.restore import TimeRestore
     from azimuth.cluster.backups.commands.needed_modules import modules_in
@@ -237,8 +236,8 @@ COUNTED_BYTES_MAX = 2 << 30  # counting keys needs a replay, which should take n
 
 
 def ask_for_history(
-    location: str, ends: Sequence["HistoryEnd"], open_replayer: Callable[["HistoryEnd"], "Replayer"]
-) -> "HistoryEnd":
+    location: str, ends: Sequence[HistoryEnd], open_replayer: Callable[[HistoryEnd], Replayer]
+) -> HistoryEnd:
     """List `ends` with their key counts on stderr, and return the one that the user chooses. Raises
     ConfigError, which names the options that choose one, if there is no terminal to ask on."""
     lines = [end.describe() + _keys_text(end, open_replayer) for end in ends]
@@ -258,7 +257,7 @@ def has_terminal() -> bool:
     return sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def _keys_text(end: "HistoryEnd", open_replayer: Callable[["HistoryEnd"], "Replayer"]) -> str:
+def _keys_text(end: HistoryEnd, open_replayer: Callable[[HistoryEnd], Replayer]) -> str:
     if end.time_ms is None:
         return ""
     try:

@@ -74,7 +74,7 @@ def verify(
     source, modules = open_store(store, directory), modules or modules_in(directory)
     providers = key_providers(key, directory)
 
-    def open_replayer(choice: "Choice") -> Replayer:
+    def open_replayer(choice: Choice) -> Replayer:
         files = find_modules(modules if choice.plan.modules else ())
         return Replayer(choice, find_engine(engine), files, providers)
 
@@ -111,7 +111,7 @@ def verify(
 
 
 def _print_shards(
-    checked: Sequence["Verified"], fields: dict[str, object], incomplete: str, *, as_json: bool
+    checked: Sequence[Verified], fields: dict[str, object], incomplete: str, *, as_json: bool
 ) -> None:
     if as_json:
         shards = [vars_of(each) for each in checked]

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -10,8 +10,6 @@ from azimuth.cli.options import module_option
 from azimuth.cli.testing.run_options import NumberRange
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.scenario.schema import NEEDS_SHARDS, TARGETS, Scenario
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 _OPTIONS: Final = (
     click.option(
@@ -39,7 +37,7 @@ _OPTIONS: Final = (
 )
 
 
-def app_options(function: Function) -> Function:
+def app_options[Function: Callable[..., Any]](function: Function) -> Function:
     """Add the options whose values are the fields of `AppSettings` to a command."""
     for option in reversed(_OPTIONS):
         function = option(function)
@@ -83,7 +81,7 @@ class AppSettings:
         if netns and self.app:
             raise click.UsageError("--app cannot be used with --netns")
 
-    def with_checked_modules(self) -> "AppSettings":
+    def with_checked_modules(self) -> AppSettings:
         """Return the settings with absolute module paths. Raises AzimuthError if one cannot be loaded."""
         if not self.modules:
             return self

@@ -74,7 +74,7 @@ def find(name_or_path: str) -> Path:
     try:
         if path.exists() and not path.is_dir():
             return path
-    except (OSError, ValueError):  # too long, or with a NUL
+    except OSError, ValueError:  # too long, or with a NUL
         pass
     for known in known_files():
         if name_or_path in (known.stem, known.name):

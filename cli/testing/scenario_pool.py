@@ -32,7 +32,7 @@ class LivePool:
         self._closed = False
         self._children: set[subprocess.Popen[str]] = set()
 
-    def __enter__(self) -> "LivePool":
+    def __enter__(self) -> LivePool:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -389,14 +389,14 @@ def run_in_simulator(scenario: Scenario, seed: int, how: RunSettings) -> dict[st
     return report_of(outcome)
 
 
-def write_history(path: Path | None, run: "Observations") -> None:
+def write_history(path: Path | None, run: Observations) -> None:
     if path is not None:
         from azimuth.cluster.scenario.workloads.jepsen import jepsen_lines
 
         write_lines(path, jepsen_lines(run.history, run.steps))
 
 
-def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSettings) -> dict[str, Any]:
+def run_live(scenario: Scenario, seed: int, durability: Durability, how: RunSettings) -> dict[str, Any]:
     from azimuth.cluster.live.app.application import UserApplication
     from azimuth.cluster.live.operations_chaos.run import OperationsRun
     from azimuth.cluster.live.scenario_run import LiveRun
@@ -434,7 +434,7 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
 
 
 @contextmanager
-def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
+def watching(live: LiveRun, title: str, quiet: bool) -> Iterator[None]:
     """Show the progress of a running scenario on stderr during the `with` block.
 
     Prints a line per event. On a terminal it also shows a progress bar.
@@ -442,7 +442,7 @@ def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
     console = stderr_console()
     printed = 0
 
-    def print_new_events(view: "View") -> None:
+    def print_new_events(view: View) -> None:
         nonlocal printed
         fresh = view.events[printed:]
         printed += len(fresh)
@@ -461,7 +461,7 @@ def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
     with Progress(*columns, console=console, transient=True) as bar:
         task = bar.add_task(title, total=1.0, counts="")
 
-        def show_view(view: "View") -> None:
+        def show_view(view: View) -> None:
             print_new_events(view)
             so_far = f"{view.acked:,} acknowledged, {view.in_doubt} in doubt"
             bar.update(task, completed=view.fraction, description=f"{title}: {view.phase}", counts=so_far)

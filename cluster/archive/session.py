@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from azimuth.cluster.archive.completeness import CompletenessLog
 from azimuth.cluster.archive.copy_ids import CopyIds
@@ -44,13 +44,12 @@ READS_MAX: Final = 8  # of the log for one request, so that catching up does not
 CATCH_UP_PAUSE_US: Final = 1_000
 SNAPSHOT_RETRY_US: Final = 600_000_000
 EMPTY_BASE: Final = BaseHeader(Offset(0), 0, 0, hashlib.sha256().hexdigest(), "")
-_T = TypeVar("_T")
 
 
 class ArchiveWorker(Protocol):
     """A `ShardWriter` that runs outside the node's event loop."""
 
-    def run(self, work: Callable[[ShardWriter], _T], on_done: Callable[[_T | Exception], None]) -> None:
+    def run[T](self, work: Callable[[ShardWriter], T], on_done: Callable[[T | Exception], None]) -> None:
         """Call `work`, which can be pickled, and pass its result or error to `on_done`. Calls keep their
         order."""
         ...
@@ -164,11 +163,11 @@ class Session:
 
     # -- requests --
 
-    def _run(self, work: Callable[[ShardWriter], _T], on_result: Callable[[_T], None]) -> None:
+    def _run[T](self, work: Callable[[ShardWriter], T], on_result: Callable[[T], None]) -> None:
         self._is_busy = True
         self._worker.run(work, partial(self._on_done, on_result))
 
-    def _on_done(self, on_result: Callable[[_T], None], result: _T | Exception) -> None:
+    def _on_done[T](self, on_result: Callable[[T], None], result: T | Exception) -> None:
         if self._is_closed:
             return
         if isinstance(result, Exception):

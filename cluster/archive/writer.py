@@ -125,7 +125,7 @@ class _End(NamedTuple):
     has_base: bool = False
 
     @classmethod
-    def of(cls, generation: Generation) -> "_End":
+    def of(cls, generation: Generation) -> _End:
         return cls(generation.tail.end if generation.tail else 0, bool(generation.bases))
 
 
@@ -545,7 +545,7 @@ class ShardWriter:
             self._pruning = steps
         except StopIteration:
             self._prune_failure = ""
-        except (ArchiveDamaged, OwnerChanged):
+        except ArchiveDamaged, OwnerChanged:
             raise
         except AzimuthError as error:
             self._prune_failure = str(error)

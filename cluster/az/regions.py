@@ -9,14 +9,13 @@ A cluster without regions has `NO_REGIONS`, for which every check here passes.
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.strict_toml import Table
 from azimuth.cluster.types import Az
 
 REGIONS_LEAST: Final = 3  # with two regions, one of them holds a majority
-_Item = TypeVar("_Item")
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -179,6 +178,6 @@ def count_by_region(regions: Regions, azs: Iterable[Az]) -> Counter[str]:
     return Counter(regions.of(az) for az in azs)
 
 
-def _rotated(items: list[_Item], by: int) -> list[_Item]:
+def _rotated[Item](items: list[Item], by: int) -> list[Item]:
     by %= len(items)
     return items[by:] + items[:by]

@@ -86,7 +86,7 @@ class Goal:
         """Return the voters after the change, given the `voters` before it."""
         return [*(node for node in voters if node not in self.goes), *self.comes]
 
-    def has_same_result(self, other: "Goal") -> bool:
+    def has_same_result(self, other: Goal) -> bool:
         """Return whether `other` differs at most in the ids and addresses of its new nodes."""
         return self.goes == other.goes and _places(self.comes) == _places(other.comes)
 

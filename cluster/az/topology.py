@@ -145,7 +145,7 @@ class Topology:
         """Return the shard with this id. Raises KeyError if there is none."""
         return self._shards[shard_id]
 
-    def with_nodes(self, shard_id: ShardId, nodes: Sequence[NodeSpec]) -> "Topology":
+    def with_nodes(self, shard_id: ShardId, nodes: Sequence[NodeSpec]) -> Topology:
         """Return a copy in which the shard has `nodes` as its members. Raises KeyError for an unknown shard,
         and ConfigError if the result is invalid."""
         changed = replace(self.shard(shard_id), nodes=tuple(sorted(nodes, key=lambda node: node.id)))

@@ -61,7 +61,7 @@ class _CallThread:
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
         threading.Thread(target=self._run, name="admin-client", daemon=True).start()
 
-    def begin(self, function: Callable[[], Any]) -> "Future[Any]":
+    def begin(self, function: Callable[[], Any]) -> Future[Any]:
         answer: Future[Any] = Future()
         # The context names the acting user (audit.py)
         self._jobs.put((partial(copy_context().run, function), answer))

@@ -51,7 +51,7 @@ def user() -> str:
     """Return the local user as `name@host`. Under `sudo`, the name is that of the invoking user."""
     try:
         name = os.environ.get("SUDO_USER") or getpass.getuser()
-    except (OSError, KeyError):  # a container without a list of users
+    except OSError, KeyError:  # a container without a list of users
         name = str(os.getuid())
     return f"{name}@{socket.gethostname()}"
 

@@ -122,7 +122,7 @@ def _is_valid(directory: Path, name: str, required: Sequence[x509.GeneralName], 
 def _key_matches(key: Path, certificate: x509.Certificate) -> bool:
     try:
         private = serialization.load_pem_private_key(read_tls_file(key), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):  # malformed or password-protected
+    except ValueError, TypeError, UnsupportedAlgorithm:  # malformed or password-protected
         return False
     return private.public_key() == certificate.public_key()
 
@@ -141,7 +141,7 @@ def _is_signed(chain: Sequence[x509.Certificate], authority: Path) -> bool:
 def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 
@@ -165,7 +165,7 @@ def _authority(directory: Path, cluster_id: str) -> tuple[x509.Certificate, ec.E
     if path.exists():
         try:
             key = serialization.load_pem_private_key(read_tls_file(path), None)
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             raise ConfigError(f"tls: {path} is not a private key, or it has a password") from None
         if not isinstance(key, ec.EllipticCurvePrivateKey):
             raise ConfigError(

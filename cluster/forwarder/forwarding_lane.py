@@ -23,7 +23,7 @@ HOLDS_SHARED_STATE = True
 class Loss(NamedTuple):
     """The requests of a lost connection, and the way to answer them."""
 
-    lane: "ForwardingLane"
+    lane: ForwardingLane
     requests: list[Request]
     answer: Callable[[list[bytes]], None]  # takes the replies to the oldest unanswered request
     on_done: Callable[[bool], None]  # is told whether all requests were answered
@@ -53,9 +53,7 @@ class LaneClient(Blocking, Sender, Protocol):
 class ScriptObserver(Protocol):
     """The part of a router that keeps its clients' scripts (router/known_scripts.py)."""
 
-    def before_submit(
-        self, lane: "ForwardingLane", receiver: Receiver, raw: bytes, count: int
-    ) -> Receiver: ...
+    def before_submit(self, lane: ForwardingLane, receiver: Receiver, raw: bytes, count: int) -> Receiver: ...
 
 
 class Cancellable(Protocol):

@@ -99,7 +99,7 @@ class Refusal(NamedTuple):
     is_full: bool
 
     @classmethod
-    def from_reply(cls, node: NodeId, line: bytes) -> "Refusal":
+    def from_reply(cls, node: NodeId, line: bytes) -> Refusal:
         cause = line[1:].removeprefix(b"ERR ").decode(errors="replace")
         error = ClientRefused.because(f"the primary {node} refuses this client: {cause}")
         return cls(error, line.startswith(_FULL))

@@ -450,7 +450,7 @@ class Demo:
 
 def wait_equal_offsets(
     admin: AdminClient, shard: ShardId, nodes: Sequence[NodeId]
-) -> "dict[NodeId, admin_pb2.DigestReply]":
+) -> dict[NodeId, admin_pb2.DigestReply]:
     """Fetch data digests from the replicas `nodes`, retrying until all digests are for the same replication
     offset.
 

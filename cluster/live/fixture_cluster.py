@@ -68,7 +68,7 @@ class AzimuthCluster:
         *,
         plain: bool = False,
         modules: Sequence[str] = (),
-    ) -> "AzimuthCluster":
+    ) -> AzimuthCluster:
         """Start a cluster and return it once every shard serves. Raises AzimuthError, after cleaning up, on
         failure.
 

@@ -60,7 +60,7 @@ class SavedData:
         self._shards: dict[str, SavedShard] = {}
         self._on_each_primary(self._save, "saved")
 
-    def matches(self, other: "SavedData") -> bool:
+    def matches(self, other: SavedData) -> bool:
         return (self._settings, self._shards) == (other._settings, other._shards)
 
     def restore(self) -> None:

@@ -14,7 +14,7 @@ import argparse
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -27,9 +27,7 @@ Fault = Callable[..., AbstractContextManager[list[str]]]
 
 SHARDS = 3
 SKIPPED = "needs a real cluster: run pytest --azimuth"
-ROLLBACK: "pytest.StashKey[Rollback | None]" = pytest.StashKey()  # of the current test
-
-Target = TypeVar("Target", bound=Collection[str])
+ROLLBACK: pytest.StashKey[Rollback | None] = pytest.StashKey()  # of the current test
 
 
 class FaultNotVerified(UserWarning):
@@ -39,12 +37,14 @@ class FaultNotVerified(UserWarning):
 class _Faults:
     """The faults of one test, and whether the test has met them."""
 
-    def __init__(self, cluster: "AzimuthCluster") -> None:
+    def __init__(self, cluster: AzimuthCluster) -> None:
         self._cluster = cluster
         self._reasons: list[str] = []  # why a fault was not met; "" if it was
 
     @contextmanager
-    def watched(self, name: str, fault: AbstractContextManager[Target]) -> Iterator[Target]:
+    def watched[Target: Collection[str]](
+        self, name: str, fault: AbstractContextManager[Target]
+    ) -> Iterator[Target]:
         """Enter `fault`, which yields its zone or its nodes, and record whether the test meets it."""
         from azimuth.cluster.live.fixture_exposure import FaultWatch
 
@@ -132,7 +132,7 @@ def pytest_report_header(config: pytest.Config) -> str | None:
 
 
 @pytest.fixture(scope="session")
-def azimuth_cluster(request: pytest.FixtureRequest) -> "Iterator[AzimuthCluster]":
+def azimuth_cluster(request: pytest.FixtureRequest) -> Iterator[AzimuthCluster]:
     """A real cluster over three AZs, on free ports in a temporary directory. It lasts for the test
     session."""
     if not is_enabled(request.config):
@@ -192,7 +192,7 @@ def _azimuth_reset(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.fixture
-def _azimuth_faults(request: pytest.FixtureRequest, azimuth_cluster: "AzimuthCluster") -> Iterator[_Faults]:
+def _azimuth_faults(request: pytest.FixtureRequest, azimuth_cluster: AzimuthCluster) -> Iterator[_Faults]:
     """The record of a test's faults. At the end of the test, it repairs the cluster and reports them."""
     faults = _Faults(azimuth_cluster)
     yield faults
@@ -201,7 +201,7 @@ def _azimuth_faults(request: pytest.FixtureRequest, azimuth_cluster: "AzimuthClu
 
 
 @pytest.fixture
-def az_failure(azimuth_cluster: "AzimuthCluster", _azimuth_faults: _Faults) -> AzFailure:
+def az_failure(azimuth_cluster: AzimuthCluster, _azimuth_faults: _Faults) -> AzFailure:
     """A context manager that kills an AZ: `with az_failure("az-a"):`, or `with az_failure(of="some:key"):`
     for the AZ that serves a key.
 
@@ -222,7 +222,7 @@ def az_failure(azimuth_cluster: "AzimuthCluster", _azimuth_faults: _Faults) -> A
 
 
 @pytest.fixture
-def azimuth_fault(azimuth_cluster: "AzimuthCluster", _azimuth_faults: _Faults) -> Fault:
+def azimuth_fault(azimuth_cluster: AzimuthCluster, _azimuth_faults: _Faults) -> Fault:
     """A context manager that injects a fault: `with azimuth_fault("slow", "az-a", delay_ms=200):`.
 
     Actions, targets and options are those of a step in a scenario file. Instead of a target, `of="some:key"`

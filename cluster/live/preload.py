@@ -124,7 +124,7 @@ class PreloadedKeys:
             name, key_slot(name), packed, (_pack(*read), _pack(b"PEXPIRETIME", name)), value, expiry_ms
         )
 
-    def in_other_cluster(self, primaries: Callable[[], dict[int, Address]]) -> "PreloadedKeys":
+    def in_other_cluster(self, primaries: Callable[[], dict[int, Address]]) -> PreloadedKeys:
         """Return these keys as they should be in a restored cluster, which has neither users nor TLS."""
         other = copy(self)
         other._primaries, other._security = primaries, Security()

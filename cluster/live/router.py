@@ -68,7 +68,7 @@ class TemporaryRouter:
     def close(self) -> None:
         self.program.kill()
 
-    def __enter__(self) -> "TemporaryRouter":
+    def __enter__(self) -> TemporaryRouter:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -27,7 +27,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.processes import uninterrupted
@@ -71,8 +71,6 @@ GOALS_US_MAX = 2_000_000  # commit offsets from a poll older than this are ignor
 LATE_US_MAX = 60_000_000  # how long the run waits for late steps on a busy machine
 INTERRUPT_TIMEOUT_S = 10.0  # how long an interrupted run waits for the actions in progress
 RETRY_US = 1_000_000  # for a client to find the new primary after its timeout
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -243,7 +241,7 @@ class LiveScene:
     def await_turn(self, step: Step, nodes: Sequence[NodeId]) -> None:
         self.timers.reserve(resources_of(step, nodes))
 
-    def _perform(self, action: Callable[[], T]) -> T:
+    def _perform[T](self, action: Callable[[], T]) -> T:
         """Call `action`, which may block, while the timers go on."""
         with self.timers.blocking():
             result = action()

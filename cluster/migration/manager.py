@@ -43,7 +43,7 @@ from azimuth.cluster.shard.replica_host import Serving
 
 POLL_US: Final = 50_000
 OnDone = Callable[[AzimuthError | None], None]
-Request = Generator[None, None, None]
+Request = Generator[None]
 
 
 class Migration(Part):

@@ -85,16 +85,16 @@ class Record:
     def channel(self) -> bytes:
         return CHANNEL_PREFIX + self.token.encode()
 
-    def ended(self, state: State) -> "Record":
+    def ended(self, state: State) -> Record:
         """Return the record of the promoted or cancelled migration, which holds no secrets."""
         return replace(self, state=state, definition=replace(self.definition, connection=b""), token="")
 
-    def after_entry(self, new: "Record") -> "Record":
+    def after_entry(self, new: Record) -> Record:
         """Return the record after a committed entry that holds `new`. Markers may have been committed since
         the entry was proposed, so an entry of the same migration keeps the positions."""
         return replace(new, positions=self.positions) if new.definition.id == self.definition.id else new
 
-    def after_effects(self, payload: bytes) -> "Record":
+    def after_effects(self, payload: bytes) -> Record:
         """Return the record after a committed entry with effects, or this object if it has no marker."""
         moved = dict(self._markers_in(payload)) if self.is_active else {}
         if not moved:
@@ -145,5 +145,7 @@ def validate(record: Record) -> None:
         groups += [(position, map(type, Position())), (position.libraries, repeat(bytes))]
         groups += [(position.omissions, repeat(str))]
     has_positions = len(record.positions) == len(known.sources)
-    if not (has_positions and all(all(map(isinstance, values, kinds)) for values, kinds in groups)):
+    if not (
+        has_positions and all(all(map(isinstance, values, kinds, strict=False)) for values, kinds in groups)
+    ):
         raise ValueError("a field has the wrong type or length")

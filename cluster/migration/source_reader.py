@@ -123,7 +123,7 @@ class SourceReader:
 
     # -- connecting ----------------------------------------------------------------------------------------
 
-    def _run(self) -> Generator[None, None, None]:
+    def _run(self) -> Generator[None]:
         # The offset of the last write is not committed, so a new reader assumes the worst.
         delay_us, written_offset = 0, self.position.offset
         while True:

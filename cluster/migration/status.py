@@ -36,7 +36,7 @@ class SourceStatus(NamedTuple):
     problem: str = ""  # why the link or the engine makes no progress; the node retries
 
     @classmethod
-    def of(cls, source: Source, committed: Position) -> "SourceStatus":
+    def of(cls, source: Source, committed: Position) -> SourceStatus:
         """Return the status that every member of the shard knows."""
         return cls(
             name=source.name,

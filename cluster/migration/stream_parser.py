@@ -97,7 +97,7 @@ class StreamParser:
                 self._read_commands()
         except CannotFollow as error:
             failure = error
-        except (hiredis.ProtocolError, ValueError, TypeError, IndexError, AttributeError):
+        except hiredis.ProtocolError, ValueError, TypeError, IndexError, AttributeError:
             failure = CannotFollow(f"the stream has an invalid command at offset {self._offset}")
         end = self._end()
         if end.offset != before.offset:

@@ -375,7 +375,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
             queued,
             _watched_keys(client),
             client.watch.is_lost,
-            returned=[*map(ReturnedCommand, words[::2], words[1::2])],
+            returned=[*map(ReturnedCommand, words[::2], words[1::2], strict=False)],
             watch_upstream=client.sharded.watch_upstream,
         )
         if lane and (state.watched or lane.has_settings):

@@ -67,7 +67,7 @@ def is_supported(flag: str) -> bool:
                 )
             # A linker that does not know the compiler's format for -flto may succeed, and leave the code out.
             return hasattr(ctypes.CDLL(str(library)), "exported_function")
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             return False
 
 

@@ -10,17 +10,14 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
-from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Any, Concatenate, NamedTuple, Protocol
 
 import google_crc32c
 
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.types import Subscribers
 
-Pointer: TypeAlias = Any
-G = TypeVar("G", bound="Guarded")
-P = ParamSpec("P")
-R = TypeVar("R")
+type Pointer = Any
 
 ALL_BITS = 0xFFFFFFFF
 _faults: list[Pointer] = []  # keeps alive what C points to
@@ -34,7 +31,7 @@ def _find_openssl() -> bool:
         for name, field in ffi.typeof("OpenSsl").fields:
             address = ctypes.cast(library[name], ctypes.c_void_p).value
             setattr(lib.openssl, name, ffi.cast(field.type, address))
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False
     return True
 
@@ -239,13 +236,13 @@ class Guarded:
         self._on_news = Subscribers[[]]()  # after a call that has used a system in memory (inline_core.py)
         self._random_bits: Callable[[int], int] = secrets.randbits
 
-    def _share(self, owner: "Guarded") -> None:
+    def _share(self, owner: Guarded) -> None:
         """Use the C state and the lock of `owner`, instead of calling `__init__`."""
         self._caller, self._thread, self._front = owner._caller, owner._thread, owner._front
         self._on_news = owner._on_news
 
 
-def locked(method: Callable[Concatenate[G, P], R]) -> Callable[Concatenate[G, P], R]:
+def locked[G: Guarded, **P, R](method: Callable[Concatenate[G, P], R]) -> Callable[Concatenate[G, P], R]:
     @wraps(method)
     def with_lock(self: G, /, *args: P.args, **options: P.kwargs) -> R:
         with self._caller:

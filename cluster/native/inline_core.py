@@ -37,7 +37,7 @@ class MemorySocket:
     once when C has closed the socket. Input for a closed socket is dropped."""
 
     def __init__(
-        self, core: "InlineCore", on_data: Callable[[bytes], None], on_closed: Callable[[], None]
+        self, core: InlineCore, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
     ) -> None:
         self._core, self._system = core, core.system
         self._socket: Pointer | None = lib.memory_open(core.system)  # None once it is released

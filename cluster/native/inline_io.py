@@ -47,7 +47,7 @@ class InlineIo:
         self._on_wakeup.add(on_wakeup)
         self.core.on_ready.add(self._schedule)
 
-    def accept_for(self, native_path: NativePath, owner: SessionOwner) -> "InlineClients":
+    def accept_for(self, native_path: NativePath, owner: SessionOwner) -> InlineClients:
         """Return a stand-in for `owner` whose clients first pass through `native_path`, which uses this."""
         return InlineClients(self.core, native_path, owner)
 
@@ -121,7 +121,7 @@ class InlineIo:
 class _LaneSocket:
     """A socket in memory whose other end is a lane. A session can take the lane over."""
 
-    def __init__(self, io: InlineIo, engine: OpensLanes, by_descriptor: dict[int, "_LaneSocket"]) -> None:
+    def __init__(self, io: InlineIo, engine: OpensLanes, by_descriptor: dict[int, _LaneSocket]) -> None:
         self._call_later = io.call_later
         self._by_descriptor = by_descriptor
         self._has_ended = self._is_closed = False

@@ -32,7 +32,7 @@ def _record_field(name: str) -> Any:
 def _client_flag(name: str) -> Any:
     """Return a property for a flag of C's client. Only a change takes the lock, because C may be reading."""
 
-    def change(self: "NativeRecord", value: bool) -> None:
+    def change(self: NativeRecord, value: bool) -> None:
         if getattr(self._client, name) != value:
             self._set_flag(name, value)
 

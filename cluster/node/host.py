@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.forks import DumpCheck, EngineForks
@@ -28,7 +28,6 @@ from azimuth.cluster.wal.format import Directory
 
 CLOCK_SKEW_MS_MAX = 2_000  # a larger offset between two members' wall clocks is a fault
 
-_T = TypeVar("_T")
 Sleep = Callable[[float], Awaitable[None]]  # the shell's way to suspend a coroutine for some seconds
 
 
@@ -112,7 +111,7 @@ class SynchronizedFiles:
     files: SnapshotFiles
     host: SynchronizingHost
 
-    def run(self, work: Callable[[Directory], _T], on_done: Callable[[_T | Exception], None]) -> None:
+    def run[T](self, work: Callable[[Directory], T], on_done: Callable[[T | Exception], None]) -> None:
         self.files.run(work, partial(self.host.run_callback, on_done))
 
 

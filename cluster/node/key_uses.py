@@ -70,8 +70,8 @@ class KeyUses(Part):
             database, keys, *_ = msgpack.unpackb(body)
             if not (isinstance(database, int) and 0 <= database < DATABASES):
                 raise ValueError("not a database")
-            command = hiredis.pack_command((b"TOUCH", *keys))
-        except (TypeError, ValueError):
+            command = hiredis.pack_command((b"TOUCH", *keys))  # type: ignore[arg-type]
+        except TypeError, ValueError:
             self._context.log.warning("side_message_not_understood", peer=sender, tag=Tag.KEY_USES.value)
             return
         if self._context.served_term() is not None:

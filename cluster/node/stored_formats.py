@@ -169,7 +169,7 @@ def _first_field(data: bytes) -> object:
     unpacker.feed(data[:_FIRST_FIELD_BYTES_MAX])
     try:
         return unpacker.unpack() if unpacker.read_array_header() else None
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
 
 

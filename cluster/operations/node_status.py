@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, StrEnum
-from typing import Final, TypeVar
+from typing import Final
 
 from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.raft.roles import Role
@@ -19,7 +19,6 @@ from azimuth.cluster.version import OLDEST_RELEASE
 
 _GRAY_FAILURES: Final = ("slow_disk", "slow_engine", "slow_links", "clock_skew_ms")
 ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses writes
-_E = TypeVar("_E", bound=Enum)
 
 
 class ServingState(StrEnum):
@@ -133,7 +132,7 @@ class NodeStatus:
     counters: Mapping[str, int]  # all of them, for the tables of metrics; commands use the fields above
 
     @classmethod
-    def from_reply(cls, reply: StatusReply) -> "NodeStatus":
+    def from_reply(cls, reply: StatusReply) -> NodeStatus:
         """Convert the reply of a node."""
         counters = dict(reply.counters)
         return cls(
@@ -236,7 +235,7 @@ class NodeStatus:
         return self.raft_role is Role.LEADER
 
 
-def _member_or_none(kind: type[_E], value: object) -> _E | None:
+def _member_or_none[E: Enum](kind: type[E], value: object) -> E | None:
     """Return the member of `kind` with `value`, or None if this release does not know the value."""
     try:
         return kind(value)

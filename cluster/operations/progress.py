@@ -14,7 +14,7 @@ class Part(str):
     done: float
     total: float
 
-    def __new__(cls, text: str, done: float, total: float) -> "Part":
+    def __new__(cls, text: str, done: float, total: float) -> Part:
         part = super().__new__(cls, text)
         part.done, part.total = min(done, total), total
         return part

@@ -11,7 +11,6 @@ restarts it in its own way. Nodes are restarted in groups, by these rules:
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.operations.admin import Admin
@@ -34,10 +33,7 @@ class RestartState:
     problem: str = ""  # why the node is not ready; "" if it is
 
 
-_State = TypeVar("_State", bound=RestartState)
-
-
-def choose_next(groups: Sequence[Sequence[_State]]) -> _State | None:
+def choose_next[State: RestartState](groups: Sequence[Sequence[State]]) -> State | None:
     """Return the node that may be restarted now, or None if there is none."""
     for member in (member for group in groups for member in group):
         if member.is_outdated and not member.is_running:

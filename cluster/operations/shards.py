@@ -20,7 +20,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
 
 from azimuth.cluster.archive.operations import (
     ArchiveIncomplete,
@@ -87,7 +86,6 @@ CLOSE_S = 15.0
 POLL_S = 0.1
 
 Hosts = Mapping[Az, Sequence[str]]
-Reply = TypeVar("Reply")
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +266,7 @@ def _members(shard: ShardSpec) -> bytes:
     return members_of(node for node in shard.nodes if not node.joining).encode()
 
 
-def _ask_first_primary(
+def _ask_first_primary[Reply](
     platform: Platform, admin: Admin, request: Callable[[Sequence[NodeId]], Mapping[NodeId, Reply]]
 ) -> Reply:
     """Send `request` to the first shard's primary until it replies, and return the reply. Other nodes may

@@ -54,7 +54,7 @@ class RaftConfig:
     round_trip_ms: int = 0  # the longest network round trip between two members; 0: negligible
 
     @classmethod
-    def for_round_trip(cls, round_trip_ms: int) -> "RaftConfig":
+    def for_round_trip(cls, round_trip_ms: int) -> RaftConfig:
         """Return the default settings, extended for members that are up to `round_trip_ms` apart.
 
         A lease is renewed one heartbeat interval plus one round trip after it began, so three round trips

@@ -5,12 +5,11 @@ keeps only the bytes that have not been parsed yet.
 """
 
 from collections.abc import Callable, Generator, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from azimuth.cluster.rdb.encoding import Incomplete, RdbError, Skip, crc64, within
 
-T = TypeVar("T")
-Reading = Generator[None, None, T]
+type Reading[T] = Generator[None, None, T]
 RUN_BYTES: Final = 64 << 10  # `runs` and `chunks` yield about this much at a time
 
 
@@ -41,7 +40,7 @@ class Buffer:
         """Return the CRC-64 of all parsed bytes."""
         return crc64(memoryview(self.data)[: self.at], self._dropped_crc)
 
-    def read(self, parse: Callable[[bytes, int], tuple[T, int]]) -> Reading[T]:
+    def read[T](self, parse: Callable[[bytes, int], tuple[T, int]]) -> Reading[T]:
         """Parse one item with `parse` and return it."""
         while True:
             try:

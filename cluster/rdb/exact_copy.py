@@ -98,7 +98,7 @@ class ExactReader:
         while (event := next(self._events)) is not None:
             yield event
 
-    def _next_event(self, cursor: "_Cursor") -> Generator[None, None, Event]:
+    def _next_event(self, cursor: _Cursor) -> Generator[None, None, Event]:
         self._reading = cursor
         while (event := next(cursor.events, None)) is None:
             yield None

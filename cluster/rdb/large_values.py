@@ -250,7 +250,7 @@ def _stream_entries(first_id: bytes, node: bytes) -> list[list[bytes]]:
             next(items)  # the entry's number of items
             if not flags & _DELETED:
                 entries.append(entry)
-    except (StopIteration, ValueError, struct.error):
+    except StopIteration, ValueError, struct.error:
         raise RdbError("damaged: a stream's entries cannot be decoded") from None
     return entries
 

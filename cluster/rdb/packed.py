@@ -25,7 +25,7 @@ def _checked(decode: Callable[[bytes], Iterator[bytes]]) -> Callable[[bytes], li
     def checked(data: bytes) -> list[bytes]:
         try:
             return list(decode(data))
-        except (IndexError, KeyError):
+        except IndexError, KeyError:
             raise RdbError(f"damaged: a {decode.__name__} cannot be decoded") from None
 
     return checked
@@ -70,7 +70,7 @@ def listpack_elements(data: bytes) -> Iterator[bytes]:
     """Yield the elements of a listpack one at a time, so that the caller can pause between them."""
     try:
         yield from (element for element, _ in _listpack_entries(data))
-    except (IndexError, KeyError):
+    except IndexError, KeyError:
         raise RdbError("damaged: a listpack cannot be decoded") from None
 
 
@@ -84,7 +84,7 @@ def without_padding(data: bytes) -> bytes:
         return data
     try:
         zeros = [at for _, at in _listpack_entries(data) if data[at] == 0]
-    except (IndexError, KeyError):
+    except IndexError, KeyError:
         raise RdbError("damaged: a listpack cannot be decoded") from None
     parts = (data[after + 2 : before] for after, before in pairwise([2, *zeros, len(data)]))
     # 00 FF becomes 7F: a set high bit means that the size has another byte before this one.

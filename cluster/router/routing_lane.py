@@ -91,7 +91,7 @@ class _Attempt:
     __slots__ = ("_on_reply", "link", "queued", "receiver", "request", "sent_us")
 
     def __init__(
-        self, request: Request, link: Link, sent_us: int, on_reply: Callable[["_Attempt", bytes], None]
+        self, request: Request, link: Link, sent_us: int, on_reply: Callable[[_Attempt, bytes], None]
     ) -> None:
         self.request = request
         self.link = link

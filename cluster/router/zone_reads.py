@@ -60,7 +60,7 @@ class _Link:
     """One client's connection to a replica. As the connection's owner, it keeps its loss from the session."""
 
     session: Session
-    on_accepted: Callable[["_Link"], None]
+    on_accepted: Callable[[_Link], None]
     upstream: Upstream | None = None
     has_ended = False
 

@@ -13,7 +13,7 @@ from contextlib import aclosing, closing
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 CHUNK_BYTES: Final = 1 << 20  # chunk size for data files; gRPC limits a message to 4 MB by default
 PROGRESS_S: Final = 0.2
 INFO_S: Final = 1.0
-T = TypeVar("T")
 
 
 class AdminService(admin_pb2_grpc.AdminServicer):
@@ -424,7 +423,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return self._process.archive.answer(request)
 
 
-async def _answer(ask: Callable[[Callable[[T], None]], None], timeout_s: float) -> T:
+async def _answer[T](ask: Callable[[Callable[[T], None]], None], timeout_s: float) -> T:
     """Await the result of the callback-style function `ask`, which is called as `ask(on_result)`. Raises
     TimeoutError after `timeout_s`."""
     answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()

@@ -119,7 +119,7 @@ class Wrappers:
                 _, writer = await asyncio.open_connection(spec.host, spec.peer_port)
         except ConnectionRefusedError:
             return True
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return False
         writer.close()
         return False

@@ -266,7 +266,7 @@ class EngineLink:
         info, cluster_info, nodes = await self.ask(commands, timeout_s)
         try:
             return read_view(info, cluster_info, nodes, self._names)
-        except (KeyError, AssertionError):
+        except KeyError, AssertionError:
             raise EngineError(f"answered {info!r}"[:200]) from None
 
     async def digest(self, timeout_s: float) -> tuple[Offset, str]:

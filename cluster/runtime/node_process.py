@@ -544,7 +544,7 @@ class NodeProcess:
     def _leads_first_shard(self) -> bool:
         return self.spec.shard == self.topology.shards[0].id and self.node.replica.serving is Serving.PRIMARY
 
-    def _on_task_ended(self, run: "asyncio.Task[None]") -> None:
+    def _on_task_ended(self, run: asyncio.Task[None]) -> None:
         if not run.cancelled() and (error := run.exception()) is not None:
             raise error  # reaches the loop's exception handler, which ends the process
 

@@ -50,7 +50,7 @@ def process_age_us() -> int:
     try:
         fields = Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
         born_us = int(fields[19]) * 1_000_000 // os.sysconf("SC_CLK_TCK")
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0
     return max(0, now_us() - born_us)
 
@@ -163,7 +163,7 @@ class JsonLog:
         if history is not None:
             Stderr.rotated_path = history.directory / LOG_NAME
 
-    def bind(self, **more: object) -> "JsonLog":
+    def bind(self, **more: object) -> JsonLog:
         return JsonLog(self._history, **self._always, **more)
 
     def debug(self, event: str, **fields: object) -> None: ...

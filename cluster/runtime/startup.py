@@ -11,7 +11,7 @@ import random
 import socket
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.errors import ConfigError, EngineError, NewerFormat, ServiceError
@@ -20,8 +20,6 @@ from azimuth.cluster.types import Log
 
 BACKOFF_MIN_S: Final = 0.25
 BACKOFF_MAX_S: Final = 10.0
-
-T = TypeVar("T")
 
 
 @contextmanager
@@ -34,7 +32,7 @@ def restartable_host_errors() -> Iterator[None]:
     """
     try:
         yield
-    except (ServiceError, NewerFormat):
+    except ServiceError, NewerFormat:
         raise
     except (ConfigError, EngineError) as error:
         cause: BaseException | None = error
@@ -45,7 +43,7 @@ def restartable_host_errors() -> Iterator[None]:
         raise ServiceError(str(error)) from None
 
 
-async def retry_while_unavailable(
+async def retry_while_unavailable[T](
     step: Callable[[], Awaitable[T]],
     log: Log,
     stopped: asyncio.Event,

@@ -62,7 +62,7 @@ class _Operation:
     """The command of one step, and its progress over all attempts."""
 
     def __init__(
-        self, runner: CommandRunner, name: str, work: "_Work", supersedes: "_Operation | None" = None
+        self, runner: CommandRunner, name: str, work: _Work, supersedes: _Operation | None = None
     ) -> None:
         """Start `work`. The operation that it `supersedes` first ends its current change."""
         self.has_effect = False

@@ -63,7 +63,7 @@ class SearchMemory:
                 f"leaves {room >> 20} MB: {LESS_DATA}, or raise client_memory_bytes_max"
             )
 
-    def charge(self, reply: "MeteredReply", size: int) -> bool:
+    def charge(self, reply: MeteredReply, size: int) -> bool:
         """Count `size` more bytes of an engine's reply. Returns whether there was room for them."""
         self._engine_replies.add(reply)
         has_room = self.has_room(size, is_first=len(self._engine_replies) == 1)
@@ -71,7 +71,7 @@ class SearchMemory:
         self.held_bytes += size
         return has_room
 
-    def release(self, reply: "MeteredReply") -> None:
+    def release(self, reply: MeteredReply) -> None:
         self._engine_replies.discard(reply)
         self.held_bytes -= reply.charged_bytes
         reply.charged_bytes = 0

@@ -45,7 +45,7 @@ def login_of(authorization: str) -> tuple[str, bytes]:
     kind, _, encoded = authorization.partition(" ")
     try:
         user, _, password = base64.b64decode(encoded, validate=True).partition(b":")
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return "", b""
     return (user.decode(errors="replace"), password) if kind.lower() == "basic" else ("", b"")
 

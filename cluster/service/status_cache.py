@@ -5,7 +5,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from azimuth.cluster.access.acl import ALL_USERS, OPEN_ACCESS
 from azimuth.cluster.access.operations import read_access
@@ -19,10 +19,9 @@ from azimuth.cluster.errors import AzimuthError
 OVERVIEW_S: Final = 1.0
 EVENTS_S: Final = 2.0
 ACL_S: Final = 30.0
-Value = TypeVar("Value")
 
 
-class _Kept(Generic[Value]):
+class _Kept[Value]:
     """A cached value that is refreshed by calling `read` when it is older than `lasts_s` seconds."""
 
     def __init__(self, read: Callable[[], Value], lasts_s: float) -> None:

@@ -34,7 +34,7 @@ class _Digest:
     has_only_pieces: bool = True
     size: int = 0
     crc: int = 0
-    sha256: "hashlib._Hash" = field(default_factory=hashlib.sha256)
+    sha256: hashlib._Hash = field(default_factory=hashlib.sha256)
 
     def add(self, entry: Entry) -> None:
         self.end += 1

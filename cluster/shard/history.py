@@ -34,7 +34,7 @@ class HistoryRecord:
     def version(self, subject: str) -> Version:
         return self.versions.get(subject, NO_VERSION)
 
-    def merged(self, later: "HistoryRecord") -> "HistoryRecord":
+    def merged(self, later: HistoryRecord) -> HistoryRecord:
         """Return this record with the changes of a `later` one."""
         raised = {name: max(version, self.version(name)) for name, version in later.versions.items()}
         epoch = max(self.members_epoch, later.members_epoch)

@@ -60,7 +60,7 @@ class CommittedLog:
         """Return the positions of the open readers. The entries after each are still needed."""
         return [reader.position for reader in self._readers]
 
-    def read_after(self, position: StreamPoint) -> "LogReader":
+    def read_after(self, position: StreamPoint) -> LogReader:
         """Open a reader of the entries after `position`, which is `LOG_START`, a snapshot's `point` or the
         `position` of an earlier reader on any member.
 
@@ -68,7 +68,7 @@ class CommittedLog:
         """
         return LogReader(self._owner, self._readers, position, position.offset)
 
-    def read_from(self, offset: Offset) -> "LogReader":
+    def read_from(self, offset: Offset) -> LogReader:
         """Open a reader of the effects from `offset` on, which may lie inside an entry.
 
         Raises LogPositionGone if this node's committed log does not contain that offset.
@@ -96,7 +96,7 @@ class LogReader:
     """
 
     def __init__(
-        self, owner: LogOwner, open_readers: "list[LogReader]", position: StreamPoint, offset: Offset
+        self, owner: LogOwner, open_readers: list[LogReader], position: StreamPoint, offset: Offset
     ) -> None:
         self.position = position
         self.offset = offset

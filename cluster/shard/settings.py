@@ -76,7 +76,7 @@ class SettingsRecord:
     def version(self, name: str) -> int:
         return self.changes[name].version if name in self.changes else NO_VERSION
 
-    def newer_than(self, other: "SettingsRecord") -> "SettingsRecord":
+    def newer_than(self, other: SettingsRecord) -> SettingsRecord:
         """Return the changes of this record that `other` lacks and has not superseded."""
         known = other.changes
         return SettingsRecord(
@@ -87,12 +87,12 @@ class SettingsRecord:
             }
         )
 
-    def merged(self, other: "SettingsRecord") -> "SettingsRecord":
+    def merged(self, other: SettingsRecord) -> SettingsRecord:
         """Return the newest changes of both records. Returns this object if `other` adds nothing."""
         newer = other.newer_than(self).changes
         return SettingsRecord({**self.changes, **newer}) if newer else self
 
-    def successors(self, changes: Changes, now_ms: int) -> "SettingsRecord":
+    def successors(self, changes: Changes, now_ms: int) -> SettingsRecord:
         """Return a record of only `changes`, with versions that supersede those in this record."""
         return SettingsRecord(
             {
@@ -121,7 +121,7 @@ def decode_record(data: bytes) -> SettingsRecord:
         changes = {name: Change(*fields) for name, *fields in rows}
         kinds: tuple[Any, ...] = (str, int, str | None, int, bool, bytes)
         for name, change in changes.items():
-            if not all(map(isinstance, (name, *change), kinds)) or change.version < 0:
+            if not all(map(isinstance, (name, *change), kinds, strict=False)) or change.version < 0:
                 raise ValueError("a field has the wrong type")
     except _MALFORMED as error:
         raise ValueError(f"not a record of settings: {error}") from None
@@ -136,13 +136,13 @@ class LocalSettings:
     # The digests of each setting's values, the present one last. b"" means that the file lacked the setting.
     history: Mapping[str, tuple[bytes, ...]] = field(default_factory=dict)
 
-    def merged(self, other: SettingsRecord) -> "LocalSettings":
+    def merged(self, other: SettingsRecord) -> LocalSettings:
         record = self.record.merged(other)
         return self if record is self.record else replace(self, record=record)
 
     def after_reading(
         self, values: Values, holds: Callable[[str], bool], at_ms: int, *, at_startup: bool
-    ) -> "LocalSettings":
+    ) -> LocalSettings:
         """Return the settings after the node has read `values` from a configuration file.
 
         `holds(name)` returns whether a setting belongs in that file; if it does and `values` lacks it, the

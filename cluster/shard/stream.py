@@ -80,7 +80,7 @@ def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
 
 
 def commands_in(
-    payload: bytes, start: int = HEADER_BYTES, end: int | None = None, reader: "hiredis.Reader | None" = None
+    payload: bytes, start: int = HEADER_BYTES, end: int | None = None, reader: hiredis.Reader | None = None
 ) -> Iterator[list[bytes]]:
     """Yield the complete commands in `payload[start:end]`, by default all those of an EFFECTS payload.
     A `reader` keeps an incomplete last command for the next call."""

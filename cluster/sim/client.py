@@ -99,7 +99,7 @@ class Caller(Protocol):
         ...
 
     def on_reply(self, pending: Pending, reply: object) -> None: ...
-    def on_closed(self, connection: "Connection") -> None: ...
+    def on_closed(self, connection: Connection) -> None: ...
 
 
 class _BufferingSession(Protocol):
@@ -410,7 +410,7 @@ class Listener(Connection):
     with an unsubscribe command, whose confirmation follows all earlier messages.
     """
 
-    def __init__(self, client: "SimClient", machine: Machine, pending: Pending) -> None:
+    def __init__(self, client: SimClient, machine: Machine, pending: Pending) -> None:
         super().__init__(client, machine)
         self.is_behind_forwarder = self._sim.setup.plain or machine.id == ROUTER
         self._address = f"sub-{pending.op.number:04}"  # the checks must tell it from its client's other ones

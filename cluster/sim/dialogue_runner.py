@@ -20,7 +20,7 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.parser import pack
 
 Words = Sequence[str]
-Dialogue = Generator[Sequence[Words] | int, list[Any], None]
+Dialogue = Generator[Sequence[Words] | int, list[Any]]
 
 WRONG_REPLY: Final = "wrong_reply"
 IN_DOUBT: Final = "INDOUBT"

@@ -26,7 +26,7 @@ STALL_US_MAX = 1_000_000
 SILENCE_US = 12_000_000  # the follower's timeout, longer than the node's
 
 
-def start_followers(sim: SimCluster) -> "list[SimPsyncClient]":
+def start_followers(sim: SimCluster) -> list[SimPsyncClient]:
     """Start the followers of a run. There are none if the nodes take no snapshots."""
     if not all(machine.keeps_snapshots for machine in sim.machines_in_order):
         return []

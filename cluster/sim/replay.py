@@ -10,7 +10,7 @@ import math
 import types
 from collections.abc import Mapping
 from dataclasses import MISSING, asdict, fields, is_dataclass
-from typing import Any, Final, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, cast, get_args, get_origin, get_type_hints
 
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.scenario.schema import VALUE_BYTES_MAX, Subject
@@ -22,7 +22,6 @@ from azimuth.cluster.sim.limits import JOB_LIMITS, LIMITS, OPERATOR_LIMITS
 from azimuth.cluster.sim.operators import choices
 
 FORMAT: Final = 2
-T = TypeVar("T")
 
 
 def dump(config: SimConfig, subject: str) -> str:
@@ -49,7 +48,7 @@ def load(text: str, where: str) -> tuple[SimConfig, str]:
     return config, cast(str, subject)
 
 
-def _build(kind: type[T], value: object, where: str) -> T:
+def _build[T](kind: type[T], value: object, where: str) -> T:
     if not isinstance(value, dict):
         raise ConfigError(f"{where} must be an object")
     hints = get_type_hints(kind)

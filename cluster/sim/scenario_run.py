@@ -362,7 +362,7 @@ def _disk_heal(sim: Simulation, machines: Sequence[Machine], step: files.Step) -
     return nothing
 
 
-def _engines(act: Callable[[Simulation, Machine, files.Step], object]) -> "Act":
+def _engines(act: Callable[[Simulation, Machine, files.Step], object]) -> Act:
     def each(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:
         for machine in machines:
             act(sim, machine, step)
@@ -381,7 +381,7 @@ def _hang(sim: Simulation, machine: Machine, step: files.Step) -> object:
     return sim.faults.hang_engine(machine, 60_000_000)
 
 
-def _each(act: Callable[[Simulation, Machine, files.Step], Undo]) -> "Act":
+def _each(act: Callable[[Simulation, Machine, files.Step], Undo]) -> Act:
     """Turn an action on one machine into an action on all machines of a target."""
 
     def act_on_all(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:

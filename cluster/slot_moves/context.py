@@ -25,7 +25,7 @@ from azimuth.cluster.slot_moves.table import SlotTable
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot, Term
 
 # Work that waits by yielding: None for the next event or tick, or else a delay in microseconds.
-Steps = Generator[int | None, None, None]
+Steps = Generator[int | None]
 
 
 class MoveFailed(Exception):

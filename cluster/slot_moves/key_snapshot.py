@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from azimuth.cluster.node.psync.full_sync import ChunkReader
 from azimuth.cluster.rdb.commands import KeyCommands
@@ -14,8 +13,6 @@ from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.slot_moves.context import MoveFailed
 from azimuth.cluster.types import Offset
-
-T = TypeVar("T")
 
 
 class NodeKeySnapshot:
@@ -69,7 +66,7 @@ class NodeKeySnapshot:
             self._events = None
         return batch or ()
 
-    def _in_background(self, work: Callable[[], T]) -> Generator[None, None, T | Exception]:
+    def _in_background[T](self, work: Callable[[], T]) -> Generator[None, None, T | Exception]:
         """Run `work` on the thread for file operations, and return its result."""
         assert self._snapshots is not None, "the snapshot exists"
         results: list[T | Exception] = []

@@ -83,7 +83,7 @@ class Export:
         hold_us: int,
         bytes_per_s: int,
         on_held_changed: Callable[[], None],
-        on_over: Callable[["Export"], None],
+        on_over: Callable[[Export], None],
     ) -> None:
         """Prepare a move, which begins with `resume`. `hold_us` limits the last pause; 0 is the default."""
         self.move = move

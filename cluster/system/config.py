@@ -123,7 +123,7 @@ class Limits:
     ] = 0
 
     @classmethod
-    def for_round_trip(cls, round_trip_ms: int) -> "Limits":
+    def for_round_trip(cls, round_trip_ms: int) -> Limits:
         """Return the default limits, with a wait for a primary that outlasts two elections between nodes that
         are `round_trip_ms` apart."""
         return cls(unavailable_wait_ms=cls().unavailable_wait_ms + FAILOVER_ROUND_TRIPS * round_trip_ms)
@@ -375,7 +375,7 @@ class ClusterConfig:
     def value_of(self, key: Key) -> Any:
         return getattr(getattr(self, key.table) if key.table else self, key.name)
 
-    def with_values(self, values: Mapping[Key, Any]) -> "ClusterConfig":
+    def with_values(self, values: Mapping[Key, Any]) -> ClusterConfig:
         """Return a copy with other values for some keys. Raises ConfigError if the result is invalid."""
         changes = {key.name: value for key, value in values.items() if not key.table}
         for table in sorted({key.table for key in values} - {""}):

@@ -166,7 +166,7 @@ class Read(NamedTuple):
     commands: Sequence[Command]
 
 
-Steps = Generator[Window | Read, Any, None]  # receives the replies to each Read
+Steps = Generator[Window | Read, Any]  # receives the replies to each Read
 Splitter = Callable[[Value, Scope], Steps]
 
 

@@ -100,7 +100,7 @@ class Cipher:
         nonce = _nonce(place, block[:_SALT_BYTES])
         try:
             return self._cipher.decrypt(nonce, memoryview(block)[_SALT_BYTES:], context)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise Altered from None
 
     def open_in_place(self, place: int, block: BytesIO, context: bytes) -> None:
@@ -143,5 +143,5 @@ class FileKeys:
         another owner."""
         try:
             return Cipher(aes_key_unwrap(self._key, wrapped), self._chance)
-        except (InvalidUnwrap, ValueError):
+        except InvalidUnwrap, ValueError:
             raise Altered from None

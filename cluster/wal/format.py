@@ -34,7 +34,7 @@ detected without the key.
 import struct
 from collections.abc import Iterator, Sequence
 from io import BytesIO
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import google_crc32c
 
@@ -130,9 +130,6 @@ class Directory(Protocol):
         ...
 
 
-_Payload = TypeVar("_Payload", bound=bytes | LazyBlock)
-
-
 class Record(NamedTuple):
     position: int
     end: int  # where the next record starts
@@ -157,9 +154,9 @@ def segment_seed(identity: str, number: int) -> int:
     return int(google_crc32c.value(b"%d %s" % (number, identity.encode())))
 
 
-def encode_record(
-    seed: int, position: int, batch: int, kind: int, index: int, term: int, payload: _Payload
-) -> tuple[bytes, _Payload, bytes]:
+def encode_record[Payload: bytes | LazyBlock](
+    seed: int, position: int, batch: int, kind: int, index: int, term: int, payload: Payload
+) -> tuple[bytes, Payload, bytes]:
     """Encode a record as (header, payload, padding). The pieces are separate so that a large payload is
     copied only once, when they are joined."""
     size = len(payload)

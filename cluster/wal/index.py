@@ -25,7 +25,7 @@ class LogOutline:
         self._term_starts: list[int] = []
         self._terms: list[int] = []
 
-    def outline(self) -> "LogOutline":
+    def outline(self) -> LogOutline:
         """Return a copy of this log index that has only the terms and segments, without the entries' file
         offsets."""
         copy = LogOutline(self.first_index, self._base_term)

@@ -41,7 +41,7 @@ class Shop:
                 return self._place_once(order, article, pieces)
             except WatchError:
                 continue  # somebody else was faster: look again
-            except (RedisError, RedisClusterException):
+            except RedisError, RedisClusterException:
                 # Refused, or in doubt: INDOUBT, a lost connection, a timeout. It does not matter which: the
                 # next look finds the order if it was placed, and an attempt that is still on its way to a
                 # primary fails there, because the keys it watches have changed.
@@ -68,5 +68,5 @@ class Shop:
         """Ask who serves what now; redis-py does that by itself for single commands, not for transactions."""
         try:
             self.db.nodes_manager.initialize()
-        except (RedisError, RedisClusterException):
+        except RedisError, RedisClusterException:
             pass  # the next attempt asks again

@@ -35,7 +35,7 @@ class Valkey:
             try:
                 self.client.ping()
                 return
-            except (redis.exceptions.ConnectionError, redis.exceptions.BusyLoadingError):
+            except redis.exceptions.ConnectionError, redis.exceptions.BusyLoadingError:
                 assert self._process.poll() is None and time.monotonic() < deadline, "valkey does not start"
                 time.sleep(0.01)
 

@@ -11,7 +11,7 @@ from unittest.mock import patch
 from azimuth.cli.main import Ending, run_command
 
 
-def azimuth(*arguments: str, cwd: Path | None = None) -> "subprocess.CompletedProcess[str]":
+def azimuth(*arguments: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
     """Run a command as `main` does, but in this process, because starting a new one would take longer than
     the command."""
     environment = {"COLUMNS": "200", "TERM": "dumb", "AZIMUTH_DIR": ""}

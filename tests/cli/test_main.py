@@ -33,7 +33,7 @@ main()
 """
 
 
-def run(*argv: str) -> "subprocess.CompletedProcess[str]":
+def run(*argv: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "COLUMNS": "100", "TERM": "dumb"}
     return subprocess.run(
         [sys.executable, "-P", *argv], capture_output=True, text=True, timeout=DEADLINE_S, env=environment

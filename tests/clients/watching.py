@@ -32,7 +32,7 @@ class Seen:
     gaps_ms: dict[str, list[int]] = field(default_factory=dict)  # key -> pauses between acknowledged writes
 
     @classmethod
-    def of(cls, log: Path, keys: Sequence[str]) -> "Seen":
+    def of(cls, log: Path, keys: Sequence[str]) -> Seen:
         seen = cls({key: {} for key in keys}, {key: {} for key in keys}, [], {key: [] for key in keys})
         last: dict[str, float] = {}
         for line in log.read_text(encoding="utf-8").splitlines(keepends=True) if log.exists() else []:

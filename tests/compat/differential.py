@@ -172,7 +172,7 @@ class Run:
         link = self._pair.stock_link(role) if kills else None
         ours = run_dialogue(node, steps)
         for_stock = [
-            Step(step.connection, list(map(self._for_stock, step.commands, replies)))
+            Step(step.connection, list(map(self._for_stock, step.commands, replies, strict=False)))
             for step, replies in zip(steps, ours, strict=True)
         ]
         theirs = run_dialogue(stock, for_stock)
@@ -211,7 +211,7 @@ class Run:
                     if (other := difference(fewer)) is not None and other.command == found.command:
                         commands, found = fewer, other
                 size //= 2
-        except (NotReadyError, OSError):
+        except NotReadyError, OSError:
             return ""
         lines = [f"  step {at}, connection {steps[at].connection}: {_shown(words)}" for at, words in commands]
         return "\n".join([*lines, self._describe(found)])

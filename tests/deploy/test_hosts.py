@@ -112,7 +112,7 @@ def test_hosts_get_replicas_an_upgrade_and_a_replacement_without_an_error(hosts:
 def check_networks(hosts: Hosts, az: Az, **login: Any) -> None:
     """Check that a change to the allowed networks applies at once, also to open connections."""
 
-    def ask(client: "redis.Redis") -> bool:
+    def ask(client: redis.Redis) -> bool:
         try:
             return client.ping()
         except redis.ConnectionError:
@@ -121,7 +121,7 @@ def check_networks(hosts: Hosts, az: Az, **login: Any) -> None:
     def change(word: str, network: str) -> None:
         check(AZIMUTH, "network", word, network, "--dir", hosts.directory / hosts.network.address(az) / "etc")
 
-    def connect() -> "redis.Redis":
+    def connect() -> redis.Redis:
         return redis.Redis(hosts.network.address(az), 7001, retry=Retry(NoBackoff(), 0), **login)
 
     with connect() as standing, connect() as later:

@@ -52,7 +52,7 @@ def test_incomplete_line_is_read_once_it_is_complete(tmp_path: Path) -> None:
     assert history.read() == attempts(1) * 2
 
 
-def run_pytest(*words: str, **variables: str) -> "subprocess.CompletedProcess[str]":
+def run_pytest(*words: str, **variables: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *words]
     return subprocess.run(command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True)
 

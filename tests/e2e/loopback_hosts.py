@@ -67,7 +67,7 @@ class LoopbackHosts:
     def close(self) -> None:
         self.kill(self.processes)
 
-    def run(self, words: str, directory: Path | None = None) -> "subprocess.CompletedProcess[str]":
+    def run(self, words: str, directory: Path | None = None) -> subprocess.CompletedProcess[str]:
         return run_azimuth(directory or self.directory, *words.split())
 
     def ask(self, words: str, directory: Path | None = None) -> Any:

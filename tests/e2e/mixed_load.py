@@ -110,7 +110,7 @@ class MixedLoad:
             for name, activity in activities.items()
         ]
 
-    def __enter__(self) -> "MixedLoad":
+    def __enter__(self) -> MixedLoad:
         for thread in self._threads:
             thread.start()
         return self

@@ -26,7 +26,7 @@ def all_nodes_take_writes() -> bool:
         return False
 
 
-def start_node(directory: Path, number: int, undo: ExitStack) -> "subprocess.Popen[bytes]":
+def start_node(directory: Path, number: int, undo: ExitStack) -> subprocess.Popen[bytes]:
     argv = [*AZIMUTH, "node", "run", "--config", directory / "cluster.toml", "--node", f"0001-00{number}"]
     with (directory / f"{number}.log").open("w") as log:
         process = undo.enter_context(subprocess.Popen(argv, stderr=log))

@@ -92,7 +92,7 @@ class Client:
         for _ in range(8):
             try:
                 reply = self._connection(address).call(*args)
-            except (InDoubtError, NotSentError):
+            except InDoubtError, NotSentError:
                 self._drop(address)
                 self._guess.pop(slot, None)
                 raise

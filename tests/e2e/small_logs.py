@@ -41,7 +41,7 @@ class SmallLogs(Cluster):
         self._options = {"shards": 1, "encrypt": encrypt, "plain": plain, **(options or {})}
         self.settings = SnapshotSettings(**{"log_bytes": LOG_BYTES, "size_fraction": 0.0} | settings)
 
-    def __enter__(self) -> "SmallLogs":
+    def __enter__(self) -> SmallLogs:
         options = UpOptions(**self._options)
         make_anywhere(self.launcher, options, adjust=lambda config: replace(config, snapshots=self.settings))
         return self
@@ -73,7 +73,7 @@ class SmallLogs(Cluster):
 
         wait_until(settled, "it makes no snapshot")
 
-    def node_client(self, node: NodeId) -> "redis.Redis":
+    def node_client(self, node: NodeId) -> redis.Redis:
         host, port = self.address(node)
         return redis.Redis(host=host, port=port, socket_timeout=DEADLINE_S)
 

@@ -163,7 +163,7 @@ def dashboard_queries() -> list[str]:
     return queries
 
 
-def client(cluster: RunningCluster, node: NodeId) -> "redis.Redis":
+def client(cluster: RunningCluster, node: NodeId) -> redis.Redis:
     host, port = cluster.address(node)
     return redis.Redis(
         host=host, port=port, ssl=True, ssl_cert_reqs="none", socket_timeout=60, retry=NO_RETRY

@@ -63,7 +63,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SmallLog
 def test_node_that_starts_from_a_snapshot_writes_to_the_selected_database(cluster: SmallLogs) -> None:
     """The log has one SELECT followed by thousands of writes, and a snapshot is taken among them."""
 
-    def in_database(database: int) -> "redis.Redis":
+    def in_database(database: int) -> redis.Redis:
         host, port = cluster.address(cluster.primary())
         return redis.Redis(host=host, port=port, db=database)
 

@@ -88,7 +88,7 @@ def caller(addresses, **options):
             for client in clients:
                 try:
                     return client.execute_command(*text.split())
-                except (redis.exceptions.MovedError, redis.ConnectionError):
+                except redis.exceptions.MovedError, redis.ConnectionError:
                     continue
                 except REDIS_ERRORS as error:
                     return f"error: {error}"

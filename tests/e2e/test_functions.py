@@ -15,7 +15,7 @@ MakeCluster = Callable[..., RunningCluster]
 CODE = "#!lua name=mylib\nredis.register_function('{}', function(keys, args) return '{}' end)"
 
 
-def at(cluster: RunningCluster, node: str) -> "redis.Redis":
+def at(cluster: RunningCluster, node: str) -> redis.Redis:
     spec = cluster.launcher.node(node)
     return redis.Redis(host=spec.host, port=spec.port, decode_responses=True, socket_timeout=DEADLINE_S)
 

@@ -39,7 +39,7 @@ def test_redis_py_and_glide_log_in_with_tokens(make_cluster: Callable[..., Runni
     name, authority = cluster.launcher.topology.name, cluster.launcher.directory / "tls" / "ca.crt"
     host, port = cluster.address(cluster.primary())
 
-    def connect() -> "redis.RedisCluster[str]":
+    def connect() -> redis.RedisCluster[str]:
         return redis.RedisCluster(
             host=host, port=port, credential_provider=Signing(key, name),
             ssl=True, ssl_ca_certs=str(authority), decode_responses=True,

@@ -127,13 +127,13 @@ def leftovers(mark: str) -> list[str]:
     return found
 
 
-def start_demo(short_path: Path, *arguments: str) -> "subprocess.Popen[str]":
+def start_demo(short_path: Path, *arguments: str) -> subprocess.Popen[str]:
     argv = [*AZIMUTH, "demo", *arguments]
     environment = {**os.environ, "TMPDIR": str(short_path)}
     return subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment)
 
 
-def end(process: "subprocess.Popen[str]") -> None:
+def end(process: subprocess.Popen[str]) -> None:
     """Terminate the process so that it can clean up, and kill it if it does not exit."""
     if process.poll() is None:
         process.terminate()

@@ -26,7 +26,7 @@ def cluster() -> Iterator[AzimuthCluster]:
         yield running
 
 
-def replace(cluster: AzimuthCluster, *words: str) -> "subprocess.CompletedProcess[str]":
+def replace(cluster: AzimuthCluster, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command(cluster, *words), capture_output=True, text=True)
 
 

@@ -92,6 +92,6 @@ def test_both_paths_give_the_same_replies(plain, make_cluster, monkeypatch):
     (in_c, native_commands), (in_python, none) = found["1"], found["0"]
     for client, expected in in_python.items():
         lines = in_c[client]
-        same = len(list(takewhile(bool, map(bytes.__eq__, lines, expected))))
+        same = len(list(takewhile(bool, map(bytes.__eq__, lines, expected, strict=False))))
         assert lines[same : same + 5] == expected[same : same + 5], (client, lines[max(0, same - 20) : same])
     assert native_commands > 0 == none

@@ -35,7 +35,7 @@ def directory(short_path: Path) -> Path:
 def start_node(directory: Path) -> Iterator[StartNode]:
     started: list[subprocess.Popen[str]] = []
 
-    def start(*arguments: str, node: str = NODE) -> "subprocess.Popen[str]":
+    def start(*arguments: str, node: str = NODE) -> subprocess.Popen[str]:
         config = str(directory / "cluster.toml")
         argv = [
             *AZIMUTH,
@@ -75,7 +75,7 @@ def events(directory: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in stderr_lines(directory) if line.startswith("{")]
 
 
-def wait_event(directory: Path, process: "subprocess.Popen[str]", event: str) -> None:
+def wait_event(directory: Path, process: subprocess.Popen[str], event: str) -> None:
     wait_until(
         lambda: process.poll() is not None or any(one["event"] == event for one in events(directory)), event
     )

@@ -25,7 +25,7 @@ MakeCluster = Callable[..., RunningCluster]
 
 def connected(
     cluster: RunningCluster, node: str, user: str | None, password: str = SECRET, protocol: int = 2
-) -> "redis.Redis":
+) -> redis.Redis:
     spec = cluster.launcher.node(node)
     return redis.Redis(
         host=spec.host, port=spec.port, username=user, password=password if user else None,

@@ -163,14 +163,14 @@ def write(short_path: Path, text: str, name: str = "short.toml") -> Path:
     return path
 
 
-def start(short_path: Path, *words: str) -> "subprocess.Popen[str]":
+def start(short_path: Path, *words: str) -> subprocess.Popen[str]:
     environment = {**os.environ, "TMPDIR": str(short_path)}
     return subprocess.Popen(
         [*AZIMUTH, *words], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment
     )
 
 
-def run(short_path: Path, *words: str) -> "subprocess.CompletedProcess[str]":
+def run(short_path: Path, *words: str) -> subprocess.CompletedProcess[str]:
     child = start(short_path, *words)
     try:
         out, err = child.communicate(timeout=DEADLINE_S)

@@ -117,7 +117,7 @@ def is_valid(entry: Entry) -> bool:
     """Return whether Python would store `entry` at the start of the stream."""
     try:
         validate_entry(entry)
-    except (ValueError, NewerFormat):
+    except ValueError, NewerFormat:
         return False
     return entry.kind is EntryKind.RECORD or decode_header(entry.payload)[:2] == (0, 0)
 

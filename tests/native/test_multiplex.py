@@ -19,7 +19,7 @@ WINDOW = lib.STREAM_WINDOW_BYTES
 class End:
     """One end of a stream, with the bytes that it has not been able to send yet."""
 
-    def __init__(self, side: "Side", stream) -> None:
+    def __init__(self, side: Side, stream) -> None:
         self.stream = stream
         self.out = ffi.new("Buffer *")
         self.is_open = True
@@ -63,7 +63,7 @@ class Side:
         append(self.multiplexer.input, data)
         lib.multiplexer_receive(self.multiplexer)
 
-    def send_to(self, other: "Side", size: int | None = None) -> None:
+    def send_to(self, other: Side, size: int | None = None) -> None:
         out = self.multiplexer.out
         other.receive(take(out, size_of(out) if size is None else min(size, size_of(out))))
 

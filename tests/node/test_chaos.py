@@ -67,7 +67,7 @@ class Worker:
     """A client that sends pipelines to one node, and reconnects to another when that node fails."""
 
     number: int
-    chaos: "Chaos"
+    chaos: Chaos
     client: Client | None = None
     member: Member | None = None
     generation: int = 0

@@ -44,7 +44,7 @@ class FakeNode:
     async def close_gently(self) -> None:
         self.did.append("shut")
 
-    def leave(self, *, has_active_clients: bool) -> "FakeNode":
+    def leave(self, *, has_active_clients: bool) -> FakeNode:
         node: Any = self
         asyncio.run(leave(node, asyncio.sleep, node, has_active_clients=has_active_clients))
         return self

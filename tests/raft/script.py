@@ -58,7 +58,7 @@ def replay(path: Path) -> str:
     return "\n\n".join(_replay_block(runner, block) for block in blocks) + "\n"
 
 
-def _replay_block(runner: "Runner", block: str) -> str:
+def _replay_block(runner: Runner, block: str) -> str:
     lines = block.split("\n")
     given = lines[: lines.index("---")] if "---" in lines else lines
     commands = [line for line in given if line.strip() and not line.startswith("#")]

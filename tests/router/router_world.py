@@ -108,7 +108,7 @@ class WorldRouter:
     def connect(self, address, on_data, on_closed) -> FrontLane:
         return FrontLane(SimpleNamespace(host=self), self._members[address], on_data, on_closed)
 
-    def client(self) -> "RouterClient":
+    def client(self) -> RouterClient:
         return RouterClient(self.world, self)
 
 

@@ -59,6 +59,6 @@ def until_gone(client: Any, name: str) -> None:
     wait_until(gone, f"{name} is gone")
 
 
-def db_of(cluster: Any, **login: Any) -> "redis.RedisCluster[str]":
+def db_of(cluster: Any, **login: Any) -> redis.RedisCluster[str]:
     endpoint = cluster["ClusterEndpoint"]
     return redis.RedisCluster(host=endpoint["Address"], port=endpoint["Port"], decode_responses=True, **login)

@@ -64,7 +64,7 @@ class Administered(Simulation):
         def propose() -> None:
             try:
                 self.proposals[number] = settings.propose(changes, seen)
-            except (NotLeader, SettingsConflict):
+            except NotLeader, SettingsConflict:
                 pass
 
         def send() -> None:

@@ -64,7 +64,7 @@ def start_in_cgroup(launcher: Launcher, node: NodeId, cgroup: Path, python: str 
     subprocess.run([python, "-c", _START, cgroup, launcher.directory, node], check=True)
 
 
-def start_with_parent(launcher: Launcher, node: NodeId, cgroup: Path) -> "subprocess.Popen[bytes]":
+def start_with_parent(launcher: Launcher, node: NodeId, cgroup: Path) -> subprocess.Popen[bytes]:
     """Start `node` in `cgroup`, and return its parent process. That process exits with the node's exit code,
     or with 256 minus the number of the signal that has ended the node."""
     command = [sys.executable, "-c", _START + _WAIT, cgroup, launcher.directory, node]

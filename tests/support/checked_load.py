@@ -68,18 +68,18 @@ class CheckedLoad:
     @classmethod
     def to(
         cls, addresses: Sequence[Address], *, clients: int = 1, lists: int = LISTS, **options: Any
-    ) -> "CheckedLoad":
+    ) -> CheckedLoad:
         """Return a load on the cluster at `addresses`. `options` are those of `RedirectedClient`."""
         return cls(
             [RedirectedClient(addresses, **options) for _ in range(clients)], lists=lists, may_fail=True
         )
 
     @classmethod
-    def through(cls, client: Any) -> "CheckedLoad":
+    def through(cls, client: Any) -> CheckedLoad:
         """Return a load that uses a stock client without pauses. The caller closes the client."""
         return cls([client], lists=LISTS_OF_STOCK_CLIENT, may_fail=False)
 
-    def __enter__(self) -> "CheckedLoad":
+    def __enter__(self) -> CheckedLoad:
         for thread in self._threads:
             thread.start()
         return self
@@ -196,7 +196,7 @@ class RedirectedClient:
                 self.redirected_to.add((moved.host, moved.port))
                 self._owners[key] = self._translate((moved.host, moved.port))
                 continue
-            except (NotExecutedError, redis.ConnectionError, redis.TimeoutError):
+            except NotExecutedError, redis.ConnectionError, redis.TimeoutError:
                 self._avoid(address)
                 raise
             except redis.RedisError:

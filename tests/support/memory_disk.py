@@ -16,7 +16,7 @@ class PowerCut(Exception):
 
 
 class MemoryFile:
-    def __init__(self, disk: "MemoryDisk", size: int) -> None:
+    def __init__(self, disk: MemoryDisk, size: int) -> None:
         self.disk = disk
         self.durable = bytearray(size)
         self.current = bytearray(size)
@@ -54,7 +54,7 @@ class MemoryFile:
 
     def close(self) -> None: ...
 
-    def survivor(self, disk: "MemoryDisk", rng: random.Random) -> "MemoryFile":
+    def survivor(self, disk: MemoryDisk, rng: random.Random) -> MemoryFile:
         content = bytearray(self.durable)
         for position, data in self.pending:
             for start in range(position - position % SECTOR, position + len(data), SECTOR):
@@ -105,7 +105,7 @@ class MemoryDisk:
         self.count()
         self.durable_names = dict(self.names)
 
-    def after_power_cut(self, rng: random.Random) -> "MemoryDisk":
+    def after_power_cut(self, rng: random.Random) -> MemoryDisk:
         """Return the disk as the next boot would find it. Unsynced directory changes are either all kept or
         all lost."""
         disk = MemoryDisk()
@@ -115,7 +115,7 @@ class MemoryDisk:
         disk.durable_names = dict(disk.names)
         return disk
 
-    def copy(self) -> "MemoryDisk":
+    def copy(self) -> MemoryDisk:
         """Return a copy of this disk in which all current contents are durable."""
         disk = MemoryDisk()
         for name, file in self.names.items():

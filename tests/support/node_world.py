@@ -62,7 +62,7 @@ def transport_of(session):
 class Client:
     """A client connection to one member. `call` sends a command, and `replies` holds the parsed replies."""
 
-    def __init__(self, world: "World", member: "Member", protocol: int = 2, address: str = "test:1") -> None:
+    def __init__(self, world: World, member: Member, protocol: int = 2, address: str = "test:1") -> None:
         self.world = world
         self.closed = False
         self.paused = False
@@ -139,7 +139,7 @@ class Member:
     node: Node = field(init=False)
     clients: Acceptor = field(init=False)  # the node's, behind the native path's sockets if it has any
     engine: ModelEngine = field(init=False)
-    host: "MemberHost" = field(init=False)
+    host: MemberHost = field(init=False)
     alive: bool = False
     paused: bool = False
     generation: int = 0
@@ -166,7 +166,7 @@ class Timer:
 class MemberHost:
     """The `Host` for one incarnation of a member. Callbacks of an earlier incarnation are dropped."""
 
-    def __init__(self, world: "World", member: Member) -> None:
+    def __init__(self, world: World, member: Member) -> None:
         self.world = world
         self.member = member
         self.generation = member.generation
@@ -178,7 +178,7 @@ class MemberHost:
     def quiesce_us(self) -> int:
         return self.member.node.quiesce_us()
 
-    def start_timer(self, delay_us: int, callback: Callable[[], None]) -> "Timer":
+    def start_timer(self, delay_us: int, callback: Callable[[], None]) -> Timer:
         timer = Timer(callback)
         self.after(delay_us, timer)
         return timer

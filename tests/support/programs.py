@@ -14,7 +14,7 @@ AZIMUTH = (sys.executable, "-P", "-m", "azimuth.cli.main")
 Where = Any  # a cluster's directory, a cluster, or None for a command without --dir
 
 
-def run_azimuth(where: Where, *words: object, stdin: str = "") -> "subprocess.CompletedProcess[str]":
+def run_azimuth(where: Where, *words: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
     """Run an `azimuth` command in a new process, and return the result whatever its exit code."""
     if where is not None:
         words = (*words, "--dir", _directory_of(where))
@@ -37,7 +37,7 @@ def refusal(where: Where, *words: object) -> str:
     return _output(done, code=1) + done.stderr
 
 
-def json_output(done: "subprocess.CompletedProcess[str]") -> Any:
+def json_output(done: subprocess.CompletedProcess[str]) -> Any:
     """Assert that a process has succeeded, and return its parsed output."""
     return json.loads(_output(done))
 
@@ -46,7 +46,7 @@ def _directory_of(where: Where) -> Path:
     return where if isinstance(where, Path | str) else getattr(where, "launcher", where).directory
 
 
-def _output(done: "subprocess.CompletedProcess[str]", code: int = 0) -> str:
+def _output(done: subprocess.CompletedProcess[str], code: int = 0) -> str:
     assert done.returncode == code, f"exit code {done.returncode}: {done.stdout}{done.stderr}"
     return done.stdout
 

@@ -84,7 +84,7 @@ class RunningCluster:
         """Return a minimal client that exposes error replies and lost connections to the test."""
         return Client(self.addresses)
 
-    def node_client(self, node: NodeId) -> "redis.Redis":
+    def node_client(self, node: NodeId) -> redis.Redis:
         """Return a non-cluster redis-py client for one node."""
         host, port = self.address(node)
         return redis.Redis(host=host, port=port, socket_timeout=DEADLINE_S, decode_responses=True)
@@ -196,7 +196,7 @@ class Cluster(RunningCluster):
         super().__init__(Launcher(directory))
         self._options = {"shards": shards, "replicas": replicas}
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Cluster:
         self.up(**self._options)
         return self
 

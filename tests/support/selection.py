@@ -166,7 +166,7 @@ class QuickRun:
         self._has_started_process = False
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, None, None]:
+    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
         yield
         if self._has_started_process and not item.get_closest_marker("quick"):
             pytest.fail(

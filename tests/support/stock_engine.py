@@ -24,11 +24,11 @@ ANSWERED_WITHIN_S = 20.0
 class StockEngine:
     """A running valkey-server or redis-server."""
 
-    def __init__(self, path: str, process: "subprocess.Popen[bytes]") -> None:
+    def __init__(self, path: str, process: subprocess.Popen[bytes]) -> None:
         self._path = path
         self._process = process
 
-    def connect(self) -> "Connection":
+    def connect(self) -> Connection:
         return Connection(self._path)
 
 
@@ -44,7 +44,7 @@ class Connection:
             self._socket = tls.wrap_socket(self._socket, server_hostname=address[0])
         self._reader = hiredis.Reader(notEnoughData=...)  # False is a reply in RESP3
 
-    def __enter__(self) -> "Connection":
+    def __enter__(self) -> Connection:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -102,14 +102,14 @@ def stock_engine(binary: str, *options: str) -> Iterator[StockEngine]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def _wait_for(path: str, process: "subprocess.Popen[bytes]", log: Path) -> None:
+def _wait_for(path: str, process: subprocess.Popen[bytes], log: Path) -> None:
     deadline = time.monotonic() + STARTED_WITHIN_S
     while True:
         try:
             with Connection(path) as connection:
                 if connection.call(b"PING") in (b"PONG", "PONG"):
                     return
-        except (OSError, ConnectionError):
+        except OSError, ConnectionError:
             pass
         if process.poll() is not None or time.monotonic() > deadline:
             raise AssertionError(

@@ -59,7 +59,7 @@ def check_tools() -> None:
         )
 
 
-def make_tracer(directory: Path) -> "Coverage":
+def make_tracer(directory: Path) -> Coverage:
     """Create a tracer of the pure packages, which saves its data to a file of its own in `directory`."""
     from coverage import Coverage
 

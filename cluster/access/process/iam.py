@@ -34,7 +34,7 @@ def verifies(token: str, user: str, cluster: str, keys: Mapping[str, IamKey], no
     `cluster` at Unix time `now_s`."""
     try:
         return _verifies(token, user, cluster, keys, now_s)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return False
 
 

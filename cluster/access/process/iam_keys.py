@@ -39,7 +39,7 @@ def load(directory: Path) -> dict[str, IamKey]:
         return {}
     except OSError as error:
         raise ConfigError(f"{path}: {(error.strerror or '').lower()}") from None
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise ConfigError(f"{path}: not a file of access keys") from None
 
 

@@ -63,7 +63,7 @@ def replay_into(client: Any, reader: ReplaySource, end: int, on_bytes: Callable[
             for piece in _reported(reader.effects(), on_bytes):
                 connection.sendall(piece)
             _wait_for_offset(client, connection, end)
-        except (ConnectionError, redis.exceptions.RedisError):
+        except ConnectionError, redis.exceptions.RedisError:
             raise EngineError(f"the engine does not accept the archived data: {last_words(log)}") from None
     if client.info("stats").get("unexpected_error_replies"):
         raise EngineError(f"the engine could not apply an archived command: {_first_refusal(log)}")

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise, zip_longest
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from azimuth.cluster.archive.archiver import LAG_MS_MAX
 from azimuth.cluster.archive.catalog import Catalog, list_cluster_ids, read_cluster_info
@@ -24,7 +24,6 @@ RELISTINGS: Final = 5
 RANGES_SHOWN: Final = 5
 UNKNOWN_NAME: Final = "unknown"
 ONE_LOSS_MS: Final = 600_000  # shards that start again empty within this time have been lost together
-_T = TypeVar("_T")
 
 
 class Loss(NamedTuple):
@@ -76,7 +75,7 @@ class ArchiveSummary:
         return f"it can restore {', and '.join(shown)}{earlier}"
 
 
-def with_relisting(catalog: Catalog, read: Callable[[Catalog], _T]) -> _T:
+def with_relisting[T](catalog: Catalog, read: Callable[[Catalog], T]) -> T:
     """Return `read(catalog)`. Lists the store again if an object is missing, because a running cluster
     replaces its last segments and prunes its first."""
     for _ in range(RELISTINGS):

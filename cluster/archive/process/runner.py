@@ -17,7 +17,7 @@ from functools import partial
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.archive.layout import ClusterInfo
 from azimuth.cluster.archive.replay import REPLAYED
@@ -42,7 +42,6 @@ LAST_FLUSH_S: Final = 2.0
 RETRY_S: Final = 1.0
 POLL_S: Final = 0.05
 PAUSE_US: Final = 10_000_000  # how long one request to complete the archive holds the clients' writes
-_T = TypeVar("_T")
 _Work = Callable[[ShardWriter], Any] | None  # None requests the store's identity
 _Request = tuple[_Work, Callable[[Any], None]]
 
@@ -68,7 +67,7 @@ class WorkerProcess:
         self._child: tuple[subprocess.Popen[bytes], Connection, WorkerConfig] | None = None
         threading.Thread(target=self._serve, name="archive", daemon=True).start()
 
-    def run(self, work: Callable[[ShardWriter], _T], on_done: Callable[[_T | Exception], None]) -> None:
+    def run[T](self, work: Callable[[ShardWriter], T], on_done: Callable[[T | Exception], None]) -> None:
         self._queue.put((work, on_done))
 
     def adopt_store(self, on_done: OnIdentity) -> None:
@@ -118,7 +117,7 @@ class WorkerProcess:
             connection.send(work)
             if connection.poll(REQUEST_S):
                 return connection.recv()
-        except (OSError, EOFError):
+        except OSError, EOFError:
             if time.monotonic() - began_s < REQUEST_S:
                 raise
         finally:

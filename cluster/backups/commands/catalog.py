@@ -175,7 +175,7 @@ def decode_set(name: str, data: bytes) -> SnapshotSet:
 def _decode_set(name: str, data: bytes) -> SnapshotSet:
     try:
         record = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise SnapshotInvalid("the manifest is not JSON (truncated?)") from None
     version = record.get("format") if isinstance(record, dict) else None
     if version not in (FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION):

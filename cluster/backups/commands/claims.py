@@ -83,7 +83,7 @@ def _read_if_live(store: SnapshotRepository, key: str) -> Claim | None:
     try:
         claim = Claim(*json.loads(store.read(key))[: len(Claim._fields)])
         is_renewed = abs(store.age_s(key)) < ABANDONED_S
-    except (ObjectMissing, ValueError, TypeError, KeyError):  # released or damaged
+    except ObjectMissing, ValueError, TypeError, KeyError:  # released or damaged
         return None
     has_ended = claim.pid_scope == _pid_scope() and not is_alive(ProcessRef(claim.pid, claim.born))
     return claim if is_renewed and not has_ended else None

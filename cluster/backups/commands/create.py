@@ -316,7 +316,7 @@ class _Receiver:
     report: Report
     manifest: Snapshot | None = None
     size: int = 0
-    sha256: "hashlib._Hash" = field(default_factory=hashlib.sha256)
+    sha256: hashlib._Hash = field(default_factory=hashlib.sha256)
 
     def on_reply(self, reply: admin_pb2.SnapshotReply) -> None:
         kind = reply.WhichOneof("body")

@@ -44,7 +44,7 @@ class WrappedKey:
     id: str = ""  # `id_of` the unwrapped key; "" if it was not recorded
     earlier: tuple[tuple[str, str], ...] = ()  # `key` and `provider` before each rotation, newest first
 
-    def alternatives(self) -> list["WrappedKey"]:
+    def alternatives(self) -> list[WrappedKey]:
         """Return the key as each of its master keys has wrapped it, newest first."""
         return [WrappedKey(*each, self.id) for each in ((self.key, self.provider), *self.earlier)]
 

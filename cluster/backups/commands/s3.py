@@ -54,7 +54,7 @@ class S3Repository:
         self._is_directory_bucket = bucket.endswith(("--x-s3", "--xa-s3"))
 
     @classmethod
-    def open(cls, url: str) -> "S3Repository":
+    def open(cls, url: str) -> S3Repository:
         """Open the repository at an `s3://` URL. Raises ConfigError if the URL is invalid, or boto3 is
         missing or cannot create a client."""
         found = _URL.fullmatch(url)
@@ -168,7 +168,7 @@ class S3Repository:
             data: bytes = answer["Body"].read()
         return data[:bytes_max]
 
-    def folders(self, prefix: str) -> "list[str]":
+    def folders(self, prefix: str) -> list[str]:
         with self._translated_errors(prefix):
             pages = self._client.get_paginator("list_objects_v2").paginate(
                 Bucket=self._bucket, Prefix=self._prefix + prefix, Delimiter="/"
@@ -182,7 +182,7 @@ class S3Repository:
         paths = (key[len(prefix) :].partition("/") for key in keys)
         return sorted({name for name, slash, _ in paths if slash} - {IDENTITY_NAME})
 
-    def list(self, prefix: str) -> "list[StoredObject]":
+    def list(self, prefix: str) -> list[StoredObject]:
         with self._translated_errors(prefix):
             pages = self._client.get_paginator("list_objects_v2").paginate(
                 Bucket=self._bucket, Prefix=self._listable(prefix)
@@ -199,7 +199,7 @@ class S3Repository:
         """Return the longest prefix that the bucket can list and that includes all keys with `prefix`."""
         return self._prefix + (prefix[: prefix.rfind("/") + 1] if self._is_directory_bucket else prefix)
 
-    def keys_after(self, folder: str, after: str, count: int) -> "Sequence[str]":
+    def keys_after(self, folder: str, after: str, count: int) -> Sequence[str]:
         if self._is_directory_bucket:
             return [key for key, _ in self.list(folder) if key > after][:count]
         keys, start = list[str](), {"StartAfter": self._prefix + after}

@@ -242,7 +242,7 @@ class Scratch:
                 [read.summary(found[ours])], [read.summary(found[theirs])], 0
             )
 
-        return list(map(are_equal, names[::2], names[1::2]))
+        return list(map(are_equal, names[::2], names[1::2], strict=False))
 
 
 def _hashes_with_expiry(stats: dict[str, int]) -> int:
@@ -304,7 +304,7 @@ def loaded(
             process.wait()
 
 
-def _stream_to_engine(rdb: DataFile, pipe: Path, process: "subprocess.Popen[bytes]") -> None:
+def _stream_to_engine(rdb: DataFile, pipe: Path, process: subprocess.Popen[bytes]) -> None:
     """Decrypt `rdb` and stream it to a starting engine through a named pipe. This avoids writing an
     unencrypted copy to disk. If the stream ends early, the engine reports the error."""
     waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S, clock=time)
@@ -323,7 +323,7 @@ def _stream_to_engine(rdb: DataFile, pipe: Path, process: "subprocess.Popen[byte
 
 
 def _wait_loaded(
-    process: "subprocess.Popen[bytes]", scratch: Scratch, log: Path, label: str, report: Report
+    process: subprocess.Popen[bytes], scratch: Scratch, log: Path, label: str, report: Report
 ) -> None:
     waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S, clock=time)
     while True:
@@ -337,7 +337,7 @@ def _wait_loaded(
                 int(state.get("loading_loaded_bytes", 0)),
                 int(state.get("loading_total_bytes", 0)),
             )
-        except (redis.exceptions.ConnectionError, OSError):
+        except redis.exceptions.ConnectionError, OSError:
             if process.poll() is not None:
                 raise SnapshotInvalid(f"{label}: the engine does not load it: {_load_error(log)}") from None
         waiter.sleep()

@@ -125,16 +125,16 @@ class SnapshotRepository(Protocol):
         if it does not exist."""
         ...
 
-    def folders(self, prefix: str) -> "list[str]":
+    def folders(self, prefix: str) -> list[str]:
         """Return the sorted names of the folders directly under `prefix`, which is "" or ends with a
         slash."""
         ...
 
-    def list(self, prefix: str) -> "list[StoredObject]":
+    def list(self, prefix: str) -> list[StoredObject]:
         """Return all objects whose key begins with `prefix`, sorted by key."""
         ...
 
-    def keys_after(self, folder: str, after: str, count: int) -> "Sequence[str]":
+    def keys_after(self, folder: str, after: str, count: int) -> Sequence[str]:
         """Return the first `count` keys in `folder` that sort after the key `after`, in ascending order. The
         folder ends with a slash, and has no subfolders."""
         ...
@@ -243,12 +243,12 @@ class DirectoryRepository:
         with self._translated_errors(key), open(self._path(key), "rb") as file:
             return file.read(bytes_max)
 
-    def folders(self, prefix: str) -> "list[str]":
+    def folders(self, prefix: str) -> list[str]:
         with self._translated_errors(prefix or "."):
             _, folders, _ = next(os.walk(self._root / prefix, onerror=_raise_unless_missing), ("", [], []))
         return sorted(folders)
 
-    def list(self, prefix: str) -> "list[StoredObject]":
+    def list(self, prefix: str) -> list[StoredObject]:
         found = []
         with self._translated_errors(prefix or "."):
             top = self._root / prefix.rpartition("/")[0]
@@ -261,7 +261,7 @@ class DirectoryRepository:
                             found.append(StoredObject(key, path.lstat().st_size))
         return sorted(found)
 
-    def keys_after(self, folder: str, after: str, count: int) -> "Sequence[str]":
+    def keys_after(self, folder: str, after: str, count: int) -> Sequence[str]:
         with self._translated_errors(folder):
             _, _, names = next(os.walk(self._root / folder, onerror=_raise_unless_missing), ("", [], []))
         return heapq.nsmallest(count, (key for name in names if (key := folder + name) > after))
@@ -314,7 +314,7 @@ class DirectoryRepository:
         return self._root / key
 
     @contextmanager
-    def _writing(self, key: str) -> "Iterator[tuple[Path, Path]]":
+    def _writing(self, key: str) -> Iterator[tuple[Path, Path]]:
         """Yield a temporary path and the target path for `key`. Afterwards sync the directory and remove the
         temporary file."""
         target = self._path(key)
@@ -338,7 +338,7 @@ class DirectoryRepository:
                 yield
             finally:
                 self._check_identity()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise ObjectMissing(f"{self._root}: {key} is missing") from None
         except FileExistsError:
             raise ObjectExists(f"{self._root}: {key} is there already") from None

@@ -49,7 +49,7 @@ class KubernetesApi:
         self.namespace = (service_account / "namespace").read_text(encoding="utf-8").strip()
 
     @classmethod
-    def in_cluster(cls) -> "KubernetesApi":
+    def in_cluster(cls) -> KubernetesApi:
         """Return a client for the pod's own namespace. Raises ConfigError outside a pod with an API token."""
         host = os.environ.get("KUBERNETES_SERVICE_HOST")
         if not host or not (SERVICE_ACCOUNT / "token").exists():
@@ -161,7 +161,7 @@ def _reason(status: int, content: bytes) -> str:
         return "the Job's service account is gone, probably because Helm has timed out: run Helm again"
     try:
         return str(json.loads(content)["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return f"HTTP status {status}"
 
 

@@ -57,7 +57,7 @@ class Release:
     values: Mapping[str, Any]
 
     @classmethod
-    def parse(cls, name: str, namespace: str, values_json: str) -> "Release":
+    def parse(cls, name: str, namespace: str, values_json: str) -> Release:
         """Create a release from its values in JSON. Raises ConfigError if they are not a JSON object."""
         try:
             return cls(name, namespace, dict(json.loads(values_json)))

@@ -93,7 +93,7 @@ class State:
     is_stopped: bool = False  # a command has stopped all nodes, and none was started since
 
     @classmethod
-    def read(cls, path: Path) -> "State":
+    def read(cls, path: Path) -> State:
         """Read the cluster's state.json from `path`. A missing or damaged file gives an empty state.
 
         Running nodes are not lost that way, because commands that change the cluster also look for them in
@@ -107,7 +107,7 @@ class State:
             }
             isolated = [Az(az) for az in raw["isolated"]]
             return cls(nodes, isolated, dict(raw.get("begun", {})), bool(raw.get("stopped")))
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        except OSError, ValueError, KeyError, TypeError, AttributeError:
             return cls()
 
     def write(self, path: Path) -> None:
@@ -373,7 +373,7 @@ class ClusterDirectory(Platform):
         try:
             raw = json.loads(self._marker(shard, FOUNDERS).read_bytes())
             return dict(raw["founders"]), bool(raw["lost"])
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             return {}, False
 
     def store_founders(self, shard: ShardId, founders: dict[str, int], *, lost: bool) -> None:

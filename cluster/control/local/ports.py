@@ -7,7 +7,7 @@ if the kernel had assigned the port to another process's outgoing connection, it
 import socket
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
@@ -21,15 +21,13 @@ RELEASED_WITHIN_S = 75.0  # TIME_WAIT lasts 60 s on Linux
 POLL_S = 0.2
 WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # each with a local address that reaches such a listener
 
-_T = TypeVar("_T")
-
 
 class PortsLinger(ConfigError):
     """An error raised when the ports that nodes need are held only by closed connections in TIME_WAIT, and so
     will soon be free."""
 
 
-def once_released(action: Callable[[], _T], on_progress: Callable[[str], None] | None) -> _T:
+def once_released[T](action: Callable[[], T], on_progress: Callable[[str], None] | None) -> T:
     """Call `action` and return its result, retrying while a port that it needs is in TIME_WAIT.
 
     `action` must raise PortsLinger for such a port. The error is re-raised after RELEASED_WITHIN_S seconds,
@@ -99,7 +97,7 @@ def port_is_free(host: str, port: int) -> bool:
     address."""
     try:
         found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     local = [(family, address) for family, _, _, _, address in found if _can_bind(family, address, 0)]
     return bool(local) and all(_can_bind(family, address, port) for family, address in local)

@@ -88,7 +88,7 @@ def _read_copy(launcher: ClusterDirectory, data: Path, keys: FileKeys | None) ->
             copy = decode_local(file.read(0, file.size()), launcher.topology.cluster_id)
     except PermissionError:
         raise
-    except (OSError, ValueError):  # missing or damaged, which the node also takes for empty
+    except OSError, ValueError:  # missing or damaged, which the node also takes for empty
         copy = LocalSettings()
     return _after_startup(launcher, copy)
 

@@ -98,7 +98,7 @@ class UpOptions:
     other_flags: Mapping[str, Any] = field(default_factory=dict)  # declared flags without a field, by name
 
     @classmethod
-    def from_arguments(cls, **arguments: Any) -> "UpOptions":
+    def from_arguments(cls, **arguments: Any) -> UpOptions:
         """Create the options from a command's arguments, which may include any declared flag. Raises
         TypeError for an unknown name."""
         without_field = {key.name for key in KEYS if key.option.flag} - {each.name for each in fields(cls)}

@@ -51,7 +51,7 @@ class NodeSample:
     host: Mapping[str, float] = field(default_factory=dict)
     calls: tuple[Calls, ...] = ()
 
-    def asked(self, *, is_replica: bool) -> "NodeSample":
+    def asked(self, *, is_replica: bool) -> NodeSample:
         """Return a copy of the sample that counts only commands sent by clients. For a replica, this drops
         the write commands, because they came from the primary."""
         if not is_replica:

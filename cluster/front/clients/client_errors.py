@@ -15,7 +15,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Concatenate, Final, NamedTuple, ParamSpec, Protocol, TypeVar, runtime_checkable
+from typing import Concatenate, Final, NamedTuple, Protocol, runtime_checkable
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.types import Log
@@ -42,13 +42,8 @@ class ErrorOwner(Protocol):
         ...
 
 
-_Owner = TypeVar("_Owner", bound=ErrorOwner)
-_Result = TypeVar("_Result")
-_Arguments = ParamSpec("_Arguments")
-
-
-def call_for(
-    owner: ErrorOwner, function: Callable[_Arguments, object], *args: _Arguments.args, **kw: _Arguments.kwargs
+def call_for[**Arguments](
+    owner: ErrorOwner, function: Callable[Arguments, object], *args: Arguments.args, **kw: Arguments.kwargs
 ) -> None:
     """Call `function`, which works for the one client `owner`, and contain its errors."""
     try:
@@ -57,13 +52,13 @@ def call_for(
         owner.on_internal_error(error)
 
 
-def contained(
-    method: Callable[Concatenate[_Owner, _Arguments], _Result],
-) -> Callable[Concatenate[_Owner, _Arguments], _Result | None]:
+def contained[Owner: ErrorOwner, **Arguments, Result](
+    method: Callable[Concatenate[Owner, Arguments], Result],
+) -> Callable[Concatenate[Owner, Arguments], Result | None]:
     """Make a session's method contain its errors. The method then returns None."""
 
     @wraps(method)
-    def call(owner: _Owner, /, *args: _Arguments.args, **kw: _Arguments.kwargs) -> _Result | None:
+    def call(owner: Owner, /, *args: Arguments.args, **kw: Arguments.kwargs) -> Result | None:
         try:
             return method(owner, *args, **kw)
         except Exception as error:

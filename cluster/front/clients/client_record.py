@@ -47,7 +47,7 @@ class ClientRecord:
     tracking: tuple[bytes, ...] = ()  # the encoded CLIENT TRACKING commands that are in effect
     no_touch: bool = False
 
-    def after_setting(self, args: Sequence[bytes]) -> "ClientRecord":
+    def after_setting(self, args: Sequence[bytes]) -> ClientRecord:
         """Return the record after a successful command of `SETTINGS`."""
         words = [word.lower() for word in args]
         if words[0] == b"select":
@@ -64,7 +64,7 @@ class ClientRecord:
         )  # more prefixes
 
     @classmethod
-    def from_fields(cls, fields: RecordFields) -> "ClientRecord":
+    def from_fields(cls, fields: RecordFields) -> ClientRecord:
         """Return the record that has the `fields` that are set, and the defaults otherwise."""
         user, password = fields.user or b"", fields.password
         library = zip(LIBRARY_FIELDS, (fields.library_name, fields.library_version), strict=True)
@@ -85,11 +85,11 @@ class ClientRecord:
             self.user.encode(), password, *numbers, self.name, *map(self.library.get, LIBRARY_FIELDS)
         )
 
-    def without_engine_settings(self) -> "ClientRecord":
+    def without_engine_settings(self) -> ClientRecord:
         """Return the record without CLIENT TRACKING and NO-TOUCH, which is what a new connection has."""
         return replace(self, tracking=(), no_touch=False) if self.tracking or self.no_touch else self
 
-    def commands_to_reach(self, wanted: "ClientRecord") -> list[bytes]:
+    def commands_to_reach(self, wanted: ClientRecord) -> list[bytes]:
         """Encode the commands that change a connection with this record into one with `wanted`, except for
         its protocol. Each command's reply is OK or an error."""
         commands = []

@@ -37,7 +37,7 @@ class SlotScan:
         self,
         receiver: Receiver,
         args: list[bytes],
-        send: Callable[["SlotScan", bytes], None],
+        send: Callable[[SlotScan, bytes], None],
         owns: Callable[[Slot], bool],
     ) -> None:
         """Parse the arguments of CLUSTER COUNTKEYSINSLOT or GETKEYSINSLOT, and raise Err if they are invalid.

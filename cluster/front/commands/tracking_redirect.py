@@ -31,7 +31,7 @@ class Listener(Protocol):
     id: int
     closed: bool
     farewell: bytes  # not empty if another node forwards the client's commands
-    relays: "set[Relay]"  # the relays that deliver to this client
+    relays: set[Relay]  # the relays that deliver to this client
 
     def send_invalidation(self, frame: bytes) -> None:
         """Send an invalidation to the client. `frame` is a RESP3 push message."""

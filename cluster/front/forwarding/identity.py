@@ -40,7 +40,7 @@ class NodeIdentity(NamedTuple):
     node: NodeId = NodeId("")
 
     @classmethod
-    def of(cls, report: NodeReport) -> "NodeIdentity":
+    def of(cls, report: NodeReport) -> NodeIdentity:
         """Return the identity of the node that has sent `report`."""
         return cls(report.cluster_id, report.shard, report.node)
 

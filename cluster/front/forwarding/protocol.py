@@ -51,7 +51,7 @@ class Introduction(NamedTuple):
     name: bytes
     library: dict[bytes, bytes]
 
-    def behind_router(self, router_address: str) -> "Introduction":
+    def behind_router(self, router_address: str) -> Introduction:
         """Return the identity with the host of `router_address`, because a router cannot prove its client's
         host. The port stays the client's: all clients of a router share one connection, and CLIENT KILL must
         be able to tell them apart by their addresses."""

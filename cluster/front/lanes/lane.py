@@ -100,7 +100,7 @@ class ScriptReply:
     def __init__(
         self,
         receiver: Receiver,
-        on_executed: Callable[["ScriptReply", Offset, Offset], None],
+        on_executed: Callable[[ScriptReply, Offset, Offset], None],
         *,
         apart: bool,
     ) -> None:
@@ -246,7 +246,7 @@ class ClientLane:
         on_boundary: Callable[[Offset], None],
         on_lost: Callable[[], None],
         call_soon: Callable[[Callable[[], None]], None],
-        on_role_refused: Callable[["ClientLane"], None] = lambda lane: None,
+        on_role_refused: Callable[[ClientLane], None] = lambda lane: None,
         user: str | None = None,
         database: int = 0,
         learns_id: bool = False,

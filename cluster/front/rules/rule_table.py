@@ -12,7 +12,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from azimuth.cluster.front.native.core import Rule
 from azimuth.cluster.front.protocol.command_table import CommandTable
@@ -35,8 +35,6 @@ from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.rdb.bloom import BLOOM_ID, EXPANSION_1_REFUSAL
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX, EXPIRING_FIELD_REFUSAL, HASH_NAME_BYTES_MAX
 from azimuth.cluster.types import MARK_PREFIX
-
-_Kind = TypeVar("_Kind", bound=CommandRule)
 
 RESTORES: Final = ("restore", "restore-asking")
 
@@ -700,9 +698,9 @@ RULES: Final[tuple[CommandRule, ...]] = (
 )
 
 
-def by_command(kind: type[_Kind], entry_point: EntryPoint) -> dict[str, list[_Kind]]:
+def by_command[Kind: CommandRule](kind: type[Kind], entry_point: EntryPoint) -> dict[str, list[Kind]]:
     """Return the rules of the class `kind` that hold at `entry_point`, by the name of each command."""
-    found = defaultdict[str, list[_Kind]](list)
+    found = defaultdict[str, list[Kind]](list)
     for rule in RULES:
         if isinstance(rule, kind) and rule.holds_at(entry_point):
             for name in rule.commands:
@@ -710,7 +708,9 @@ def by_command(kind: type[_Kind], entry_point: EntryPoint) -> dict[str, list[_Ki
     return dict(found)
 
 
-def for_engine(rules: dict[str, list[_Kind]], name: str, table: CommandTable) -> Iterator[_Kind]:
+def for_engine[Kind: CommandRule](
+    rules: dict[str, list[Kind]], name: str, table: CommandTable
+) -> Iterator[Kind]:
     """Yield those rules for the command `name`, in a result of `by_command`, that the engine needs. `table`
     has the engine's commands."""
     if name in table.specs:

@@ -316,7 +316,7 @@ class Dispatcher:
             return False
         try:
             self._pipeline.wait_for_primary(command)
-        except (ClusterDown, Loading):
+        except ClusterDown, Loading:
             raise Loading("this node cannot check the login until it has caught up with its shard") from None
         return True
 

@@ -182,10 +182,10 @@ class SessionHost(Protocol):
 
     table: CommandTable | None
     turns: Turns
-    server_state: "SharedServerState"
+    server_state: SharedServerState
 
     @property
-    def engine_host(self) -> "EngineHost | None":
+    def engine_host(self) -> EngineHost | None:
         """The services that need an engine, or None in a router."""
         ...
 
@@ -370,7 +370,7 @@ class EngineHost(SessionHost, Protocol):
         """Whether new blocking commands must wait, although other commands are executed."""
         ...
 
-    def memory_check(self) -> "HostAnswer | None":
+    def memory_check(self) -> HostAnswer | None:
         """Return a probe that replies `-OOM …` if the engine's memory is full. Returns None if there is no
         limit."""
         ...

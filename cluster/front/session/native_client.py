@@ -6,7 +6,7 @@ continues after those replies, unless the session has state that needs Python, s
 """
 
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.clients.client_errors import call_for
@@ -24,10 +24,7 @@ STREAMS_A_TURN = 16  # so that a burst of clients does not delay heartbeats
 LOST_ON_CLOSE = LostReplies(*lost_replies(CONNECTION_CLOSING))
 
 
-S = TypeVar("S")
-
-
-class Acceptor(Protocol[S]):
+class Acceptor[S](Protocol):
     """An object that accepts clients. It returns the `S` that must get a client's input."""
 
     def open_session(self, transport: Transport, address: str) -> S: ...

@@ -60,7 +60,7 @@ class SessionBudget(Protocol):
 
     flow: FlowControl
 
-    def on_growth(self, session: "Session") -> None:
+    def on_growth(self, session: Session) -> None:
         """Measure a session that may hold more memory than before."""
         ...
 
@@ -68,13 +68,13 @@ class SessionBudget(Protocol):
         """Disconnect clients now if they are far beyond the budget."""
         ...
 
-    def maybe_reserve(self, session: "Session", size: int) -> bool:
+    def maybe_reserve(self, session: Session, size: int) -> bool:
         """Reserve `size` bytes for a large transfer, or return False and resume the session later."""
         ...
 
 
 class AnsweringHost(SessionHost, Protocol):
-    def answer(self, session: "Session", spec: CommandSpec, args: list[bytes]) -> bytes:
+    def answer(self, session: Session, spec: CommandSpec, args: list[bytes]) -> bytes:
         """Return the reply to a command that the node answers without the engine, such as PING or CLUSTER
         SLOTS. Raises ReplyError if the command fails."""
         ...

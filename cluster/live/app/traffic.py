@@ -125,7 +125,7 @@ class TrafficMeter:
         self._paused_us: dict[ShardId, int] = {}  # since when a shard has only failed
         self._answering: dict[ShardId, Place] = {}  # from where each shard has answered last
 
-    def observe(self, place: Place, silence: Silence) -> "ConnectionObserver":
+    def observe(self, place: Place, silence: Silence) -> ConnectionObserver:
         """Count a new connection to `place`, and return the observer for its bytes."""
         with self._lock:
             self._traffic.connections += 1

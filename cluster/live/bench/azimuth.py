@@ -4,7 +4,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.admin_client import AdminClient
@@ -26,8 +25,6 @@ NAME = "Azimuth"
 PYTHON = "Azimuth, plain Python"  # the native path is not built, or is disabled
 ROUND_TRIES = 5
 WAKE_S = 0.5  # more than an election timeout
-
-Figure = TypeVar("Figure")
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +131,7 @@ class PausedCluster:
         finally:
             self._ours.launcher.pause(self._ours.launcher.node_ids())
 
-    def measure(self, function: Callable[[Side], Figure]) -> Figure:
+    def measure[Figure](self, function: Callable[[Side], Figure]) -> Figure:
         """Return the result of a measurement that needs no load generator, once all nodes have caught up."""
         self._wake()
         try:

@@ -52,7 +52,7 @@ def etcd_cluster() -> Iterator[str]:
         yield address
 
 
-def ctl(address: str, *arguments: str, given: str = "") -> "subprocess.CompletedProcess[str]":
+def ctl(address: str, *arguments: str, given: str = "") -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         ["etcdctl", "--endpoints", address, *arguments],
         env=_ENVIRONMENT, input=given, capture_output=True, text=True, timeout=PUT_TIMEOUT_S,
@@ -78,7 +78,7 @@ def put_ms(address: str, count: int, to: str) -> float:
     copy = [*command, "make-mirror", "--prefix", "from/", "--dest-prefix", f"{to}/", address]
     processes: list[subprocess.Popen[bytes]] = []
 
-    def start(argv: Sequence[str]) -> "subprocess.Popen[bytes]":
+    def start(argv: Sequence[str]) -> subprocess.Popen[bytes]:
         processes.append(
             subprocess.Popen(
                 argv, env=_ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0
@@ -100,12 +100,12 @@ def put_ms(address: str, count: int, to: str) -> float:
             end_children(processes)
 
 
-def _has_output(watch: "subprocess.Popen[bytes]", timeout_s: float = 0.5) -> bool:
+def _has_output(watch: subprocess.Popen[bytes], timeout_s: float = 0.5) -> bool:
     assert watch.stdout is not None
     return bool(select.select([watch.stdout], [], [], timeout_s)[0])
 
 
-def _copied_at(watch: "subprocess.Popen[bytes]") -> float:
+def _copied_at(watch: subprocess.Popen[bytes]) -> float:
     """Wait until the etcd benchmark has copied a key, and return the current monotonic time in seconds.
 
     `watch` is an `etcdctl watch` process on the destination key. Raises BenchError on timeout.

@@ -68,7 +68,7 @@ def run_generator(load: Load) -> Figures:
         end_children(running)
 
 
-def start_process(load: Load) -> "subprocess.Popen[str]":
+def start_process(load: Load) -> subprocess.Popen[str]:
     """Start a load generator process for `load`, in a new process session.
 
     Linux divides CPU time equally among sessions. A separate session gives the generator the same share as
@@ -82,7 +82,7 @@ def start_process(load: Load) -> "subprocess.Popen[str]":
     )
 
 
-def answer_of(process: "subprocess.Popen[str]", load: Load) -> Figures:
+def answer_of(process: subprocess.Popen[str], load: Load) -> Figures:
     try:
         out, stderr_text = process.communicate(timeout=load.warmup_s + load.seconds + HANG_MARGIN_S)
     except subprocess.TimeoutExpired:

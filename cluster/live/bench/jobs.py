@@ -83,7 +83,7 @@ def run_jobs(load: Load) -> Figures:
             meter = Meter(load, [parent, *parent.children()])
             latencies_us = _run_for(program, load.seconds)
             return meter.stop(latencies_us, len(latencies_us), len(latencies_us))
-        except (EOFError, BrokenPipeError):
+        except EOFError, BrokenPipeError:
             errors.seek(0)
             lines = errors.read().strip().splitlines() or ["it exited without an error message"]
             raise BenchError(lines[-1]) from None
@@ -93,7 +93,7 @@ def run_jobs(load: Load) -> Figures:
             end_children([program])
 
 
-def _run_for(program: "subprocess.Popen[str]", seconds: float) -> list[int]:
+def _run_for(program: subprocess.Popen[str], seconds: float) -> list[int]:
     """Let the program run jobs for `seconds`, and return their latencies. Raises EOFError if it exits."""
     assert program.stdin is not None and program.stdout is not None
     print(seconds, file=program.stdin, flush=True)

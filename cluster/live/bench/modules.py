@@ -102,7 +102,7 @@ def measure_knn(run: Run) -> list[Result]:
 
 
 @contextmanager
-def _indexed_cluster(shards: int, modules: tuple[str, ...], vectors: Sequence[bytes]) -> Iterator["_Link"]:
+def _indexed_cluster(shards: int, modules: tuple[str, ...], vectors: Sequence[bytes]) -> Iterator[_Link]:
     """Start a cluster with an HNSW index of `vectors`, and yield a connection to its first primary."""
     with our_cluster(shards, modules=modules) as ours:
         first = ours.primary()

@@ -3,7 +3,6 @@
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from azimuth.cluster.live.bench.jobs import LIBRARIES
 from azimuth.cluster.live.bench.load import Figures, Load
@@ -17,7 +16,6 @@ CURVE_SECONDS = 1.0
 WARMUP_SHARE = 0.25  # of a round's length; the load's own warm-up is the upper limit
 
 Say = Callable[[str], None]
-Figure = TypeVar("Figure")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +91,7 @@ class Run:
             for side in sides:
                 comparison.curves.setdefault(side.name, []).append((connections, side.run(step)))
 
-    def alternate(self, name: str, sides: Sequence[Callable[[], Figure]]) -> list[tuple[Figure, ...]]:
+    def alternate[Figure](self, name: str, sides: Sequence[Callable[[], Figure]]) -> list[tuple[Figure, ...]]:
         """Call each measurement function in `sides` once per round, rotating which goes first. Return one
         tuple of results per round, in the order of `sides`."""
         rounds = []

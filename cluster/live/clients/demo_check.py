@@ -132,7 +132,7 @@ def check_key(
     verdict: Verdict,
     place: tuple[Kind, str],
     ops: list[Op],
-    found: "str | int | list[str] | dict[str, str] | None",
+    found: str | int | list[str] | dict[str, str] | None,
 ) -> None:
     kind, key = place
     if kind in ("string", "register"):

@@ -140,7 +140,7 @@ class ShardWriter(threading.Thread):
         while not self._stop_event.is_set():
             try:
                 return connect(self._addresses, **self._job.get("client_options", {}))
-            except (redis.RedisError, redis.exceptions.RedisClusterException):
+            except redis.RedisError, redis.exceptions.RedisClusterException:
                 self._stop_event.wait(0.1)
         return None
 
@@ -247,5 +247,5 @@ def report(recorder: Recorder) -> None:
 if __name__ == "__main__":
     try:
         work(json.loads(sys.stdin.readline()))
-    except (KeyboardInterrupt, BrokenPipeError):
+    except KeyboardInterrupt, BrokenPipeError:
         sys.exit(130)

@@ -126,7 +126,7 @@ class Connection:
         self._socket.setblocking(False)  # with a timeout set, recv would wait
         try:
             self._socket.recv(1)
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return True
         except OSError:
             return False
@@ -188,7 +188,7 @@ class Connection:
                     elif isinstance(reply, list) and reply[0].endswith(b"unsubscribe"):
                         return True
                 self._receive(deadline)
-        except (OSError, hiredis.HiredisError, Lost):
+        except OSError, hiredis.HiredisError, Lost:
             return False
 
     def _receive(self, deadline: float) -> None:

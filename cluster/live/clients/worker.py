@@ -115,7 +115,7 @@ class Job:
     router: Address | None
 
     @classmethod
-    def parse(cls, line: bytes) -> "Job":
+    def parse(cls, line: bytes) -> Job:
         """Parse a client process's configuration from a line of JSON. Raises BadJob if a field is missing or
         invalid."""
         try:
@@ -210,7 +210,7 @@ class Scene:
     def unique(self) -> str:
         return f"{self._stem}-{next(self._count)}"
 
-    def part(self, shards: Sequence[ShardId]) -> "Scene":
+    def part(self, shards: Sequence[ShardId]) -> Scene:
         """Return a copy that restricts a test workload to the keys of `shards`. Returns `self` if `shards` is
         empty."""
         if not shards:
@@ -228,7 +228,7 @@ class Shared:
     log: OpLog
     stop: threading.Event = field(default_factory=threading.Event)
     drawing: threading.Lock = field(default_factory=threading.Lock)
-    error_count: "itertools.count[int]" = field(default_factory=itertools.count)
+    error_count: itertools.count[int] = field(default_factory=itertools.count)
 
     def print_error(self, client: int, command: str, key: str, unexpected_error: str) -> None:
         if next(self.error_count) < PRINTED_ERRORS_MAX:
@@ -281,7 +281,7 @@ class Client(threading.Thread):
             addresses = self.rng.sample(job.addresses, len(job.addresses))
             try:
                 return StockClient(addresses, job.op_timeout_s, security)
-            except (redis.RedisError, redis.exceptions.RedisClusterException):
+            except redis.RedisError, redis.exceptions.RedisClusterException:
                 self.shared.stop.wait(CONNECT_PAUSE_S)
         return None
 

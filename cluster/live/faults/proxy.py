@@ -89,7 +89,7 @@ class Listener:
         return asdict(self)
 
     @classmethod
-    def from_json(cls, raw: dict[str, Any]) -> "Listener":
+    def from_json(cls, raw: dict[str, Any]) -> Listener:
         listen, to = raw.pop("listen"), raw.pop("to")
         return cls(listen=(str(listen[0]), int(listen[1])), to=(str(to[0]), int(to[1])), **raw)
 

@@ -88,7 +88,7 @@ class Flow:
     """One direction of a proxied TCP connection: a bounded queue of bytes from a source socket to a sink
     socket. Nothing is forwarded until `open` is called."""
 
-    def __init__(self, link: Link, source: "Side", sink: "Side") -> None:
+    def __init__(self, link: Link, source: Side, sink: Side) -> None:
         self.link = link
         self.source = source
         self.sink = sink
@@ -208,7 +208,7 @@ class Side(asyncio.Protocol):
     """One of the two sockets of a proxied connection. Bytes read from it go into the queue `out`, and bytes
     from the queue `inbound` are written to it."""
 
-    def __init__(self, on_made: Callable[["Side"], None] | None = None) -> None:
+    def __init__(self, on_made: Callable[[Side], None] | None = None) -> None:
         self._on_made = on_made
         self._transport: asyncio.Transport | None = None
         self._reads = True

@@ -150,7 +150,7 @@ class Shim:
         self._recorder.close()
         self.control.close()
 
-    def __enter__(self) -> "Shim":
+    def __enter__(self) -> Shim:
         self.install()
         return self
 
@@ -231,13 +231,13 @@ class Shim:
             self._recorder.before_name_change(where[0], "create", where[1])
         elif flags & os.O_TRUNC:
             self._before_truncating_open(self._path(where))
-        descriptor = real(path, flags, mode, dir_fd=dir_fd)
+        watched: int = real(path, flags, mode, dir_fd=dir_fd)
         try:
-            self._watch(descriptor, where, flags, fresh=fresh)
+            self._watch(watched, where, flags, fresh=fresh)
         except BaseException:
-            self._close(descriptor)
+            self._close(watched)
             raise
-        return descriptor
+        return watched
 
     def _before_truncating_open(self, path: str) -> None:
         """Save the contents of the file `path`, which O_TRUNC is about to remove."""

@@ -94,7 +94,7 @@ class ShimControl:
             raise
 
     @classmethod
-    def create(cls, path: Path) -> "ShimControl":
+    def create(cls, path: Path) -> ShimControl:
         """Open the fault control file at `path`. If it is missing, first create it with no faults active.
 
         The directory must exist. Raises ConfigError on failure.
@@ -128,7 +128,7 @@ class ShimControl:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def __enter__(self) -> "ShimControl":
+    def __enter__(self) -> ShimControl:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -100,7 +100,7 @@ class SmallDisk:
                 reason = os.strerror(ctypes.get_errno())
                 raise ConfigError(f"cannot unmount {self.path}: {reason}")
 
-    def __enter__(self) -> "SmallDisk":
+    def __enter__(self) -> SmallDisk:
         self.mount()
         return self
 

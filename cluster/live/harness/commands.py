@@ -39,7 +39,7 @@ class LiveCommands:
     def is_busy(self) -> bool:
         return any(job.is_alive() for job in self._jobs)
 
-    def run(self, name: str, operation: Callable[[Platform], object]) -> "ThreadJob":
+    def run(self, name: str, operation: Callable[[Platform], object]) -> ThreadJob:
         self._jobs.append(job := ThreadJob(self, name, operation))
         job.start()
         return job

@@ -37,7 +37,7 @@ class LiveLauncher(Launcher):
         self.killed: set[ProcessRef] = set()  # by `strike`
         self._started: dict[NodeId, ProcessRef] = {}  # state.json may lack them
 
-    def reloaded(self) -> "LiveLauncher":
+    def reloaded(self) -> LiveLauncher:
         """Return a copy for use in one thread, which reads cluster.toml again."""
         own = copy(self)
         own._lock_depth = 0

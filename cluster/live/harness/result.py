@@ -75,7 +75,7 @@ class Record(Observations):
                 try:
                     logged = json.loads(line)
                     what, when = logged["event"], datetime.fromisoformat(logged["timestamp"])
-                except (ValueError, KeyError, TypeError):
+                except ValueError, KeyError, TypeError:
                     continue
                 self.note(int(when.timestamp() * 1e6) - self.offset_us, node, what, logged)
         self.events.sort(key=lambda event: event.at_us)

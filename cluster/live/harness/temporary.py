@@ -52,7 +52,7 @@ class TemporaryClusters:
             undo.callback(self._reaper.dismiss)
             undo.callback(clear, self.directory)
 
-    def __enter__(self) -> "TemporaryClusters":
+    def __enter__(self) -> TemporaryClusters:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -25,7 +25,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from azimuth.cluster.control.local.status import collect
 from azimuth.cluster.control.slowness import SystemClock
@@ -51,8 +51,6 @@ EVIDENCE_S: Final = 90.0  # for the nodes to serve again
 REPETITIONS_MAX: Final = 3  # a busy machine causes elections, and another unfinished task may be in the way
 STATUS_S: Final = 2.0
 POLL_S: Final = 0.2
-
-T = TypeVar("T")
 
 
 class RuleBroken(AzimuthError):
@@ -99,7 +97,7 @@ class Operator:
         if len(nodes & self._old_nodes) < 2:
             self._old_nodes, self._old_config = {*nodes}, self._cluster.launcher.config_path.read_bytes()
 
-    def observe(self, read: Callable[[ClusterState], T]) -> T:
+    def observe[T](self, read: Callable[[ClusterState], T]) -> T:
         """Return the result of `read` as soon as the nodes that it needs answer. Raises RuleBroken if they
         do not."""
         waiter = SystemClock().waiter(EVIDENCE_S, poll_s=POLL_S, error=RuleBroken)
@@ -220,9 +218,7 @@ class OperationsRun(LiveRun):
             Check("operations", what, Verdict.BROKEN if problem else Verdict.HELD, found)
         )
 
-    def _restore_backup(
-        self, step: "_Step", operator: Operator, cluster: LiveCluster, record: Record
-    ) -> None:
+    def _restore_backup(self, step: _Step, operator: Operator, cluster: LiveCluster, record: Record) -> None:
         """Raise RuleBroken unless a backup of the cluster restores to the expected keys and functions."""
         assert self._preloaded is not None
         self._set_phase("restoring a backup")

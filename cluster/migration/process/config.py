@@ -61,7 +61,7 @@ class SourceConfig:
         """The TLS client context. Raises ConfigError if a certificate or the key cannot be used."""
         try:
             context = ssl.create_default_context(cadata=self.ca or None)
-        except (ssl.SSLError, ValueError, TypeError):
+        except ssl.SSLError, ValueError, TypeError:
             raise ConfigError("--cacert is not a certificate in PEM form") from None
         # Python rejects certificates that lack optional extensions, which Redis' own tools accept.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
@@ -87,5 +87,5 @@ def decode_config(data: bytes) -> SourceConfig:
         values["other_addresses"] = tuple(Address(*each) for each in values["other_addresses"])
         values["known_ids"] = tuple(values["known_ids"])
         return SourceConfig(**values)
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         raise ConfigError("the source's settings are malformed") from None

@@ -109,9 +109,9 @@ class SourceConnection:
                 yield
         except TimeoutError:
             raise SourceError(f"{self.address} did not answer in time") from None
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise SourceError(f"{self.address} closed the connection") from None
-        except (hiredis.ProtocolError, asyncio.LimitOverrunError, ValueError):
+        except hiredis.ProtocolError, asyncio.LimitOverrunError, ValueError:
             raise self.protocol_error() from None
 
     def protocol_error(self) -> SourceError:
@@ -182,7 +182,7 @@ async def _open(config: SourceConfig, address: Address, server_name: str) -> Sou
         raise SourceError(
             f"the certificate of {address} is not trusted ({error.verify_message}): pass its CA with --cacert"
         ) from None
-    except (ssl.SSLError, ConnectionResetError):
+    except ssl.SSLError, ConnectionResetError:
         hint = "use redis:// if it has no TLS, or pass --cert and --key if it requires a client certificate"
         raise SourceError(f"the TLS handshake with {address} failed: {hint}") from None
     except TimeoutError:
@@ -190,7 +190,7 @@ async def _open(config: SourceConfig, address: Address, server_name: str) -> Sou
         raise SourceError(
             f"connecting to {address} timed out: check the address and firewalls{hint}"
         ) from None
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         raise SourceError(f"the host name {address.host} is unknown") from None
     except OSError as error:
         reason = os.strerror(error.errno).lower() if error.errno else "no address of it can be reached"

@@ -87,7 +87,7 @@ async def read_server(connection: SourceConnection) -> Server:
         info = ServerInfo(connection.address, (await connection.call("INFO")).decode(errors="replace"))
         text = (await connection.call("CLUSTER", "NODES")).decode(errors="replace") if info.is_cluster else ""
         return Server(connection, info, parse_cluster_nodes(text, connection.address))
-    except (AttributeError, ValueError, ConfigError):
+    except AttributeError, ValueError, ConfigError:
         raise connection.protocol_error() from None
 
 
@@ -293,7 +293,7 @@ class Discovery:
                     raise UnknownRole(primary, address, error) from None
             except NotListening:
                 pass
-            except (SourceError, TimeoutError):
+            except SourceError, TimeoutError:
                 if address not in primary.replicas:
                     silent.append(address)
             return None

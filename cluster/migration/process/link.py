@@ -412,7 +412,7 @@ def _unexpected(connection: SourceConnection, line: bytes) -> SourceError:
     return connection.protocol_error()
 
 
-def _raise_bug(task: "asyncio.Task[None]") -> None:
+def _raise_bug(task: asyncio.Task[None]) -> None:
     """Pass an unexpected exception of `task` to the event loop's handler, which ends the process."""
     error = None if task.cancelled() else task.exception()
     if error is not None and not isinstance(error, SourceError):

@@ -110,7 +110,7 @@ class ServerInfo:
         failover."""
         return {each for each in (self.replication_id, self.field("master_replid2")) if each.strip("0")}
 
-    def is_same_process(self, other: "ServerInfo") -> bool:
+    def is_same_process(self, other: ServerInfo) -> bool:
         """Return whether `other` was read at the same address, with no restart in between."""
         return (self.address, self.field("run_id")) == (other.address, other.field("run_id"))
 

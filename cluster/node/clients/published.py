@@ -1,15 +1,13 @@
 """Attributes whose changes reach the native path without a call by the code that assigns them."""
 
-from typing import Generic, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Protocol
 
 
 class Publisher(Protocol):
     def publish_state(self) -> None: ...
 
 
-class Published(Generic[T]):
+class Published[T]:
     """A descriptor that calls its owner's `publish_state` whenever the attribute gets a different value."""
 
     def __init__(self, initial: T) -> None:

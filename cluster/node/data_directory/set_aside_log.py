@@ -133,7 +133,7 @@ def _read_set_aside(files: DataFiles, identity: str, keys: FileKeys | None) -> R
     except WalCorrupt:
         check_log(files, BAD_NAME, identity, keys)
         return None
-    except (ConfigError, OSError):
+    except ConfigError, OSError:
         return None
 
 

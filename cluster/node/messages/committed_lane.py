@@ -51,12 +51,12 @@ class LaneHost(Protocol):
         """Encode the position of a committed `offset`."""
         ...
 
-    def replay(self, lane: "CommittedLane", resumption: Resumption, end: Offset) -> None:
+    def replay(self, lane: CommittedLane, resumption: Resumption, end: Offset) -> None:
         """Pass the messages that the subscriber has missed before `end` to `lane.on_replayed`, or call
         `lane.refuse`."""
         ...
 
-    def forget(self, lane: "CommittedLane") -> None: ...
+    def forget(self, lane: CommittedLane) -> None: ...
 
 
 class CommittedLane:

@@ -323,9 +323,7 @@ def _status(router: Router, listeners: list[Listener]) -> RouterStatus:
     return status if status.problem or listeners else status._replace(problem="the router's port is not open")
 
 
-def _check_periodically(
-    router: Router, stopped: "asyncio.Future[None]", read_seeds: ReadSeeds | None
-) -> None:
+def _check_periodically(router: Router, stopped: asyncio.Future[None], read_seeds: ReadSeeds | None) -> None:
     """End the router with a ConfigError as soon as it is in a state that only a restart ends. Until then,
     read its seed addresses again whenever they may be outdated."""
     failure = router.poller.failure or router.zone_reads.failure
@@ -340,7 +338,7 @@ def _check_periodically(
         stopped.set_exception(ConfigError(failure))
 
 
-async def _stop_if_tls(host: LoopHost, seeds: tuple[Address, ...], stopped: "asyncio.Future[None]") -> None:
+async def _stop_if_tls(host: LoopHost, seeds: tuple[Address, ...], stopped: asyncio.Future[None]) -> None:
     """End a router that has no CA with a ConfigError as soon as one of its `seeds` proves to use TLS. Such a
     node closes other connections without a reply."""
     while True:
@@ -390,13 +388,13 @@ def _fit_open_files(sessions_max: int, log: Log) -> int:
     return min(fitting, sessions_max)
 
 
-def _stop(stopped: "asyncio.Future[None]") -> None:
+def _stop(stopped: asyncio.Future[None]) -> None:
     if not stopped.done():
         stopped.set_result(None)
 
 
 def _stop_on_bug(
-    stopped: "asyncio.Future[None]", loop: asyncio.AbstractEventLoop, event: dict[str, Any]
+    stopped: asyncio.Future[None], loop: asyncio.AbstractEventLoop, event: dict[str, Any]
 ) -> None:
     """End the router after an exception that no client's session has contained."""
     error = event.get("exception")

@@ -3,7 +3,7 @@ the metrics."""
 
 from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -12,7 +12,6 @@ from prometheus_client.registry import Collector
 from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.runtime.net.http_port import HttpPort, Response
 
-Key = TypeVar("Key", bound=str)
 _PREFIX: Final = "azimuth_router_"
 _METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -47,7 +46,7 @@ def families(status: RouterStatus) -> Iterator[Metric]:
     yield _labelled(counter, "read_fallbacks", text, "reason", status.read_fallbacks)
 
 
-def _labelled(
+def _labelled[Key: str](
     kind: type[GaugeMetricFamily | CounterMetricFamily],
     name: str,
     text: str,

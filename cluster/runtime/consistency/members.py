@@ -74,7 +74,7 @@ async def serve_reads(
     engine: ValkeyEngine,
     next_request: Callable[[], Awaitable[admin_pb2.ReadAtOffsetRequest]],
     added_s: float = 0,
-) -> AsyncGenerator[admin_pb2.ReadAtOffsetReply, None]:
+) -> AsyncGenerator[admin_pb2.ReadAtOffsetReply]:
     """Run one batch of consistency check reads on this replica, and yield the responses for the primary.
 
     1. Pauses replication into the engine, and yields an empty response as confirmation.
@@ -300,7 +300,7 @@ async def _exchange(call: Any, request: admin_pb2.ReadAtOffsetRequest) -> bytes:
     try:
         await call.write(request)
         reply = await call.read()
-    except (grpc.RpcError, asyncio.InvalidStateError):
+    except grpc.RpcError, asyncio.InvalidStateError:
         reply = None
     if isinstance(reply, admin_pb2.ReadAtOffsetReply):
         return reply.replies

@@ -78,7 +78,7 @@ def _described_settings(changes: bytes) -> dict[str, object]:
     try:
         rows = list(json.loads(changes).items())[:50]
         return {name[:TEXT_MAX]: without_secret(name, value) for name, (_, value) in rows}
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return {"changes": "malformed"}
 
 
@@ -109,7 +109,7 @@ class Audited:
         return self._streamed(name, method) if name == "Snapshot" else self._answered(name, method)
 
     def _answered(self, name: str, method: Any) -> Any:
-        async def call(request: Any, context: "Context") -> Any:
+        async def call(request: Any, context: Context) -> Any:
             try:
                 reply = await method(request, context)
             except Exception as error:
@@ -123,14 +123,14 @@ class Audited:
         return call
 
     def _streamed(self, name: str, method: Any) -> Any:
-        async def call(request: Any, context: "Context") -> AsyncIterator[Any]:
+        async def call(request: Any, context: Context) -> AsyncIterator[Any]:
             await self._note(name, request, context, "")
             async for reply in method(request, context):
                 yield reply
 
         return call
 
-    async def _note(self, name: str, request: Any, context: "Context", refused: str) -> None:
+    async def _note(self, name: str, request: Any, context: Context, refused: str) -> None:
         metadata = {key: value for key, value in context.invocation_metadata() or () if key in (BY, ACT)}
         by = metadata.get(BY, b"")
         line = {

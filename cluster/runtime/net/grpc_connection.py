@@ -51,7 +51,7 @@ class Wire(asyncio.Protocol):
     """
 
     def __init__(
-        self, stream: MessageStream, errors: ClientErrors, on_arrival: Callable[["Wire"], None] | None = None
+        self, stream: MessageStream, errors: ClientErrors, on_arrival: Callable[[Wire], None] | None = None
     ) -> None:
         self.ended = asyncio.Event()
         self.host = ""  # the peer's address

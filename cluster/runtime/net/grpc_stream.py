@@ -213,7 +213,7 @@ class MessageStream:
             else:
                 waiting.popleft()
 
-    def hand_off(self) -> "StreamState | None":
+    def hand_off(self) -> StreamState | None:
         """Return the stream id and flow-control state, so that the C extension can take over this stream.
 
         Returns None if data is in flight or the stream is not fully established. The caller must call
@@ -229,7 +229,7 @@ class MessageStream:
             return None
         return StreamState(self._call, self._call_window, self._connection_window, 0)
 
-    def resume(self, state: "StreamState") -> None:
+    def resume(self, state: StreamState) -> None:
         self._call_window, self._connection_window = state.call_window, state.connection_window
         self._taken += state.taken
 

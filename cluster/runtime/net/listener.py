@@ -242,7 +242,7 @@ class Listener:
                 self._adopt(connection, f"{host}:{port}", tls)
                 return
             await asyncio.get_running_loop().connect_accepted_socket(make, connection)
-        except (OSError, asyncio.CancelledError):  # includes TLS errors
+        except OSError, asyncio.CancelledError:  # includes TLS errors
             with suppress(OSError):
                 connection.close()
         finally:

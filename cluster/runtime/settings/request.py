@@ -43,7 +43,7 @@ def _decode(encoded: bytes) -> tuple[Changes, dict[str, int]]:
         if any(version >= NUMBER_MAX for version in expected.values()):
             raise ValueError("a version is out of range")
         return changes, expected
-    except (ValueError, TypeError, AttributeError, OverflowError):
+    except ValueError, TypeError, AttributeError, OverflowError:
         raise ConfigError("the request is not a change of settings, or a value is not UTF-8") from None
 
 

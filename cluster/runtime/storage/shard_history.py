@@ -162,7 +162,7 @@ class HistoryFiles:
 def _read_number(path: Path) -> int | None:
     try:
         return int(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.node.data_directory.files import LockedDirectory
@@ -13,7 +13,6 @@ from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
 
 CLOSE_TIMEOUT_S = 10.0  # verifying a large file is slow, and the result is no longer needed
-_T = TypeVar("_T")
 _Work = tuple[Callable[[Directory], Any], Callable[[Any], None]]
 
 
@@ -37,7 +36,7 @@ class SnapshotWorker:
         self._thread = threading.Thread(target=self._run, name="snapshots", daemon=True)
         self._thread.start()
 
-    def run(self, work: Callable[[Directory], _T], on_done: Callable[[_T | Exception], None]) -> None:
+    def run[T](self, work: Callable[[Directory], T], on_done: Callable[[T | Exception], None]) -> None:
         if not self._closed:
             self._queue.put((work, on_done))
 

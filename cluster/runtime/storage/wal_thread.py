@@ -75,7 +75,7 @@ class Wal(QueuedLog):
         cache_bytes: int = CACHE_BYTES_MAX,
         keys: FileKeys | None = None,
         check_entry: EntryCheck | None = None,
-    ) -> "Wal":
+    ) -> Wal:
         """Recover the log in `directory`, or create it. `identity` (such as `cluster/node`) is stored in the
         log. With `keys`, the log is encrypted.
 

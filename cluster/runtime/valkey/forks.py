@@ -109,7 +109,7 @@ class _Dump:
         path: Path,
         on_forked: Callable[[Offset], None],
         on_dumped: Callable[[str], None],
-        previous: "_Dump | None",
+        previous: _Dump | None,
     ) -> None:
         self.engine = engine
         self.repeats = 0  # dumps in a row that a command has ended; set if this is one of them

@@ -89,7 +89,7 @@ def _load(socket_path: Path, pieces: Iterable[bytes]) -> None:
             with os.fdopen(_open_when_read(pipe, link), "wb") as file:
                 file.writelines(pieces)
             is_loaded = receive(link) == b"OK"
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         is_loaded = False
     except OSError as error:
         raise EngineError(f"the index definitions cannot be sent to an engine: {error}") from None

@@ -74,7 +74,7 @@ class State(Enum):
 class EngineInstance:
     """A Valkey process and the node's connections to it. A restart of the engine creates a new instance."""
 
-    def __init__(self, engine: EngineState, on_over: Callable[["EngineInstance", str], None]) -> None:
+    def __init__(self, engine: EngineState, on_over: Callable[[EngineInstance, str], None]) -> None:
         self._on_over = on_over
         self.engine = engine
         self.loop = engine.loop
@@ -165,7 +165,7 @@ class EngineInstance:
             try:
                 await self.loop.create_unix_connection(lambda: admin, str(self.process.socket))
                 break
-            except (FileNotFoundError, ConnectionRefusedError):
+            except FileNotFoundError, ConnectionRefusedError:
                 await asyncio.sleep(0.004)
         self._admin = admin
 
@@ -997,7 +997,7 @@ class EngineInstance:
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
-    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(f"driver error: {error!r}")

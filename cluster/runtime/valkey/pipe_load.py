@@ -88,7 +88,7 @@ def _check_open(feed: Feed) -> None:
         raise EngineError("the engine closed its feed while it loaded the file")
 
 
-async def _open(pipe: Path, reload: "asyncio.Future[object]") -> int:
+async def _open(pipe: Path, reload: asyncio.Future[object]) -> int:
     """Wait until the engine reads `pipe`, and return a non-blocking descriptor for writing to it."""
     while not reload.done():
         try:

@@ -180,13 +180,13 @@ class EngineProcess:
 
 
 def _watch_exit(
-    loop: asyncio.AbstractEventLoop, process: "subprocess.Popen[bytes]", on_exit: Callable[[], None]
+    loop: asyncio.AbstractEventLoop, process: subprocess.Popen[bytes], on_exit: Callable[[], None]
 ) -> None:
     """Call `on_exit` on the event loop once `process` has exited. Uses a pidfd, or a waiting thread on
     systems without pidfds."""
     try:
         descriptor = os.pidfd_open(process.pid)
-    except (AttributeError, OSError):  # not Linux; or a kernel or sandbox without it
+    except AttributeError, OSError:  # not Linux; or a kernel or sandbox without it
         threading.Thread(target=_wait_exit, args=(loop, process, on_exit), daemon=True).start()
         return
 
@@ -199,7 +199,7 @@ def _watch_exit(
 
 
 def _wait_exit(
-    loop: asyncio.AbstractEventLoop, process: "subprocess.Popen[bytes]", on_exit: Callable[[], None]
+    loop: asyncio.AbstractEventLoop, process: subprocess.Popen[bytes], on_exit: Callable[[], None]
 ) -> None:
     process.wait()
     with contextlib.suppress(RuntimeError):  # the loop is closed: no callback can run

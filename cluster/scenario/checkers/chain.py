@@ -41,8 +41,8 @@ class Link:
     """
 
     write: Op | None  # None for the initial value
-    before: "Link | None" = None
-    after: "list[Link]" = field(default_factory=list)
+    before: Link | None = None
+    after: list[Link] = field(default_factory=list)
     reads: list[Op] = field(default_factory=list)
     dropped: bool = False  # already reported, for example as lost or in a cycle
 

@@ -80,7 +80,7 @@ class Definitions:
         dictionaries = {name: sorted(terms) for name, terms in self.dictionaries.items()}
         return bytes(msgpack.packb((FORMAT_VERSION, indexes, self.aliases, dictionaries)))
 
-    def changes_to(self, wanted: "Definitions") -> Iterator[Change]:
+    def changes_to(self, wanted: Definitions) -> Iterator[Change]:
         """Yield the changes that turn these definitions into `wanted`. No change deletes documents."""
         kept = {
             name: index

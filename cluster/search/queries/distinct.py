@@ -107,5 +107,5 @@ def _first_json_value(shown: object) -> float | bytes | None:
         if isinstance(first, float | bool):
             return float(first)
         return (first if isinstance(first, str) else json.dumps(first)).encode()
-    except (ValueError, IndexError, RecursionError):
+    except ValueError, IndexError, RecursionError:
         return None

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from azimuth.cluster.search.queries.plan import Words
 
@@ -21,7 +21,6 @@ _C_NUMBER: Final = re.compile(
     rb"|(?P<word>[-+]?(?:infinity|inf|nan))(?:(?<=nan)\(\w*+\))?)",
     re.IGNORECASE,
 )
-Item = TypeVar("Item")
 
 
 class Missing(Enum):
@@ -93,7 +92,7 @@ def string_order(text: bytes) -> tuple[bytes, int]:
     return text.partition(b"\0")[0], len(text)
 
 
-def sort_by(
+def sort_by[Item](
     items: list[Item], value_of: Callable[[Item], Value | Missing], *, descending: bool
 ) -> list[Item]:
     """Return `items` in the engine's order of their values. Equal items keep their order."""

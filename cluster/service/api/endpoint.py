@@ -125,7 +125,7 @@ class Json:
     def read(self, body: bytes) -> object:
         try:
             return json.loads(body or b"{}")
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise Fault("SerializationException", "the request is not JSON") from None
 
     def write(self, value: dict[str, Any]) -> bytes:
@@ -145,7 +145,7 @@ class Cbor:
     def read(self, body: bytes) -> object:
         try:
             return cbor2.loads(body) if body else {}
-        except (cbor2.CBORError, ValueError, RecursionError, OverflowError):
+        except cbor2.CBORError, ValueError, RecursionError, OverflowError:
             raise Fault("SerializationException", "the request is not CBOR") from None
 
     def write(self, value: dict[str, Any]) -> bytes:
@@ -209,5 +209,5 @@ def _place(marks: list[str], token: str) -> int:
     try:
         count, last = json.loads(base64.urlsafe_b64decode(token))
         return min(bisect_left(marks, last) + max(0, int(count)), bisect_right(marks, last))
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         raise bad_value("NextToken: this service did not issue it.") from None

@@ -76,7 +76,7 @@ def _known(shape: Shape, value: Any) -> Any:
     if shape.type_name == "timestamp" and isinstance(value, (int, float, str)):
         try:
             return parse_timestamp(value).astimezone(UTC)
-        except (ValueError, OverflowError, OSError):
+        except ValueError, OverflowError, OSError:
             raise Fault("SerializationException", f"no time: {str(value)[:80]!r}") from None
     return value
 

@@ -9,7 +9,7 @@ import socket
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
@@ -55,8 +55,8 @@ class Omitted:
 
 
 # A `str` is a status reply, such as "OK".
-Reply: TypeAlias = "Bulk | ErrorReply | Omitted | str | int | list[Reply] | None"
-Command: TypeAlias = Sequence[bytes | str | int]
+type Reply = "Bulk | ErrorReply | Omitted | str | int | list[Reply] | None"
+type Command = Sequence[bytes | str | int]
 
 
 class Limits(NamedTuple):
@@ -90,7 +90,7 @@ class Connection:
         except OSError as error:
             raise ConnectionLost(f"cannot connect to {host}:{port}: {error.strerror or error}") from None
 
-    def __enter__(self) -> "Connection":
+    def __enter__(self) -> Connection:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -496,7 +496,7 @@ def connection_error_text(error: Exception) -> str:
     return " ".join(str(cause).split())[:200]
 
 
-def listen() -> "queue.SimpleQueue[str]":
+def listen() -> queue.SimpleQueue[str]:
     """Return a queue that receives the lines of standard input, and an empty string at its end."""
     lines: queue.SimpleQueue[str] = queue.SimpleQueue()
 
@@ -509,7 +509,7 @@ def listen() -> "queue.SimpleQueue[str]":
     return lines
 
 
-def work(lines: "queue.SimpleQueue[str]") -> None:
+def work(lines: queue.SimpleQueue[str]) -> None:
     job = json.loads(lines.get() or "null")
     if job is None:
         return
@@ -542,5 +542,5 @@ def work(lines: "queue.SimpleQueue[str]") -> None:
 if __name__ == "__main__":
     try:
         work(listen())
-    except (KeyboardInterrupt, BrokenPipeError):
+    except KeyboardInterrupt, BrokenPipeError:
         sys.exit(130)

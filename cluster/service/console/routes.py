@@ -15,7 +15,7 @@ from functools import partial
 from hashlib import sha256
 from html import escape
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
@@ -77,7 +77,6 @@ HEARTBEAT_S: Final = 10.0
 SHARDS_MAX: Final = 100
 COMMAND_NAME: Final = re.compile(r"""\s*["']?(\w{1,30})""")
 Body = dict[str, Any]
-Value = TypeVar("Value")
 
 
 class PageFiles:
@@ -187,7 +186,7 @@ class Console:
 
     # -- actions -------------------------------------------------------------------------------------------
 
-    async def _run_audited(
+    async def _run_audited[Value](
         self, request: Request, what: str, body: Body, do: Callable[[], Value], cluster: Cluster | None = None
     ) -> Value:
         """Run the web console action `do` in a thread, record it in the audit log, and return its result.
@@ -378,7 +377,7 @@ async def body_of(request: Request) -> Body:
             raise ConfigError("the request is too large")
     try:
         body = json.loads(data or b"{}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         body = None
     if not isinstance(body, dict):
         raise ConfigError("the request is not a JSON object")

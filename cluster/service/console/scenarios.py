@@ -46,7 +46,7 @@ class Scenarios:
         )
         try:
             rows: list[Row] = json.loads(listed.stdout)["scenarios"]
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             raise AzimuthError(listed.stderr.decode(errors="replace").strip() or "no scenarios") from None
         return [row for row in rows if row["runs_live"]]
 

@@ -105,7 +105,7 @@ class Ownership:
         place = bisect_right(self._firsts, slot) - 1
         return self.runs[place].since if place >= 0 and slot <= self.runs[place].last else None
 
-    def news(self, before: "Ownership") -> list[Change]:
+    def news(self, before: Ownership) -> list[Change]:
         """Return the slot ownership changes from the map `before` to this map.
 
         A slot counts as changed if it is missing from `before` or has a lower epoch there.
@@ -118,7 +118,7 @@ class Ownership:
             if here is not None and (there is None or here > there)
         ]
 
-    def merged(self, other: "Ownership") -> "Ownership":
+    def merged(self, other: Ownership) -> Ownership:
         """Merge both maps, keeping the highest epoch of each slot. Returns `self` if `other` has nothing
         newer."""
         if not other.news(self):
@@ -130,7 +130,7 @@ class Ownership:
         )
         return Ownership(Run(*run) for run in newest)
 
-    def given(self, slots: Iterable[Slot], to: ShardId) -> "Ownership":
+    def given(self, slots: Iterable[Slot], to: ShardId) -> Ownership:
         """Return a copy of this ownership map in which shard `to` owns `slots`. The epoch of each of those
         slots is incremented."""
         wanted = [Run(first, last, Since(1, to)) for first, last in ranges_of(slots)]
@@ -145,7 +145,7 @@ class Ownership:
         """Return the slots that have moved, and now belong to `shard`."""
         return slots_in([(first, last) for first, last, since in self.runs if since.shard == shard])
 
-    def without(self, slots: frozenset[Slot]) -> "Ownership":
+    def without(self, slots: frozenset[Slot]) -> Ownership:
         """Return a copy of this ownership map that says nothing about `slots`."""
         if not slots:
             return self
@@ -258,7 +258,7 @@ class SlotRecord:
     reservation: Reservation | None = None  # only in the first shard
     reserved_ids: frozenset[ShardId] = frozenset()  # of all its reservations so far
 
-    def in_old_format(self) -> "SlotRecord":
+    def in_old_format(self) -> SlotRecord:
         """Return this record without the fields of format 2."""
         return SlotRecord(self.version, self.ownership, self.incoming, self.leftovers)
 

@@ -45,7 +45,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from azimuth.cluster.engine.forks import DumpCheck, EngineForks
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
@@ -82,7 +82,6 @@ OFFER_US = 200_000
 APPLIED_POLL_US = 1_000
 SPACE_RETRY_US = 1_000_000
 SENDING_US = 30_000_000  # a follower that requests nothing for this long has given up
-T = TypeVar("T")
 SENDING_FACTOR = 8  # log kept for a fetching follower, as a multiple of the log size that triggers a snapshot
 FALLBACK_POLL_US = 1_000_000  # interval of requests for a copy, and of checks for free memory
 FAILED_FORKS_MAX = 2  # after so many in a row, the next snapshot is replayed
@@ -563,7 +562,7 @@ class ShardSnapshots:
         size = self._policy.chunk_bytes
         self._files.run(partial(store.read_chunk, snapshot=snapshot, position=position, size=size), on_done)
 
-    def run_in_background(self, work: Callable[[], T], on_done: Callable[[T | Exception], None]) -> None:
+    def run_in_background[T](self, work: Callable[[], T], on_done: Callable[[T | Exception], None]) -> None:
         """Run `work`, such as decoding a chunk, on the thread for file operations."""
         self._files.run(lambda directory: work(), on_done)
 

@@ -116,7 +116,7 @@ def decode(data: bytes) -> Snapshot:
     subclass NewerManifest."""
     try:
         record = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise SnapshotInvalid("the manifest is not JSON") from None
     if not isinstance(record, dict):
         raise SnapshotInvalid("the manifest is not a JSON object")

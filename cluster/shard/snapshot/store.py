@@ -20,7 +20,7 @@ import json
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import google_crc32c
 
@@ -46,13 +46,12 @@ MOVING_SUFFIX = ".moving"  # an engine's file that is being moved from another f
 SETTINGS_NAME = "settings"
 KEPT = 2  # the newest snapshot, and the previous one as a fallback in case the newest is damaged
 _SILENT = NullLog()
-_T = TypeVar("_T")
 
 
 class SnapshotFiles(Protocol):
     """An executor that runs work on the snapshot directory without blocking the node."""
 
-    def run(self, work: Callable[[Directory], _T], on_done: Callable[[_T | Exception], None]) -> None:
+    def run[T](self, work: Callable[[Directory], T], on_done: Callable[[T | Exception], None]) -> None:
         """Run `work` on the directory after all earlier work has finished.
 
         `on_done` is then called on the event loop with the result, or with the OSError or SnapshotInvalid
@@ -470,7 +469,7 @@ def _noted(data: bytes, snapshot: Snapshot) -> int | None:
         record = json.loads(data)
         position = record["position"]
         fits = record["sha256"] == snapshot.sha256 and 0 <= position <= snapshot.size
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
     return int(position) if fits else None
 

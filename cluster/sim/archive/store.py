@@ -3,13 +3,11 @@
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from azimuth.cluster.archive.writer import ShardWriter
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.sim.machine.process import SimProcess
-
-_T = TypeVar("_T")
 
 
 class MemoryStore:
@@ -89,7 +87,7 @@ class SimWorker:
         self._delay_us = delay_us
         self._free_us = 0  # when the last request is done
 
-    def run(self, work: Callable[[ShardWriter], _T], on_done: Callable[[_T | Exception], None]) -> None:
+    def run[T](self, work: Callable[[ShardWriter], T], on_done: Callable[[T | Exception], None]) -> None:
         world = self._process.world
         self._free_us = max(self._free_us, world.now) + self._delay_us()
         world.at(self._free_us, partial(self._carry_out, work, on_done))

@@ -26,7 +26,7 @@ _WRITER_NUMBERS: Final = 100  # above those of all checks
 class _CachingConnection(Connection):
     """A connection that keeps the cache, in the order in which the router writes to it."""
 
-    def __init__(self, client: "CacheCheck", machine: Machine) -> None:
+    def __init__(self, client: CacheCheck, machine: Machine) -> None:
         super().__init__(client, machine, client.settlement)
         self.cached: dict[str, None] = {}
         self._asked = CommandReader()
@@ -55,7 +55,7 @@ class _Writer(DialogueClient):
 
     kind = "cache_writer"
 
-    def __init__(self, sim: SimCluster, number: int, reader: "CacheCheck") -> None:
+    def __init__(self, sim: SimCluster, number: int, reader: CacheCheck) -> None:
         super().__init__(sim, number, reader.router)
         self.changed: dict[str, tuple[ShardId, int]] = {}  # the shard and the log index of each key's write
         self._reader = reader

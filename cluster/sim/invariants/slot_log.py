@@ -35,7 +35,7 @@ class SlotState(NamedTuple):
 
 
 class SlotLog:
-    def __init__(self, shard: ShardId, first_slots: int, lost: "SlotLog | None" = None) -> None:
+    def __init__(self, shard: ShardId, first_slots: int, lost: SlotLog | None = None) -> None:
         """Create the view of an empty log. `first_slots` is a mask, and `lost` is the shard's previous log if
         an operator has accepted its loss."""
         self._shard, self._first_slots = shard, first_slots
@@ -51,7 +51,7 @@ class SlotLog:
     def last(self) -> SlotState:
         return self.states[-1]
 
-    def replacement(self) -> "SlotLog":
+    def replacement(self) -> SlotLog:
         return SlotLog(self._shard, self._first_slots, self)
 
     def owned_in(self, ownership: Ownership) -> int:

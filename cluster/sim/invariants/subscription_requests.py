@@ -26,7 +26,7 @@ class SubscriptionRequest:
     receiver_term: int = 0
 
     @classmethod
-    def parse(cls, receiver: Machine, args: Sequence[bytes]) -> "SubscriptionRequest":
+    def parse(cls, receiver: Machine, args: Sequence[bytes]) -> SubscriptionRequest:
         """Return the record of the command `args`, which is being sent to `receiver`."""
         resumption = parse_resumption(args)
         request = cls(receiver, receiver.sim.world.now, resumption.waited_us > 0, receiver.shard)

@@ -5,25 +5,22 @@ A large cluster has more events and more to check, so checking everything each t
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import filterfalse
-from typing import Generic, TypeVar
-
-_Item = TypeVar("_Item")
 
 
-class ForAll(Generic[_Item]):
+class ForAll[Item]:
     """The condition that `holds` is true for each of `items()`. The item for which it was last false is
     checked first, so `holds` must have no side effects, and must be true for a removed item."""
 
-    def __init__(self, items: Callable[[], Iterable[_Item]], holds: Callable[[_Item], bool]) -> None:
+    def __init__(self, items: Callable[[], Iterable[Item]], holds: Callable[[Item], bool]) -> None:
         self._items = items
         self._holds = holds
-        self._counterexample: _Item | None = None
+        self._counterexample: Item | None = None
 
     def __call__(self) -> bool:
         if self._counterexample is None or self._holds(self._counterexample):
             self._counterexample = next(self.counterexamples(), None)
         return self._counterexample is None
 
-    def counterexamples(self) -> Iterator[_Item]:
+    def counterexamples(self) -> Iterator[Item]:
         """Return the items for which `holds` is false now."""
         return filterfalse(self._holds, self._items())

@@ -41,7 +41,7 @@ class _Write:
     data: bytes
     durable_at: int = _NEVER
 
-    def without(self, low: int, high: int) -> "list[_Write]":
+    def without(self, low: int, high: int) -> list[_Write]:
         """Return the parts of this write that remain after [low, high) is overwritten."""
         end = self.position + len(self.data)
         if high <= self.position or low >= end:
@@ -60,7 +60,7 @@ class SimFile:
 
     __slots__ = ("_disk", "current", "damaged_ranges", "durable", "lost", "name", "named_us", "pending")
 
-    def __init__(self, disk: "SimDisk", content: bytes) -> None:
+    def __init__(self, disk: SimDisk, content: bytes) -> None:
         self._disk = disk
         self.durable = bytearray(content)
         self.current = bytearray(content)

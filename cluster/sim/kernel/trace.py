@@ -25,7 +25,7 @@ class Trace:
         self.noted: list[tuple[int, str, str, dict[str, object]]] = []  # the events that a result needs
         self.on_debug = Subscribers[[NodeId, str, dict[str, object]]]()  # these events are not in the hash
 
-    def of(self, node: NodeId) -> "NodeLog":
+    def of(self, node: NodeId) -> NodeLog:
         return NodeLog(self, node)
 
     def event(self, actor: str, name: str, fields: dict[str, object]) -> None:

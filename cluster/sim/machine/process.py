@@ -87,9 +87,9 @@ class Machine:
         spec: NodeSpec,
         clock: NodeClock,
         disk: SimDisk,
-        subject: "Subject",
-        watcher: "Watcher",
-        peers: dict[NodeId, "Machine"],
+        subject: Subject,
+        watcher: Watcher,
+        peers: dict[NodeId, Machine],
     ) -> None:
         self.sim = sim
         self.subject = subject
@@ -412,7 +412,7 @@ class SimProcess:
             self.after(int(delay_s * 1e6), partial(self.run_task, task, on_result))
 
     @types.coroutine
-    def sleep(self, delay_s: float) -> Generator[float, None, None]:
+    def sleep(self, delay_s: float) -> Generator[float]:
         yield delay_s
 
     def at(self, when: int, callback: Callback) -> None:
@@ -472,7 +472,7 @@ class SimProcess:
     def _send_directly(self, to: NodeId, message: object) -> None:
         self.sim.network.send(self.id, to, message)
 
-    def on_closed_by(self, peer: "SimProcess", callback: Callback) -> None:
+    def on_closed_by(self, peer: SimProcess, callback: Callback) -> None:
         """Arrange a call of `callback` when this process sees that `peer` has ended and closed their
         connection. A link that is cut or congested at that time hides the end."""
 

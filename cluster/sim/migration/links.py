@@ -21,9 +21,7 @@ class SimLinks:
         self._after = after
         self._rng = rng
 
-    def open(
-        self, definition: Definition, source: Source, position: Position, events: LinkEvents
-    ) -> "SimLink":
+    def open(self, definition: Definition, source: Source, position: Position, events: LinkEvents) -> SimLink:
         return SimLink(self._sources[source], position, events, self._after, self._rng)
 
     def convert_restore(self, words: Sequence[bytes]) -> Sequence[Sequence[bytes]]:

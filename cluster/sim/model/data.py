@@ -32,8 +32,6 @@ from azimuth.cluster.sim.model.keyspace import (
     SetValue,
     SortedSet,
     Stream,
-    T,
-    V,
     as_slice,
     integer,
     read_count,
@@ -275,7 +273,7 @@ def _type(db: Keyspace, argv: Sequence[bytes]) -> Reply:
     return Status(b"none" if value is None else TYPE_NAMES[type(value)])
 
 
-def _glob(pattern: bytes) -> "re.Pattern[bytes]":
+def _glob(pattern: bytes) -> re.Pattern[bytes]:
     """Compile a Redis glob pattern: `*`, `?`, `[a-c]`, `[^a]` and backslash escapes."""
     out = b""
     for token in re.findall(rb"\\.|\[[^\]]*\]|.", pattern, re.DOTALL):
@@ -363,7 +361,9 @@ def _sadd(db: Keyspace, argv: Sequence[bytes]) -> Reply:
     return len(members) - before
 
 
-def _remove_members(db: Keyspace, key: bytes, members: dict[bytes, T] | None, gone: Iterable[bytes]) -> int:
+def _remove_members[T](
+    db: Keyspace, key: bytes, members: dict[bytes, T] | None, gone: Iterable[bytes]
+) -> int:
     """Remove members for SREM, HDEL or ZREM and return how many existed."""
     if members is None:
         return 0
@@ -435,7 +435,7 @@ def _hgetall(db: Keyspace, argv: Sequence[bytes]) -> Reply:
 Handler = Callable[[Keyspace, Sequence[bytes]], Reply]
 
 
-def _size_of(kind: type[V]) -> Handler:
+def _size_of[V: (bytes, list[bytes], SetValue, HashValue, SortedSet, Stream)](kind: type[V]) -> Handler:
     def size(db: Keyspace, argv: Sequence[bytes]) -> Reply:
         value = db.typed(argv[1], kind)
         return 0 if value is None else len(value.entries if isinstance(value, Stream) else value)

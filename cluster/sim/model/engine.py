@@ -271,7 +271,7 @@ class ModelEngine:
         loading = self._feed is not None and self._feed.loading
         return loading or self._feed_waiting > FEED_BYTES_MAX
 
-    def _apply(self, feed: "Feed", data: bytes) -> None:
+    def _apply(self, feed: Feed, data: bytes) -> None:
         self._feed_waiting -= len(data)
         if self._feed is feed:
             self._db.fed, self._db.primary = True, False
@@ -342,7 +342,7 @@ class ModelEngine:
         if feed is not None:
             self.later(lambda: self._on_feed_broken(feed))
 
-    def _on_feed_broken(self, feed: "Feed") -> None:
+    def _on_feed_broken(self, feed: Feed) -> None:
         if self._state is _State.REPLICA and self._feed is feed:
             self._forget_partial()
             self._connect_feed()

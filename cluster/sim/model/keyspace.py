@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from azimuth.cluster.sim.model.replies import Refused, Reply
 from azimuth.cluster.types import Subscribers
@@ -30,8 +29,6 @@ class Stream:
 
 
 Value = bytes | list[bytes] | SetValue | HashValue | SortedSet | Stream
-V = TypeVar("V", bytes, list[bytes], SetValue, HashValue, SortedSet, Stream)
-T = TypeVar("T")
 TYPE_NAMES: dict[type, bytes] = {
     bytes: b"string",
     list: b"list",
@@ -116,7 +113,9 @@ class Keyspace:
         self._remove(key)
         self.propagate([b"UNLINK", key])
 
-    def typed(self, key: bytes, kind: type[V]) -> V | None:
+    def typed[V: (bytes, list[bytes], SetValue, HashValue, SortedSet, Stream)](
+        self, key: bytes, kind: type[V]
+    ) -> V | None:
         value = self.find(key)
         if value is not None and not isinstance(value, kind):
             raise WRONGTYPE

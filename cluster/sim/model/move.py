@@ -75,7 +75,7 @@ def _restore(db: Keyspace, argv: Sequence[bytes]) -> Reply:
     try:
         kind, *content = msgpack.unpackb(data[len(MAGIC) :])
         value = model_snapshot.value_of(kind, content)
-    except (ValueError, TypeError, msgpack.UnpackException, EngineError):
+    except ValueError, TypeError, msgpack.UnpackException, EngineError:
         raise _WRONG from None
     if expires_ms and b"ABSTTL" not in options:
         expires_ms += db.now_ms

@@ -39,7 +39,7 @@ class Operators:
         self._processes.append(process)
         process.start(command)
 
-    def run(self, name: str, operation: Operation, directory: Directory | None = None) -> "Job":
+    def run(self, name: str, operation: Operation, directory: Directory | None = None) -> Job:
         """Run `operation` as the command `name`, and repeat it until it succeeds."""
         self.jobs.append(job := Job(self, name, operation, directory or self.directory))
         return job

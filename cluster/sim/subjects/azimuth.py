@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 _SETTLED = frozenset({Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL})
 
 
-def make_data_loop(process: SimProcess, command_bytes_max: int) -> "DataLoop":
+def make_data_loop(process: SimProcess, command_bytes_max: int) -> DataLoop:
     from azimuth.cluster.sim.native.data_loop import DataLoop  # it needs the C extension and the gRPC codec
 
     return DataLoop(process, command_bytes_max)
@@ -166,7 +166,7 @@ class AzimuthNode:
         self.on_tick = begin
         node.on_peer_messages = receive_messages  # type: ignore[method-assign]
 
-    def _use_data_loop(self, process: SimProcess, data_loop: "DataLoop") -> None:
+    def _use_data_loop(self, process: SimProcess, data_loop: DataLoop) -> None:
         """Let clients and peers reach the node through the sockets of its data thread."""
         from azimuth.cluster.sim.invariants.native_state import NativeStateCheck  # it needs the C extension
 
@@ -181,7 +181,7 @@ class AzimuthNode:
         if process.sim.config.plain:
             native_path.upstreams.enable_multiplexing(data_loop.dial, node.identity_of, node.clients.tokens)
 
-    def _check_changed_keys(self, data_loop: "DataLoop") -> None:
+    def _check_changed_keys(self, data_loop: DataLoop) -> None:
         if self._changes.has_unchecked and self.serves:  # before that, C may have an earlier effect stream
             self._changes.check_native_keys(data_loop.core.tapped_offset, data_loop.core.counts_as_changed)
 
@@ -305,7 +305,7 @@ class AzimuthNode:
     def transfer(self, to: NodeId | None = None) -> bool:
         try:
             self.inner.transfers.start_on_request(to)
-        except (ValueError, ReplyError):
+        except ValueError, ReplyError:
             return False
         return True
 

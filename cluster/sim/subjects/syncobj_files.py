@@ -107,7 +107,7 @@ class _Writer:
 
     def close(self) -> None: ...
 
-    def __enter__(self) -> "_Writer":
+    def __enter__(self) -> _Writer:
         return self
 
     def __exit__(self, *_: object) -> None: ...

@@ -129,7 +129,7 @@ class PySyncObjNode:
 
     engine = None
 
-    def __init__(self, process: SimProcess, subject: "PySyncObjSubject") -> None:
+    def __init__(self, process: SimProcess, subject: PySyncObjSubject) -> None:
         process.wal = None  # the library keeps its own journal
         self._process = process
         self._subject = subject

@@ -39,9 +39,9 @@ def run(data: Data, words: Sequence[str]) -> object:
         return Refused(f"ERR unknown command '{words[0]}'")
     try:
         return handler(data, words[1:])
-    except (AttributeError, TypeError, KeyError):
+    except AttributeError, TypeError, KeyError:
         return WRONG_TYPE
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return Refused("ERR syntax error")
 
 

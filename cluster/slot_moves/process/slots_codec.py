@@ -134,7 +134,7 @@ def _unpacked(data: bytes, array: type) -> Any:
     try:
         if type(unpacked := msgpack.unpackb(data, use_list=array is list)) is array:
             return unpacked
-    except (TypeError, msgpack.UnpackException):
+    except TypeError, msgpack.UnpackException:
         pass
     raise ValueError("a message about slots is not a msgpack array")
 

@@ -168,7 +168,7 @@ def _unlabelled(kind: str, wrapped: str) -> str:
 def _decoded(text: str, what: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise KeyUnavailable(f"{what} is not base64") from None
 
 
@@ -220,7 +220,7 @@ class FileProvider:
             )
         try:
             return aes_key_unwrap(master, _decoded(text, "the wrapped key"))
-        except (InvalidUnwrap, ValueError):
+        except InvalidUnwrap, ValueError:
             raise KeyUnavailable(f"key file {self._path}: key {name} does not open the data's key") from None
 
     def renew(self) -> None:

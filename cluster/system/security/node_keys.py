@@ -116,7 +116,7 @@ def read_wrapped(data: Path) -> tuple[str, str] | None:
         return str(record["key"]), str(record["provider"])
     except FileNotFoundError:
         return None
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise ConfigError(f"{path} is damaged, and holds the key of the data beside it: restore it") from None
 
 

@@ -73,7 +73,7 @@ def _without_trust_settings(block: re.Match[str]) -> str:
             setting, uses, settings = _split_der(settings)
             if setting[0] == _REJECTED_USES_TAG and any(use in uses for use in _TLS_USES):
                 return ""
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         return block[0]
     return ssl.DER_cert_to_PEM_cert(certificate).rstrip()
 

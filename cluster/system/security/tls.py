@@ -38,7 +38,7 @@ ADMIN: Final = "admin"
 AUTHORITY: Final = "ca"
 
 
-def caller(config: ClusterConfig, beside: Path, name: str = ADMIN) -> "Identity | None":
+def caller(config: ClusterConfig, beside: Path, name: str = ADMIN) -> Identity | None:
     """Return the TLS certificate files for `name`, or None if the cluster has no TLS. `name` is a node id or
     "admin". `beside` is the directory of cluster.toml.
 
@@ -195,11 +195,11 @@ def read_tls_file(path: Path, read: Callable[[Path], str] = read_pem_text) -> by
         raise ConfigError(f"tls: {error}") from None
 
 
-def load_certificate(path: Path) -> "x509.Certificate":
+def load_certificate(path: Path) -> x509.Certificate:
     return load_chain(path)[0]
 
 
-def load_chain(path: Path) -> "list[x509.Certificate]":
+def load_chain(path: Path) -> list[x509.Certificate]:
     """Return the certificates in a PEM file. Raises ConfigError if the file is unreadable or has none."""
     from cryptography import x509  # slow to import, and most nodes have no TLS
 
@@ -222,13 +222,13 @@ class Reloaded:
         self._context = make()
         self._certificates = self._load()
 
-    def certificates(self) -> "tuple[x509.Certificate, x509.Certificate]":
+    def certificates(self) -> tuple[x509.Certificate, x509.Certificate]:
         """Return the node's certificate and the CA certificate, after reloading them if their files have
         changed."""
         self()
         return self._certificates
 
-    def _load(self) -> "tuple[x509.Certificate, x509.Certificate]":
+    def _load(self) -> tuple[x509.Certificate, x509.Certificate]:
         return load_certificate(self._own.certificate), load_certificate(self._own.authority)
 
     def __call__(self) -> ssl.SSLContext:

@@ -131,9 +131,7 @@ def receive(link: socket.socket) -> object:
     return reply
 
 
-def _wait_for_answer(
-    process: "subprocess.Popen[bytes]", socket_path: Path, log: Path, timeout_s: float
-) -> str:
+def _wait_for_answer(process: subprocess.Popen[bytes], socket_path: Path, log: Path, timeout_s: float) -> str:
     """Wait for the engine to answer. Returns "" if it does, otherwise the reason why it did not."""
     deadline = time.monotonic() + timeout_s
     while not _answers(socket_path):
@@ -160,7 +158,7 @@ def _answers(socket_path: Path) -> bool:
             return False
 
 
-def _end(process: "subprocess.Popen[bytes]") -> None:
+def _end(process: subprocess.Popen[bytes]) -> None:
     if process.stdin is not None:
         process.stdin.close()  # the guard process then kills the engine
     else:

@@ -31,23 +31,23 @@ class Scenario:
         self._parsed = parse_scenario(toml, file)
 
     @classmethod
-    def load(cls, name_or_path: str | os.PathLike[str]) -> "Scenario":
+    def load(cls, name_or_path: str | os.PathLike[str]) -> Scenario:
         """Read a scenario file. A name is looked up in `./scenarios`, and then among the bundled files."""
         path = find(os.fspath(name_or_path))
         return cls(read_scenario_text(path), str(path))
 
     @classmethod
-    def build(cls, **keys: Any) -> "Scenario":
+    def build(cls, **keys: Any) -> Scenario:
         """Create a scenario from the top-level keys of a file, with dicts for tables and lists of dicts for
         `workloads` and `steps`. `title`, `story`, `duration_ms` and `workloads` have defaults."""
         return cls._of(DEFAULTS | keys, "scenario.toml")
 
-    def replace(self, **keys: Any) -> "Scenario":
+    def replace(self, **keys: Any) -> Scenario:
         """Return a copy in which the given top-level keys have other values. Comments are not kept."""
         return self._of(self.as_dict() | keys, self._file)
 
     @classmethod
-    def _of(cls, document: dict[str, Any], file: str) -> "Scenario":
+    def _of(cls, document: dict[str, Any], file: str) -> Scenario:
         toml = document_text(document)
         try:
             return cls(toml, file)

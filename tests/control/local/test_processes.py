@@ -34,10 +34,10 @@ time.sleep(600)
 
 
 @pytest.fixture
-def start() -> Iterator[Callable[[str], "subprocess.Popen[str]"]]:
+def start() -> Iterator[Callable[[str], subprocess.Popen[str]]]:
     processes: list[subprocess.Popen[str]] = []
 
-    def run(code: str) -> "subprocess.Popen[str]":
+    def run(code: str) -> subprocess.Popen[str]:
         argv = [sys.executable, "-c", code]
         processes.append(subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, start_new_session=True))
         return processes[-1]
@@ -64,7 +64,7 @@ ctypes.CDLL(None).syscall({SYS_EXIT}, 0)  # this thread alone
 """
 
 
-def named(process: "subprocess.Popen[str]") -> ProcessRef:
+def named(process: subprocess.Popen[str]) -> ProcessRef:
     ref = identify(process.pid)
     assert ref is not None
     return ref

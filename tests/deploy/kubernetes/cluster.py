@@ -115,7 +115,7 @@ class KubernetesCluster:
         url = f"/api/v1/namespaces/{NAMESPACE}/pods/{pod}/eviction"
         return self.kubectl("create", "--raw", url, "--filename", path, succeeds=succeeds)
 
-    def execute(self, *words: str, pod: str = "", stdin: str = "") -> "subprocess.CompletedProcess[str]":
+    def execute(self, *words: str, pod: str = "", stdin: str = "") -> subprocess.CompletedProcess[str]:
         """Run `azimuth` in a node's pod, by default the first that is ready."""
         pod = pod or next(name for name in self.pods() if self.is_ready(name))
         return self.kubelet.pod(pod).execute(["azimuth", *words], stdin)

@@ -150,7 +150,7 @@ class ControlPlane:
         items = self.request("GET", f"{kind}?labelSelector={selector}")["items"]
         return {item["metadata"]["name"]: item for item in items}
 
-    def begin(self, name: str, *words: str | Path) -> "subprocess.Popen[str]":
+    def begin(self, name: str, *words: str | Path) -> subprocess.Popen[str]:
         """Start `kubectl` or `helm`, with stdout and stderr in one pipe."""
         return subprocess.Popen(
             [program(name), *words],

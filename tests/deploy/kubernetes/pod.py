@@ -64,7 +64,7 @@ def timestamp() -> str:
 class Pod:
     """A pod in the network namespace `slot`. `run` takes it from its start to its deletion."""
 
-    def __init__(self, kubelet: "Kubelet", resource: dict[str, Any], slot: Az) -> None:
+    def __init__(self, kubelet: Kubelet, resource: dict[str, Any], slot: Az) -> None:
         self._kubelet, self._api = kubelet, kubelet.control_plane
         self.resource = resource  # the kubelet keeps it up to date
         self.name, self.uid = resource["metadata"]["name"], resource["metadata"]["uid"]
@@ -342,7 +342,7 @@ class Pod:
                     return connection.getresponse().status == 200
             ports = {port["name"]: port["containerPort"] for port in self._container["ports"]}
             socket.create_connection((self.address, ports[probe["tcpSocket"]["port"]]), timeout_s).close()
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError, subprocess.TimeoutExpired:
             return False
         return True
 

@@ -12,11 +12,11 @@ from tests.deploy.kubernetes.tools import CHART, needs, program
 needs_helm = needs("helm", "helm")
 
 
-def template(values: dict[str, Any], name: str = "db") -> "subprocess.CompletedProcess[str]":
+def template(values: dict[str, Any], name: str = "db") -> subprocess.CompletedProcess[str]:
     return _run_helm(["template", name], values)
 
 
-def _run_helm(words: list[str], values: dict[str, Any]) -> "subprocess.CompletedProcess[str]":
+def _run_helm(words: list[str], values: dict[str, Any]) -> subprocess.CompletedProcess[str]:
     argv = [program("helm"), *words, CHART, "--namespace", "shop", "--values", "-"]
     text = json.dumps({"image": {"repository": "registry:5000/azimuth"}, **values})
     return subprocess.run(argv, input=text, capture_output=True, text=True, env={"KUBECONFIG": "/dev/null"})

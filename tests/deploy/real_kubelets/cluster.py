@@ -29,7 +29,7 @@ class Cluster:
         caches = {"KUBECACHEDIR": str(scratch / "kubectl"), "HELM_CACHE_HOME": str(scratch / "helm")}
         self._environment = inherited | caches
 
-    def start(self, name: str, *words: str | Path, **options: Any) -> "subprocess.Popen[str]":
+    def start(self, name: str, *words: str | Path, **options: Any) -> subprocess.Popen[str]:
         """Start `kubectl` or `helm`, with the `options` of `subprocess.Popen`."""
         argv = self._enter([program(name), f"--kubeconfig={self.kubeconfig}", *map(str, words)])
         return subprocess.Popen(argv, env=self._environment, text=True, **options)

@@ -25,12 +25,12 @@ class Cgroup:
         self.directories = directories
 
     @classmethod
-    def of_this_process(cls) -> "Cgroup":
+    def of_this_process(cls) -> Cgroup:
         """Return the caller's cgroup. It has no directories on a machine with only version 2."""
         rows = (line.split(":", 2) for line in Path("/proc/self/cgroup").read_text("utf-8").splitlines())
         return cls({name: _mount_point(name) / path.lstrip("/") for _, name, path in rows if name})
 
-    def create_child(self, name: str) -> "Cgroup":
+    def create_child(self, name: str) -> Cgroup:
         """Create a cgroup below this one. Its default CPU weight is that of one ordinary process."""
         for parent in self.directories.values():
             (parent / name).mkdir()

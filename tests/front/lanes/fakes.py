@@ -14,7 +14,7 @@ class FakeEngine:
         self.sent = b""
         self.closed = False
 
-    def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> "FakeEngine":
+    def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> FakeEngine:
         return self
 
     def write(self, data: bytes) -> None:

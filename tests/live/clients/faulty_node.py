@@ -163,12 +163,12 @@ COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.clients.worker")
 class Worker:
     """A worker process and the latest totals that it printed."""
 
-    process: "subprocess.Popen[bytes]"
+    process: subprocess.Popen[bytes]
     log: Path
     totals: dict[str, int] = field(default_factory=lambda: {"acked": 0, "failed": 0, "in_doubt": 0})
 
     @classmethod
-    def start(cls, task: dict[str, Any], stderr: IO[bytes] | None = None) -> "Worker":
+    def start(cls, task: dict[str, Any], stderr: IO[bytes] | None = None) -> Worker:
         process = subprocess.Popen(
             COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, start_new_session=True
         )

@@ -189,7 +189,7 @@ def is_running(pid: int) -> bool:
     """Return whether a process that is not a child of this one is running. A zombie does not count."""
     try:
         return ") Z " not in Path(f"/proc/{pid}/stat").read_text(encoding="utf-8")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -32,7 +32,7 @@ class LoopDisk:
         self.path = path
         self.image = path.with_suffix(".ext4")
 
-    def __enter__(self) -> "LoopDisk":
+    def __enter__(self) -> LoopDisk:
         self.path.mkdir()
         with self.image.open("wb") as image:
             image.truncate(IMAGE_BYTES)

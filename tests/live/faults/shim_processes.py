@@ -42,7 +42,7 @@ class ShimRuns:
             self._shim.uninstall()
             self._shim = None
 
-    def __enter__(self) -> "ShimRuns":
+    def __enter__(self) -> ShimRuns:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -353,7 +353,7 @@ class ShimCluster(Cluster):
         super().__init__(directory)
         self.launcher = Launcher(directory, node_command=COMMAND)
 
-    def __enter__(self) -> "ShimCluster":
+    def __enter__(self) -> ShimCluster:
         super().__enter__()
         return self
 
@@ -458,7 +458,7 @@ class Reader(threading.Thread):
             least = self.acked()
             try:
                 reply = self.client.call(self.key, "LLEN", self.key)
-            except (InDoubtError, NotSentError):
+            except InDoubtError, NotSentError:
                 continue
             if isinstance(reply, int):
                 self.reads += 1
@@ -587,7 +587,7 @@ def fill_last_page(path: Path) -> None:
 def answered_ok(client: Client, key: str, value: bytes) -> bool:
     try:
         return client.call(key, "SET", key, value) == b"OK"
-    except (InDoubtError, NotSentError):
+    except InDoubtError, NotSentError:
         return False
 
 

@@ -243,7 +243,7 @@ async def test_newer_stream_replaces_the_older_stream() -> None:
         await until(lambda: b.transport._links[A].session == 8)
         try:
             await old.write(encode_frame(7, 1, [encode_message(word(7))]))
-        except (aio.AioRpcError, asyncio.InvalidStateError):
+        except aio.AioRpcError, asyncio.InvalidStateError:
             pass
         await new.write(encode_frame(8, 1, [encode_message(word(8))]))
         await until(lambda: len(b.got) > 0)

@@ -154,7 +154,7 @@ def own_answers(binary: Path, directory: Path, name: str) -> list[object]:
         process.wait()
 
 
-async def _answers(socket: Path, process: "subprocess.Popen[bytes]") -> list[object]:
+async def _answers(socket: Path, process: subprocess.Popen[bytes]) -> list[object]:
     async with asyncio.timeout(DEADLINE_S):
         while True:
             assert process.poll() is None

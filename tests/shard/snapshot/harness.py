@@ -5,7 +5,7 @@ import errno
 import hashlib
 import random
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import google_crc32c
 
@@ -21,7 +21,6 @@ from azimuth.cluster.types import Index, Offset, Term
 from azimuth.cluster.wal.format import Directory, File
 
 CLUSTER, SHARD = "c1", "0001"
-_T = TypeVar("_T")
 
 
 class Disk(SimDisk):
@@ -82,10 +81,10 @@ class Files:
         self.disk = disk
         self.calls = 0
 
-    def run(self, work: Callable[[Directory], _T], on_done: Callable[[_T | Exception], None]) -> None:
+    def run[T](self, work: Callable[[Directory], T], on_done: Callable[[T | Exception], None]) -> None:
         self.calls += 1
         self.disk.begin()
-        result: _T | Exception
+        result: T | Exception
         try:
             result = work(self.disk)
         except (OSError, SnapshotInvalid) as error:

@@ -129,7 +129,7 @@ class Side:
 
 
 class Pair:
-    def __init__(self, runner: "asyncio.Runner", directory: Path) -> None:
+    def __init__(self, runner: asyncio.Runner, directory: Path) -> None:
         self.runner, self.directory = runner, directory
         runner.run(self.boot())
 

@@ -61,7 +61,7 @@ class Bench:
         self.clock, self.later, self.events = HandClock(), Later(), Events()
         self.engine = ModelEngine(events=self.events, clock=self.clock, defer=self.later)
 
-    def promoted(self) -> "Bench":
+    def promoted(self) -> Bench:
         self.engine.boot()
         self.later.run()
         self.engine.feed_full(Offset(0), None)

@@ -40,7 +40,7 @@ class Batch:
     expiries: list[int]  # Unix time in ms; empty if the keys never expire
     is_dumped: bool = False  # the values are payloads of DUMP
 
-    def only(self, places: Sequence[int]) -> "Batch":
+    def only(self, places: Sequence[int]) -> Batch:
         if len(places) == len(self.keys):
             return self
         keys, values = [self.keys[at] for at in places], [self.values[at] for at in places]

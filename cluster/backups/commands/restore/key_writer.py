@@ -125,7 +125,7 @@ class Target:
         # A bulk load subscribes, to wait until it is known which shards have loaded a file.
         self.before_undo = Subscribers[[]]()
 
-    def __enter__(self) -> "Target":
+    def __enter__(self) -> Target:
         return self
 
     def __exit__(
@@ -432,7 +432,7 @@ class Target:
         self.cancel_writes()
         try:
             return any(map(self.has_client_writes, self._links))
-        except (AzimuthError, redis.exceptions.RedisError):
+        except AzimuthError, redis.exceptions.RedisError:
             return True
 
     def _count(self, shard: ShardId, writes: int) -> None:

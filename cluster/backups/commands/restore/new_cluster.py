@@ -373,7 +373,7 @@ class Seeding:
         def dumped(scratch: Scratch) -> Iterator[Records]:
             done, total = 0, sum(scratch.keys_of_databases().values())
             for database, keys, expiries, dumps in scratch.everything():
-                yield Records(database, keys, list(map(_record, keys, expiries, dumps)))
+                yield Records(database, keys, list(map(_record, keys, expiries, dumps, strict=False)))
                 done += len(keys)
                 _part(report, 30, 100)("", done, total)
 

@@ -228,7 +228,7 @@ def _identity(log: Path) -> str:
 def _names(directory: Path) -> list[str]:
     try:
         return sorted(os.listdir(directory))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         raise ConfigError(f"{directory}: {error.strerror}") from None

@@ -43,13 +43,13 @@ class State:
     doubts: tuple[int, ...]  # number of placed in-doubt operations of each kind
     value: Value
 
-    def place(self, at: int, value: Value) -> "State":
+    def place(self, at: int, value: Value) -> State:
         base, mask = self.base, self.mask | 1 << (at - self.base)
         while mask & 1:
             base, mask = base + 1, mask >> 1
         return State(base, mask, self.doubts, value)
 
-    def use_doubt(self, kind: int, value: Value) -> "State":
+    def use_doubt(self, kind: int, value: Value) -> State:
         doubts = (*self.doubts[:kind], self.doubts[kind] + 1, *self.doubts[kind + 1 :])
         return State(self.base, self.mask, doubts, value)
 
