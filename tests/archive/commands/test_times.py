@@ -31,7 +31,7 @@ def test_fractions_are_kept_to_the_millisecond() -> None:
         ("", "must be a time such as"),
         ("2026-13-26T10:15:00Z", "month"),
         ("2026-12-26T10:15:00+25:00", "offset"),
-        ("0001-01-01T00:00:00+05:00", "range"),
+        ("0001-01-01T00:00:00+05:00", "year"),
     ],
 )
 def test_other_texts_are_refused_with_the_reason(text: str, error: str) -> None:
