@@ -5,14 +5,15 @@ test's user, so `useradd` and `chown` do nothing. A host without the file `enter
 """
 
 import json
-import os
 import re
-import select
 import shlex
-import signal
 import subprocess
 import sys
+import time
+from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 # Runs a command for which a directory is read-only, as systemd does with /etc.
 READ_ONLY = ["unshare", "--mount", "sh", "-c", 'mount --bind -o ro "$0" "$0" && exec "$@"']
@@ -54,9 +55,13 @@ def systemctl(host: Path, verb: str, name: str) -> None:
     unit = localized((host / "etc" / f"{name}.service").read_text(), host)
     pid, journal = host / f"{name}.pid", host / f"{name}.journal"
     if verb in ("stop", "restart", "disable"):
-        process = os.pidfd_open(int(pid.read_text()))
-        signal.pidfd_send_signal(process, signal.SIGTERM)
-        assert select.select([process], [], [], int(setting(unit, "TimeoutStopSec")))[0]
+        process = psutil.Process(int(pid.read_text()))
+        process.terminate()
+        deadline = time.monotonic() + int(setting(unit, "TimeoutStopSec"))
+        with suppress(psutil.NoSuchProcess):
+            while process.status() != psutil.STATUS_ZOMBIE:
+                assert time.monotonic() < deadline, f"{name} has not stopped"
+                time.sleep(0.02)
         pid.unlink()
         assert json.loads(journal.read_text().splitlines()[-1])["exit_code"] == 0
     if verb in ("start", "restart", "enable"):

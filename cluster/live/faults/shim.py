@@ -75,7 +75,9 @@ READS = ("fstat", "fstatvfs", "stat", "lseek", "pread", "listdir", "getpid", "ge
 _NEVER_ON_PATHS = ("link", "symlink", "truncate", "mknod", "mkfifo", "renames", "removedirs")
 _NEVER_ON_DESCRIPTORS = ("dup", "dup2", "sendfile", "copy_file_range", "splice", "fdopen")
 
-_SYNC_FLAGS = getattr(os, "RWF_DSYNC", 0) | getattr(os, "RWF_SYNC", 0)
+# Linux's flags of pwritev2. C uses them even if `os` lacks them, as in a Python built for an old C library.
+RWF_DSYNC, RWF_SYNC = 2, 4
+_SYNC_FLAGS = RWF_DSYNC | RWF_SYNC
 _SYNC_OPEN = os.O_DSYNC  # O_SYNC contains it
 _BLOCK_BYTES = 512  # the unit of st_blocks
 

@@ -27,11 +27,12 @@ from azimuth.cluster.live.faults.power_cut import (
     lose_unsynced,
     read_record,
 )
-from azimuth.cluster.live.faults.shim import Shim, ShimControl
+from azimuth.cluster.live.faults.shim import RWF_DSYNC, Shim, ShimControl
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
 from azimuth.cluster.system.directory import RealDirectory
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.writer import WalWriter
+from tests.live.faults import write_flags
 from tests.live.faults.shim_processes import ShimRuns, data_directory, listing, made, sync, write
 from tests.support.waiting import DEADLINE_S
 
@@ -89,7 +90,7 @@ def test_a_durable_write_keeps_its_own_range_and_no_other() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"......")
         write(data / "log", 0, b"aa")
-        write(data / "log", 2, b"BB", flags=os.RWF_DSYNC)
+        write(data / "log", 2, b"BB", flags=RWF_DSYNC)
         write(data / "log", 4, b"cc")
 
     found = power_cuts(work, lambda data, _: (data / "log").read_bytes())
@@ -100,7 +101,7 @@ def test_older_write_around_a_durable_write_may_still_be_lost() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"......")
         write(data / "log", 0, b"abcdef")
-        write(data / "log", 2, b"CC", flags=os.RWF_DSYNC)
+        write(data / "log", 2, b"CC", flags=RWF_DSYNC)
 
     assert power_cuts(work, lambda data, _: (data / "log").read_bytes()) == {b"..CC..", b"abCCef"}
 
@@ -196,7 +197,7 @@ def test_lying_disk_may_lose_synced_data() -> None:
         made(data / "log", b"....")
         with ShimControl(data / "shim") as control:
             control.syncs_lie()
-        write(data / "log", 0, b"gone", flags=os.RWF_DSYNC)
+        write(data / "log", 0, b"gone", flags=RWF_DSYNC)
         sync(data / "log")
 
     assert power_cuts(work, lambda data, _: (data / "log").read_bytes()) == {b"....", b"gone"}
@@ -333,7 +334,7 @@ def test_changes_to_a_removed_file_do_not_affect_a_file_that_reuses_its_inode() 
         os.unlink(data / "a")
         sync(data)
         for name in ("b", "c", "d"):  # on ext4, one of these reuses the inode
-            write(data / name, 1000, b"fresh", flags=os.RWF_DSYNC)
+            write(data / name, 1000, b"fresh", flags=RWF_DSYNC)
         sync(data)
 
     found = power_cuts(work, listing, on_disk=True)
@@ -414,7 +415,7 @@ def test_undo_log_is_truncated_once_everything_is_synced(tmp_path: Path) -> None
         made(tmp_path / "log", bytes(8 << 10))
         descriptor = os.open(tmp_path / "log", os.O_RDWR)
         for turn in range(200):
-            os.pwritev(descriptor, [bytes([turn + 1]) * 4096], 4096 * (turn % 2), os.RWF_DSYNC)
+            os.pwritev(descriptor, [bytes([turn + 1]) * 4096], 4096 * (turn % 2), RWF_DSYNC)
         os.close(descriptor)
         assert (tmp_path / SIDE_NAME / "log").stat().st_size < 300 << 10
         write(tmp_path / "log", 0, b"unsynced")
@@ -461,11 +462,12 @@ def test_partial_undo_record_is_removed_when_the_disk_is_full(
 
 
 WRITER = """
-import os, sys
+import os, runpy, sys
 from pathlib import Path
 from azimuth.cluster.live.faults import power_cut as unsynced
-from azimuth.cluster.live.faults.shim import Shim, ShimControl
+from azimuth.cluster.live.faults.shim import RWF_DSYNC, Shim, ShimControl
 data = Path(sys.argv[1])
+os.pwritev = runpy.run_path(sys.argv[2])["pwritev"]
 with Shim(data):
     log = os.open(data / "log", os.O_RDWR | os.O_CREAT)
     os.posix_fallocate(log, 0, 1 << 20)
@@ -475,7 +477,7 @@ with Shim(data):
     for turn in range(1, 1 << 30):
         place = turn % 300 * 1000
         os.pwrite(log, b"torn" * 250, (place + 1000) % 300000)  # where the next one will be
-        os.pwritev(log, [turn.to_bytes(8, "little") * 125], place, os.RWF_DSYNC)
+        os.pwritev(log, [turn.to_bytes(8, "little") * 125], place, RWF_DSYNC)
         os.write(1, turn.to_bytes(8, "little"))
 """
 
@@ -485,7 +487,8 @@ def test_killed_process_keeps_every_acknowledged_durable_write(tmp_path: Path) -
     lost = 0
     for incarnation in range(4):
         data = tmp_path / str(incarnation)
-        writer = subprocess.Popen([sys.executable, "-P", "-c", WRITER, str(data)], stdout=subprocess.PIPE)
+        argv = [sys.executable, "-P", "-c", WRITER, data, write_flags.__file__]
+        writer = subprocess.Popen(argv, stdout=subprocess.PIPE)
         assert writer.stdout is not None
         acked = writer.stdout.read(8 * rng.randint(1, 350))
         writer.send_signal(signal.SIGKILL)

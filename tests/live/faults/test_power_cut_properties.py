@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from azimuth.cluster.live.faults.power_cut import SECTOR_BYTES, lose_unsynced
-from azimuth.cluster.live.faults.shim import Shim
+from azimuth.cluster.live.faults.shim import RWF_DSYNC, Shim
 from tests.live.faults.shim_processes import ShimRuns, data_directory, listing, made, sync, write
 
 pytestmark = pytest.mark.nightly
@@ -66,7 +66,7 @@ def test_each_synced_byte_is_intact_and_each_sector_old_or_new(
                     write(data / "log", position, bytes([turn]) * size)
                     model.write(position, bytes([turn]) * size)
                 case "durable":
-                    write(data / "log", position, bytes([turn]) * size, flags=os.RWF_DSYNC)
+                    write(data / "log", position, bytes([turn]) * size, flags=RWF_DSYNC)
                     model.write(position, bytes([turn]) * size)
                     model.sync(position, position + size)
                 case "sync":
@@ -110,7 +110,7 @@ def test_file_keeps_a_length_and_bytes_that_it_had_since_the_last_sync(
             descriptor = os.open(data / "log", os.O_RDWR)
             for turn, (what, position, size) in enumerate(steps, start=1):
                 if what in ("write", "durable"):
-                    flags = os.RWF_DSYNC if what == "durable" else 0
+                    flags = RWF_DSYNC if what == "durable" else 0
                     os.pwritev(descriptor, [bytes([turn]) * size], position, flags)
                     now += bytes(max(0, position + size - len(now)))
                     now[position : position + size] = bytes([turn]) * size

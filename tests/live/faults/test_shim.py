@@ -25,7 +25,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_p
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults import shim_control
 from azimuth.cluster.live.faults.power_cut import NothingSurvives
-from azimuth.cluster.live.faults.shim import READS, WRITES, Shim, ShimControl, lose_unsynced
+from azimuth.cluster.live.faults.shim import READS, RWF_DSYNC, WRITES, Shim, ShimControl, lose_unsynced
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Client, Connection, InDoubtError, NotSentError
@@ -70,7 +70,7 @@ def test_on_a_full_thin_disk_nothing_can_be_written(shim: Shim, tmp_path: Path) 
     log = create(data / "log", b"x" * 8192)
     shim.control.disk_full()
     assert refused(os.pwrite, log, b"y", 0)
-    assert refused(os.pwritev, log, [b"y"], 0, os.RWF_DSYNC)
+    assert refused(os.pwritev, log, [b"y"], 0, RWF_DSYNC)
     assert refused(os.write, log, b"y")
     assert refused(os.posix_fallocate, log, 0, 100)
     assert refused(os.open, data / "new", os.O_WRONLY | os.O_CREAT)
@@ -88,7 +88,7 @@ def test_on_a_full_disk_reserved_blocks_can_be_written(shim: Shim, tmp_path: Pat
     log = create(tmp_path / "data" / "log")
     os.posix_fallocate(log, 0, 8192)
     shim.control.disk_full(reserved_blocks_hold=True)
-    assert not refused(os.pwritev, log, [b"y" * 8192], 0, os.RWF_DSYNC)
+    assert not refused(os.pwritev, log, [b"y" * 8192], 0, RWF_DSYNC)
     assert refused(os.pwrite, log, b"y", 8192)
     assert refused(os.posix_fallocate, log, 0, 16384)
     assert not refused(os.posix_fallocate, log, 0, 8192)
@@ -104,7 +104,7 @@ def test_stall_blocks_writes_and_syncs_until_it_ends(shim: Shim, tmp_path: Path,
     directory = os.open(tmp_path / "data", os.O_RDONLY)
     calls: dict[str, Callable[[], object]] = {
         "pwrite": lambda: os.pwrite(log, b"new", 0),
-        "pwritev": lambda: os.pwritev(log, [b"new"], 0, os.RWF_DSYNC),
+        "pwritev": lambda: os.pwritev(log, [b"new"], 0, RWF_DSYNC),
         "write": lambda: os.write(log, b"new"),
         "fsync": lambda: os.fsync(log),
         "fdatasync": lambda: os.fdatasync(log),
@@ -135,10 +135,10 @@ def test_writes_and_syncs_reach_the_kernel_once_and_unchanged(tmp_path, monkeypa
         shim.control.syncs_lie(fault == "lie")
         if fault == "stall":
             shim.control.disk_stall(50)
-        os.pwritev(log, [b"new"], 5, os.RWF_DSYNC)
+        os.pwritev(log, [b"new"], 5, RWF_DSYNC)
         os.fdatasync(log)
         os.close(log)
-    assert calls == [(log, [b"new"], 5, os.RWF_DSYNC), log]
+    assert calls == [(log, [b"new"], 5, RWF_DSYNC), log]
 
 
 def test_a_stall_ends_by_itself(shim: Shim, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
