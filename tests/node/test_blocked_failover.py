@@ -4,10 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.front.forwarding.protocol import parse_introduction
 from azimuth.cluster.front.lanes.lane_queue import CONNECTING_MAX
 from azimuth.cluster.node.clients.unblock_queue import BATCH_CLIENTS_MAX
-from azimuth.cluster.node.settlement.service import SettlementService
 from tests.support.node_world import Client, FrontLane, Member, World, text_code
 
 pytestmark = pytest.mark.nightly
@@ -70,29 +68,6 @@ def test_blocked_clients_of_a_plain_cluster_follow_the_leader_at_the_connection_
     world.run(SECOND)
     assert sorted(int(reply[1]) for client in clients for reply in client.replies) == list(range(CLIENTS))
     assert not any(client.closed for client in clients)
-
-
-def test_clients_of_an_older_follower_are_forwarded_by_the_former_leader(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(
-        "azimuth.cluster.node.clients.manager.parse_introduction",
-        lambda words: parse_introduction(words)._replace(accepts_returns=False),
-    )
-    monkeypatch.setattr(SettlementService, "can_bind", False)
-    world = PlainWorld()
-    primary = world.primary()
-    world.converge()
-    second, third = (member for member in world.members.values() if member is not primary)
-    client = world.client(third)
-    client.send("BLPOP", "queue", 0)
-    world.run(SECOND)
-    primary.node.transfer(second.id)
-    world.run(2 * SECOND)
-    assert client.session.lanes.dedicated.front.node == primary.id
-    world.client(second).call("RPUSH", "queue", "x")
-    world.run(SECOND)
-    assert client.replies == [[b"queue", b"x"]]
 
 
 def test_blocking_commands_wait_their_turn_for_a_slow_leader(monkeypatch: pytest.MonkeyPatch) -> None:

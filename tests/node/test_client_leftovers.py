@@ -32,7 +32,7 @@ def encode(*commands: tuple[str | bytes | int, ...]) -> bytes:
 
 def allocated_bytes() -> int:
     """Return the traced memory, less the encoded commands that the model engine and network still hold."""
-    senders = "*/engine/lane.py", "*/session/transaction_commands.py", "*/cluster/native/*"
+    senders = "*/lanes/lane.py", "*/session/transaction_commands.py", "*/cluster/native/*"
     encoders = [tracemalloc.Filter(False, pattern) for pattern in (*senders, "*/sim/model/parser.py")]
     snapshot = tracemalloc.take_snapshot().filter_traces(encoders)
     return sum(trace.size for trace in snapshot.traces)
@@ -88,7 +88,9 @@ def test_idle_client_does_not_keep_its_answered_commands(member: Member, name: s
 
 def test_closed_subscriber_leaves_no_channel_names_behind(member: Member) -> None:
     def name_bytes() -> int:  # the model engine has further copies
-        snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/engine/pubsub.py")])
+        snapshot = tracemalloc.take_snapshot().filter_traces(
+            [tracemalloc.Filter(True, "*/session/pubsub.py")]
+        )
         return sum(trace.size for trace in snapshot.traces)
 
     world = member.host.world

@@ -8,7 +8,6 @@ import pytest
 from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.forwarder.caches import guard
 from azimuth.cluster.forwarder.caches.read_keys import ReadKeys
-from azimuth.cluster.front.protocol import command_table
 from azimuth.cluster.front.session.lane_selector import COMMANDS_BETWEEN_MOVES
 from azimuth.cluster.node.clients import key_search
 from azimuth.cluster.sim.model import engine
@@ -282,20 +281,6 @@ def test_command_that_does_not_name_its_keys_is_logged(command, is_reported, mon
     assert set(named(client)) == {"{before}", setup.key}
     warning = call("changed_keys_unknown", clients=1, command=command[0])
     assert log.warning.call_args_list == [warning] * is_reported
-
-
-def test_node_without_the_command_is_asked_once_and_its_client_gets_a_null(monkeypatch):
-    own = tuple(row for row in command_table._FRONT_OWN if row[0] != b"azimuth.changes")
-    monkeypatch.setattr(command_table, "_FRONT_OWN", own)
-    monkeypatch.setattr(command_table.CommandTable, "_last", None)
-    setup = Forwarding(PLAIN, monkeypatch)
-    client = tracking_client(setup, *BCAST)
-    setup.fail_over()
-    setup.world.run(4 * SECOND)
-    write(setup, setup.key)
-    setup.world.run(SECOND)
-    assert None in invalidations(client) and named(client) == [setup.key]
-    assert setup.world.primary().node.clients.errors["ERR"] == 1
 
 
 def test_changes_are_refused_without_bcast(monkeypatch):

@@ -53,7 +53,7 @@ def moves_and_lost_connections() -> list[PlannedFault]:
 
 
 def test_seeds_have_every_kind_of_router_with_every_check() -> None:
-    runs = [run for run in map(draw_client_config, range(500)) if run.router]
+    runs = [run for run in map(draw_client_config, range(2000)) if run.router]
     sharded = [run for run in runs if not run.plain]
     assert len({(run.plain, run.native, run.load_balancer) for run in runs}) == 8
     assert len({(run.pipeline_order, run.users, run.native) for run in sharded}) == 8

@@ -18,7 +18,6 @@ class Client(Protocol):
     closed: bool
     connection_record: ConnectionRecord
     farewell: bytes  # makes the node that forwards this client's commands disconnect the client
-    accepts_returns: bool  # that node takes blocking commands back
 
     @property
     def record(self) -> ClientRecord:

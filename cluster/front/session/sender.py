@@ -201,7 +201,7 @@ class Sender:
         the command directly to the current leader.
         """
         client = self._client
-        if client.accepts_returns and _may_block(spec):
+        if client.farewell and _may_block(spec):
             self._lanes.has_returned_command = True
             self._replies.add_reply(returned_reply(client.farewell))
             return False

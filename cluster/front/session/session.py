@@ -112,7 +112,6 @@ class Session:
         self.no_evict = False  # only reported: the memory budget applies to every client
         self.relays: set[Relay] = set()  # of the clients that redirect their invalidations to this one
         self.farewell = b""  # makes the node that forwards this client's commands disconnect the client
-        self.accepts_returns = False  # that node takes blocking commands back
         self.other_connections: list[Session] = []  # of the same forwarded client, such as for subscriptions
         self._has_sent_farewell = False
         self._read_retries = 0  # since the last reply

@@ -300,7 +300,7 @@ class Clients(Part):
         if not client.token:
             self._tickets.on_session_continued(session)
             return
-        session.farewell, session.accepts_returns = farewell_for(client.token), True
+        session.farewell = farewell_for(client.token)
         self._settlement.add_bound(session, session.connection_record.session_key)
         first = self.sessions[session.client_id]
         if first.farewell != session.farewell:  # C does not check that the id is free
@@ -424,7 +424,7 @@ class Clients(Part):
             self.sessions[session.id] = session
         session.connection_record.id, session.connection_record.address = client.id, client.address
         self.connection_limit.count(session.address, 1)
-        session.farewell, session.accepts_returns = farewell_for(token), True
+        session.farewell = farewell_for(token)
         session.name, session.library = client.name, client.library
         return True
 
