@@ -58,7 +58,7 @@ from azimuth.cluster.operations.cluster_status import (
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.system.security.pem import read_pem_text
+from azimuth.cluster.system.security.pem import redis_py_options
 from azimuth.cluster.system.security.tls import AUTHORITY
 from azimuth.cluster.types import Az, NodeId, ShardId
 
@@ -251,7 +251,7 @@ class Demo:
         launcher, options = self._launcher, dict[str, Any]()
         if launcher.config.tls:
             authority = launcher.config.tls_in(launcher.directory) / f"{AUTHORITY}.crt"
-            options |= {"ssl": True, "ssl_ca_data": read_pem_text(authority)}
+            options |= redis_py_options(authority)
         if self._login is not None:
             options |= {"username": self._login.user, "password": self._login.password}
         return options

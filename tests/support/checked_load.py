@@ -18,6 +18,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.system.security.pem import redis_py_options
 from tests.support.waiting import DEADLINE_S, wait_until
 
 Address = tuple[str, int]
@@ -177,7 +178,7 @@ class RedirectedClient:
     ) -> None:
         """Prepare a client of the cluster at `addresses`, which may be a plain one. `ca` turns TLS on.
         `translate` maps the address in a redirect to the one to connect to."""
-        tls = {} if ca is None else {"ssl": True, "ssl_ca_certs": str(ca)}
+        tls = {} if ca is None else redis_py_options(ca)
         self._options = {"username": username, "password": password, **tls}
         self._translate = translate
         self._addresses = list(addresses)

@@ -8,7 +8,6 @@ import base64
 import http.client
 import json
 import os
-import ssl
 import time
 from collections.abc import Mapping
 from contextlib import closing
@@ -18,6 +17,7 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.system.security.pem import client_context
 
 Resource = dict[str, Any]
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -45,7 +45,7 @@ class KubernetesApi:
     def __init__(self, host: str, port: int, service_account: Path) -> None:
         self._host, self._port = host, port
         self._token = service_account / "token"
-        self._tls = ssl.create_default_context(cafile=service_account / "ca.crt")
+        self._tls = client_context(service_account / "ca.crt")
         self.namespace = (service_account / "namespace").read_text(encoding="utf-8").strip()
 
     @classmethod

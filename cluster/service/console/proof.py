@@ -10,13 +10,12 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import end_children
 from azimuth.cluster.service.console.database import Login, authority_of
-from azimuth.cluster.system.security.pem import read_pem_text
+from azimuth.cluster.system.security.pem import redis_py_options
 
 PAUSE_MS: Final = 25  # after each write to a shard: at most 40 a second
 END_S: Final = 10.0
@@ -35,7 +34,7 @@ def job_for(
     """
     config = launcher.config
     nodes = [node for node in config.topology.nodes if not node.journal_only]
-    tls = {"ssl": True, "ssl_ca_data": read_pem_text(Path(authority_of(launcher)))} if config.tls else {}
+    tls = redis_py_options(authority_of(launcher)) if config.tls else {}
     credentials = {"username": login.user, "password": login.password} if login else {}
     return {
         "worker": 0,

@@ -19,6 +19,8 @@ from azimuth.cluster.system.text_files import read_pem
 _JOINED_BLOCKS: Final = re.compile(r"(?<=-----)[ \t]*(?=-----BEGIN )")
 _TRUSTED: Final = re.compile(r"-----BEGIN TRUSTED CERTIFICATE-----([^-]*)-----END TRUSTED CERTIFICATE-----")
 _ENCRYPTED_KEY: Final = re.compile(r"-----BEGIN ENCRYPTED PRIVATE KEY-----|Proc-Type: *4,ENCRYPTED")
+# By default, Python rejects certificates that lack optional extensions. Nodes accept them, so our clients do.
+_STRICT: Final = ssl.VERIFY_X509_STRICT
 _REJECTED_USES_TAG: Final = 0xA0
 # The DER forms of the extended key usages serverAuth, clientAuth and anyExtendedKeyUsage.
 _TLS_USES: Final = tuple(map(bytes.fromhex, ("06082b06010505070301", "06082b06010505070302", "0604551d2500")))
@@ -47,15 +49,24 @@ def read_private_key(path: Path) -> str:
 
 
 def client_context(authority: Path | str) -> ssl.SSLContext:
-    """Return Python's default TLS client context, which trusts only the certificates in the file `authority`.
-    Raises ConfigError or ssl.SSLError."""
+    """Return a TLS client context that trusts only the certificates in the file `authority`. Raises
+    ConfigError or ssl.SSLError."""
     # With an empty text, the context would trust the system's certificates.
-    return ssl.create_default_context(cadata=read_pem_text(Path(authority)) or "\n")
+    context = ssl.create_default_context(cadata=read_pem_text(Path(authority)) or "\n")
+    context.verify_flags &= ~_STRICT
+    return context
+
+
+def redis_py_options(authority: Path | str) -> dict[str, object]:
+    """Return the options with which redis-py accepts the same servers as `client_context`, and also those
+    that the system trusts. They can be passed as JSON. Raises ConfigError."""
+    return {"ssl": True, "ssl_ca_data": read_pem_text(Path(authority)), "ssl_exclude_verify_flags": [_STRICT]}
 
 
 @contextmanager
 def anonymous_file(text: str) -> Iterator[str]:
-    """Yield a path from which `text` can be read, for OpenSSL. On Linux the text never reaches a disk."""
+    """Yield a path from which `text` can be read, for OpenSSL. It stays in memory if Python has memfds, as
+    most builds for Linux do."""
     in_memory = hasattr(os, "memfd_create")
     with open(os.memfd_create("pem"), "w+b") if in_memory else tempfile.TemporaryFile() as file:
         file.write(text.encode())

@@ -1,15 +1,23 @@
 """Certificates work in the forms in which users have them, and an encrypted key is refused by name."""
 
 import base64
+import json
+import socket
 import ssl
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
-from cryptography.hazmat.primitives import serialization
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from redis import SSLConnection
 
 from azimuth.cluster.control.certificates import ensure_authority, ensure_certificates, unusable_certificates
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.system.security.pem import client_context
+from azimuth.cluster.system.security.pem import client_context, redis_py_options
 from azimuth.cluster.system.security.tls import Identity, load_chain
+from tests.deploy.kubernetes.issuer import Issuer
 from tests.support.topologies import make_topology
 
 TOPOLOGY = make_topology()
@@ -62,3 +70,38 @@ def test_encrypted_key_is_refused_with_the_remedy(own, form):
     for use in (own.client_port, own.caller):
         with pytest.raises(ConfigError, match=r"0001-001\.key: the key is encrypted .* `openssl pkey"):
             use()
+
+
+def test_clients_accept_a_certificate_without_optional_extensions(tmp_path):
+    key, usages = ec.generate_private_key(ec.SECP256R1()), ["server auth"]
+    names = x509.SubjectAlternativeName([x509.DNSName("localhost")])
+    builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name.from_rfc4514_string("CN=node"))
+    request = builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
+    text = base64.b64encode(request.public_bytes(serialization.Encoding.PEM))
+    signed = Issuer().status_for({"spec": {"request": text, "usages": usages}})
+    form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    (chain := tmp_path / "node.pem").write_bytes(
+        base64.b64decode(signed["certificate"]) + key.private_bytes(*form)
+    )
+    (authority := tmp_path / "ca.crt").write_bytes(base64.b64decode(signed["ca"]))
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.load_cert_chain(chain)
+
+    def connect(wrap):
+        ours, theirs = socket.socketpair()
+        with ours, theirs, ThreadPoolExecutor(1) as pool:
+            accepted = pool.submit(server.wrap_socket, theirs, server_side=True)
+            with wrap(ours) as connection, accepted.result():
+                return connection.getpeercert()["subjectAltName"]
+
+    options = json.loads(json.dumps(redis_py_options(authority)))
+    assert options.pop("ssl")
+    for wrap in (
+        partial(client_context(authority).wrap_socket, server_hostname="localhost"),
+        SSLConnection(host="localhost", **options)._wrap_socket_with_ssl,
+    ):
+        assert connect(wrap) == (("DNS", "localhost"),)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        connect(
+            partial(ssl.create_default_context(cafile=authority).wrap_socket, server_hostname="localhost")
+        )

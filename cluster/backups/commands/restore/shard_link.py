@@ -17,7 +17,7 @@ import redis
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.system.security.pem import read_pem_text
+from azimuth.cluster.system.security.pem import redis_py_options
 from azimuth.cluster.types import NodeId
 
 RETRY_S: Final = 30.0  # give up after this long without progress
@@ -255,5 +255,5 @@ def _connect(address: tuple[str, int], login: Login | None, authority: Path | No
         socket_connect_timeout=3,
         retry=Retry(NoBackoff(), 0),
         single_connection_client=True,
-        **({} if authority is None else {"ssl": True, "ssl_ca_data": read_pem_text(authority)}),
+        **({} if authority is None else redis_py_options(authority)),
     )
