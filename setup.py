@@ -11,7 +11,19 @@ from pathlib import Path
 from setuptools import Distribution, setup
 
 PROBE = "#include <Python.h>\n#include <pthread.h>\nint main(void) { return 0; }\n"
+PYTHON_MIN = (3, 14)
 LINKED_FOLDERS = ("cli", "cluster", "deploy", "examples", "scenarios")
+
+
+def check_python() -> None:
+    """Exit if this Python is too old. pip checks that only after the build script has failed on it."""
+    if sys.version_info < PYTHON_MIN:
+        sys.exit(
+            "azimuth: needs Python {}.{} or newer, but this is Python {}.{}. ".format(
+                *PYTHON_MIN, *sys.version_info
+            )
+            + "docs/operate/upgrade.md shows how to replace the Python of a virtual environment."
+        )
 
 
 def check_links() -> None:
@@ -45,6 +57,7 @@ def missing_tool() -> str:
     return ""
 
 
+check_python()
 check_links()
 missing = missing_tool()
 if missing:

@@ -50,3 +50,12 @@ def test_an_environment_of_an_old_python_is_replaced_and_a_working_one_is_kept(t
     for python in (f"sh -c '{sys.executable} \"$$@\" --without-pip' -", old_python):
         assert re.search(r"\b77$", make(programs.parent, python).stderr, re.M)  # reached the installation
         assert (programs / "python").resolve() == Path(sys.executable).resolve()
+
+
+def test_installation_with_an_old_python_names_the_needed_one():
+    needed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"].removeprefix(
+        ">="
+    )
+    code = "import runpy, setuptools, sys; sys.version_info = (3, 11, 7); runpy.run_path('setup.py')"
+    done = subprocess.run([sys.executable, "-P", "-c", code], cwd=ROOT, capture_output=True, text=True)
+    assert f"needs Python {needed} or newer, but this is Python 3.11." in done.stderr
