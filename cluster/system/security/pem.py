@@ -4,9 +4,11 @@ These libraries differ in what they accept, so they get the converted text and n
 """
 
 import base64
+import ctypes
 import os
 import re
 import ssl
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,6 +23,7 @@ _TRUSTED: Final = re.compile(r"-----BEGIN TRUSTED CERTIFICATE-----([^-]*)-----EN
 _ENCRYPTED_KEY: Final = re.compile(r"-----BEGIN ENCRYPTED PRIVATE KEY-----|Proc-Type: *4,ENCRYPTED")
 # By default, Python rejects certificates that lack optional extensions. Nodes accept them, so our clients do.
 _STRICT: Final = ssl.VERIFY_X509_STRICT
+_MFD_CLOEXEC: Final = 1
 _REJECTED_USES_TAG: Final = 0xA0
 # The DER forms of the extended key usages serverAuth, clientAuth and anyExtendedKeyUsage.
 _TLS_USES: Final = tuple(map(bytes.fromhex, ("06082b06010505070301", "06082b06010505070302", "0604551d2500")))
@@ -65,13 +68,20 @@ def redis_py_options(authority: Path | str) -> dict[str, object]:
 
 @contextmanager
 def anonymous_file(text: str) -> Iterator[str]:
-    """Yield a path from which `text` can be read, for OpenSSL. It stays in memory if Python has memfds, as
-    most builds for Linux do."""
-    in_memory = hasattr(os, "memfd_create")
-    with open(os.memfd_create("pem"), "w+b") if in_memory else tempfile.TemporaryFile() as file:
+    """Yield a path from which `text` can be read, for OpenSSL. On Linux the text never reaches a disk."""
+    with open(_create_memfd(), "w+b") if sys.platform == "linux" else tempfile.TemporaryFile() as file:
         file.write(text.encode())
         file.seek(0)
         yield f"/dev/fd/{file.fileno()}"
+
+
+def _create_memfd() -> int:
+    """Return the descriptor of a new file in memory. A Python that was built for an old C library, such as
+    conda-forge's, lacks `os.memfd_create`."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"pem", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def _without_trust_settings(block: re.Match[str]) -> str:

@@ -2,8 +2,10 @@
 
 import base64
 import json
+import os
 import socket
 import ssl
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -15,7 +17,7 @@ from redis import SSLConnection
 
 from azimuth.cluster.control.certificates import ensure_authority, ensure_certificates, unusable_certificates
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.system.security.pem import client_context, redis_py_options
+from azimuth.cluster.system.security.pem import anonymous_file, client_context, redis_py_options
 from azimuth.cluster.system.security.tls import Identity, load_chain
 from tests.deploy.kubernetes.issuer import Issuer
 from tests.support.topologies import make_topology
@@ -105,3 +107,12 @@ def test_clients_accept_a_certificate_without_optional_extensions(tmp_path):
         connect(
             partial(ssl.create_default_context(cafile=authority).wrap_socket, server_hostname="localhost")
         )
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has files in memory")
+def test_text_for_openssl_stays_in_memory_whatever_python_was_built_with(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    with anonymous_file("secret") as path, open(path, encoding="ascii") as file:
+        assert file.read() == "secret"
+        assert os.readlink(path).startswith("/memfd:")
+        assert not os.get_inheritable(int(path.rpartition("/")[2]))
