@@ -22,7 +22,7 @@ from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.nightly
 
-PYTHON_SEED, NATIVE_SEED = 4, 3
+PYTHON_SEED, NATIVE_SEED = 0, 3
 
 
 def text_of(*steps, seconds=10, shards=1, round_trip_ms=70, rate=20, clients=2, keys=4):
