@@ -121,18 +121,21 @@ def leaves(name: str, command: click.Command) -> Iterator[tuple[str, click.Comma
 
 def apply_policy(full_name: str, command: click.Command) -> None:
     """Wrap the callback of `command` as its row in `POLICIES` requires."""
-    from azimuth.cli.audit import audited
-    from azimuth.cli.pod_guard import refused_in_pods
     from azimuth.cli.policies import POLICIES, Support
-    from azimuth.cli.supervised import with_current_layout
 
     assert full_name in POLICIES, f"`azimuth {full_name}` needs a row in cli/policies.py"
     policy = POLICIES[full_name]
     if policy.support is Support.WORKS:
+        from azimuth.cli.supervised import with_current_layout
+
         command.callback = with_current_layout(full_name, command.callback)
     if policy.pod_alternatives:
+        from azimuth.cli.pod_guard import refused_in_pods
+
         command.callback = refused_in_pods(full_name, policy.pod_alternatives, command.callback)
     if policy.is_audited:  # outermost, so that a refusal is logged too
+        from azimuth.cli.audit import audited
+
         command.callback = audited(full_name, command.callback)
 
 

@@ -9,10 +9,9 @@ import click
 
 from azimuth.cluster.az.regions import Region
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.raft.config import ROUND_TRIP_MS_MAX
-from azimuth.cluster.system.config import KEYS, load
+from azimuth.cluster.system.config import KEYS, NEW_KEY_FILE, load
 from azimuth.cluster.system.config_options import CreatingCommand, Flag, Key
 from azimuth.cluster.system.directory import expanded
 from azimuth.cluster.types import Az

@@ -9,8 +9,6 @@ import click
 from click.core import ParameterSource
 
 from azimuth.cli.options import METRICS_HOST, GivenPath, dir_option, json_option, metrics_host_option
-from azimuth.cli.output import print_json
-from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.forwarder.caches.option import LOST_TRACKING_CHOICES, LostTracking
 from azimuth.cluster.front.commands.routes import Address
@@ -25,7 +23,7 @@ from azimuth.cluster.router.host import (
 )
 from azimuth.cluster.router.process.main import Listening, RouterPorts, RouterTls, run_router
 from azimuth.cluster.router.zone_reads import find_zone
-from azimuth.cluster.system.config import ClusterConfig, Limits, is_loopback
+from azimuth.cluster.system.config import ClusterConfig, Limits, is_loopback, load
 from azimuth.cluster.system.security.tls import AUTHORITY
 
 DEFAULT_PORT = 6379
@@ -264,6 +262,8 @@ def _show_addresses(unix_socket: Path | None, listening: Listening, *, has_tls: 
     clients, monitoring = listening
     if as_json:
         host, port = clients or (None, None)
+        from azimuth.cli.output import print_json
+
         print_json(
             {
                 "host": host,
@@ -293,11 +293,18 @@ def _seeds(config: ClusterConfig) -> list[Address]:
     return [node.client_address for node in config.topology.nodes if not node.journal_only]
 
 
+def _read_config(directory: Path) -> ClusterConfig:
+    """Read cluster.toml without a `Launcher`, whose modules would take the memory of many connections."""
+    if not (path := directory.absolute() / "cluster.toml").exists():
+        raise ConfigError(f"no cluster in {path.parent}: run `azimuth up` first, or give --dir")
+    return load(path)
+
+
 def _read_seeds(directory: Path, cluster_id: str) -> list[Address]:
     """Return the addresses of the nodes in `directory`, or [] if it cannot be read. Raises ConfigError if it
     now holds another cluster than `cluster_id`."""
     try:
-        config = Launcher(directory).config
+        config = _read_config(directory)
     except ConfigError, OSError:  # the cluster is being replaced
         return []
     if config.topology.cluster_id != cluster_id:
@@ -307,7 +314,7 @@ def _read_seeds(directory: Path, cluster_id: str) -> list[Address]:
 
 def _routable_config(directory: Path) -> ClusterConfig:
     """Read the cluster's configuration. Raises ConfigError if there is none, or a router cannot serve it."""
-    config = Launcher(directory).config
+    config = _read_config(directory)
     if config.durability == "async":
         raise ConfigError(f'the cluster in {directory} has durability = "async", which has no router')
     return config

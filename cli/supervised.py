@@ -10,7 +10,7 @@ import click
 
 from azimuth.cli.policies import POLICIES
 from azimuth.cluster.control.local.layout_refresh import using_real_cluster
-from azimuth.cluster.control.local.up import NEW_KEY_FILE
+from azimuth.cluster.system.config import NEW_KEY_FILE
 
 
 def with_current_layout(name: str, callback: Any) -> Any:

@@ -11,9 +11,9 @@ from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import print_json, progress
 from azimuth.cluster.archive.layout import ARCHIVE_PREFIX
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.control.operations.keys import KeyReport, check_keys, enable, enable_on_hosts, rotate
 from azimuth.cluster.errors import counted
+from azimuth.cluster.system.config import NEW_KEY_FILE
 
 stores_option = click.option(
     "--store",

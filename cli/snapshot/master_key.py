@@ -9,7 +9,8 @@ import click
 from azimuth.cli.snapshot.stores import key_provider
 from azimuth.cluster.backups.commands.data_files import MasterKeyUnavailable
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import NEW_KEY_FILE, UpOptions, provider_for
+from azimuth.cluster.control.local.up import UpOptions, provider_for
+from azimuth.cluster.system.config import NEW_KEY_FILE
 
 
 def key_providers(named: str | None, *directories: Path) -> list[str]:

@@ -60,6 +60,7 @@ COMMAND_BYTES_LEAST: Final = 1 << 20
 RETURN_AFTER_S: Final = 30
 RETURN_AFTER_S_MAX: Final = 86_400
 AUTO_REPLACE_AFTER_S_LEAST: Final = 10  # a restarting node must not count as lost
+NEW_KEY_FILE: Final = "file"  # in place of a key provider, it asks for a new key file
 BUS_PORT_OFFSET: Final = 5_000  # halfway to the peer ports; no overlap even with 500 shards of 7 nodes
 RETENTION_DAYS_MAX: Final = 35
 LOG_BYTES_LEAST: Final = 64 << 10

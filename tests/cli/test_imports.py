@@ -55,3 +55,9 @@ def test_status_imports_neither_a_node_nor_the_test_tools():
     assert "--watch" in output
     unneeded = ("node.node", "node.context", "shard.replica", "front.session", "sim", "live", "service")
     assert not modules & {f"azimuth.cluster.{name}" for name in unneeded}
+
+
+def test_router_imports_none_of_the_operators_code():
+    output, modules = output_and_modules("router", "--help")
+    assert "--read-from" in output
+    assert not modules & {"azimuth.cluster.control", "azimuth.cluster.operations", "google.protobuf", "rich"}

@@ -14,9 +14,9 @@ import redis
 from azimuth.cluster import native
 from azimuth.cluster.backups.commands.catalog import load_set
 from azimuth.cluster.backups.commands.locations import open_repository
-from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.system.config import NEW_KEY_FILE
 from tests.e2e.raw import Connection
 from tests.e2e.sabotage import engine_client, write_on_replica_only
 from tests.engine.module_inputs import COMMON, CRASHING, DEEP_PATHS, DOCUMENT, HUGE_INDEXES, OVERSIZED

@@ -32,6 +32,7 @@ from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.settings.schema import is_in_config
 from azimuth.cluster.system.config import (
     KEYS,
+    NEW_KEY_FILE,
     TLS_NAME,
     ClusterConfig,
     Durability,
@@ -61,7 +62,6 @@ DEFAULT_SHARDS = 3
 DEFAULT_REPLICAS = 2
 DEFAULT_AZS = ("az-a", "az-b", "az-c")
 DEFAULT_PORT = 7001
-NEW_KEY_FILE = "file"
 ELECTION_TIMEOUT_MS_LEAST = 30  # Raft's clock ticks every 10 ms
 SEEDED_SERVE_S = 3600.0  # engines load all data first
 Seed = Callable[[], None]  # writes data into the directories of new nodes before they start

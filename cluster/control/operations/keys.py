@@ -34,7 +34,7 @@ from azimuth.cluster.backups.commands.rewrap import (
 from azimuth.cluster.backups.commands.store import SnapshotRepository
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.stopped_settings import config_with
-from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
+from azimuth.cluster.control.local.up import asked_provider, check_provider
 from azimuth.cluster.control.operations.plan_hosts import pack_all
 from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
 from azimuth.cluster.node.setting_names import DAILY_LINEAGE
@@ -49,7 +49,7 @@ from azimuth.cluster.operations.upgrade import Upgraded, restart_each
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.settings.stores import identity_at, is_inside, normalized, remembered_stores
 from azimuth.cluster.shard.settings import Values
-from azimuth.cluster.system.config import ClusterConfig, SnapshotSettings
+from azimuth.cluster.system.config import NEW_KEY_FILE, ClusterConfig, SnapshotSettings
 from azimuth.cluster.system.directory import expanded
 from azimuth.cluster.system.security.master_keys import KeyUnavailable, provider_of, why_outdated
 from azimuth.cluster.system.security.node_keys import read_wrapped

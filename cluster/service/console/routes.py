@@ -27,7 +27,7 @@ from azimuth.cluster.az.topology import REPLICAS_MAX
 from azimuth.cluster.control.audit import act, on_behalf
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.rejoin import resume, start
-from azimuth.cluster.control.local.up import NEW_KEY_FILE, UpOptions
+from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.service.audit import by_login, without_passwords
 from azimuth.cluster.service.console.data_requests import DATA_REQUESTS, DataRequest
@@ -48,6 +48,7 @@ from azimuth.cluster.service.console.sessions import Sessions
 from azimuth.cluster.service.console.watch import Watch, nodes_of
 from azimuth.cluster.service.registry import Cluster
 from azimuth.cluster.service.service import Service
+from azimuth.cluster.system.config import NEW_KEY_FILE
 from azimuth.cluster.types import SLOT_COUNT, NodeId
 
 FILES: Final = Path(__file__).parent / "static"

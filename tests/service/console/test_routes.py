@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.service.console import scenarios
 from azimuth.cluster.service.console.routes import PLACE
 from azimuth.cluster.service.console.scenarios import Scenarios
 from azimuth.cluster.service.service import Service
+from azimuth.cluster.system.config import NEW_KEY_FILE
 from tests.service.console.http_requests import ask
 from tests.service.in_process import serving
 from tests.support.waiting import wait_until, written_text
