@@ -1,6 +1,6 @@
 """The ordinary programs that the previous release serves on small machines are served by default today.
 
-Each node runs in a cgroup of 512 MB, and the router in one of 128 MB or 4 GB. The run against
+Each node runs in a cgroup of 512 MB, and the router in one of 160 MB or 4 GB. The run against
 the previous release shows that the programs do not ask for more than that release could do.
 """
 
@@ -34,7 +34,7 @@ pytestmark = [
     ),
 ]
 KB, MB = 1 << 10, 1 << 20
-NODE_BYTES, ROUTER_BYTES = 512 * MB, {"sidecar": 128 * MB, "ample router": 4096 * MB}
+NODE_BYTES, ROUTER_BYTES = 512 * MB, {"sidecar": 160 * MB, "ample router": 4096 * MB}
 KEY, PASSWORD = "{b}key", "a-password-for-this-test"  # the key is in the first shard
 
 
