@@ -23,7 +23,7 @@ from azimuth.cluster.router.host import (
 )
 from azimuth.cluster.router.process.main import Listening, RouterPorts, RouterTls, run_router
 from azimuth.cluster.router.zone_reads import find_zone
-from azimuth.cluster.system.config import ClusterConfig, Limits, is_loopback, load
+from azimuth.cluster.system.config import ClusterConfig, Limits, is_loopback, load_cluster
 from azimuth.cluster.system.security.tls import AUTHORITY
 
 DEFAULT_PORT = 6379
@@ -293,18 +293,11 @@ def _seeds(config: ClusterConfig) -> list[Address]:
     return [node.client_address for node in config.topology.nodes if not node.journal_only]
 
 
-def _read_config(directory: Path) -> ClusterConfig:
-    """Read cluster.toml without a `Launcher`, whose modules would take the memory of many connections."""
-    if not (path := directory.absolute() / "cluster.toml").exists():
-        raise ConfigError(f"no cluster in {path.parent}: run `azimuth up` first, or give --dir")
-    return load(path)
-
-
 def _read_seeds(directory: Path, cluster_id: str) -> list[Address]:
     """Return the addresses of the nodes in `directory`, or [] if it cannot be read. Raises ConfigError if it
     now holds another cluster than `cluster_id`."""
     try:
-        config = _read_config(directory)
+        config = load_cluster(directory.absolute())
     except ConfigError, OSError:  # the cluster is being replaced
         return []
     if config.topology.cluster_id != cluster_id:
@@ -314,7 +307,7 @@ def _read_seeds(directory: Path, cluster_id: str) -> list[Address]:
 
 def _routable_config(directory: Path) -> ClusterConfig:
     """Read the cluster's configuration. Raises ConfigError if there is none, or a router cannot serve it."""
-    config = _read_config(directory)
+    config = load_cluster(directory.absolute())
     if config.durability == "async":
         raise ConfigError(f'the cluster in {directory} has durability = "async", which has no router')
     return config

@@ -34,14 +34,14 @@ from typing import Any, Final
 import psutil
 
 from azimuth.cluster.control.audit import RECORDS_NAME
-from azimuth.cluster.control.local.cluster_directory import CONFIG_NAME, STATE_NAME
+from azimuth.cluster.control.local.cluster_directory import STATE_NAME
 from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher
 from azimuth.cluster.control.local.up import HOST, UpOptions, free_base_port
 from azimuth.cluster.control.monitoring.events import Event
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.service.records import ClusterRecord, Records
 from azimuth.cluster.service.status_cache import CachedStatus
-from azimuth.cluster.system.config import TLS_NAME
+from azimuth.cluster.system.config import CONFIG_NAME, TLS_NAME
 from azimuth.cluster.system.directory import make_directories
 from azimuth.cluster.system.security.tls import AUTHORITY
 

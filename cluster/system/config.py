@@ -60,6 +60,7 @@ COMMAND_BYTES_LEAST: Final = 1 << 20
 RETURN_AFTER_S: Final = 30
 RETURN_AFTER_S_MAX: Final = 86_400
 AUTO_REPLACE_AFTER_S_LEAST: Final = 10  # a restarting node must not count as lost
+CONFIG_NAME: Final = "cluster.toml"
 NEW_KEY_FILE: Final = "file"  # in place of a key provider, it asks for a new key file
 BUS_PORT_OFFSET: Final = 5_000  # halfway to the peer ports; no overlap even with 500 shards of 7 nodes
 RETENTION_DAYS_MAX: Final = 35
@@ -519,6 +520,13 @@ def check_survives_a_zone(config: ClusterConfig, path: Path) -> list[str]:
 
 
 # -- reading -----------------------------------------------------------------------------------------------
+
+
+def load_cluster(directory: Path) -> ClusterConfig:
+    """Read the configuration in a cluster's `directory`. Raises ConfigError if it is missing or invalid."""
+    if not (directory / CONFIG_NAME).is_file():
+        raise ConfigError(f"no cluster in {directory}: run `azimuth up` first, or give --dir")
+    return load(directory / CONFIG_NAME)
 
 
 def load(path: Path) -> ClusterConfig:

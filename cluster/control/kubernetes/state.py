@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from azimuth.cluster.control.kubernetes.api import KubernetesApi
 from azimuth.cluster.control.kubernetes.release import Release
-from azimuth.cluster.control.local.cluster_directory import CONFIG_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.system.config import CONFIG_NAME
 
 STATE_KEY: Final = "release.json"
 

@@ -42,7 +42,14 @@ from azimuth.cluster.runtime.logs.events import AUDIT_NAME, BYTES_MAX, read_even
 from azimuth.cluster.runtime.logs.events import NAME as EVENTS_NAME
 from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of
 from azimuth.cluster.runtime.process_setup import LOG_NAME
-from azimuth.cluster.system.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
+from azimuth.cluster.system.config import (
+    CONFIG_NAME,
+    SNAPSHOTS_NAME,
+    TLS_NAME,
+    ClusterConfig,
+    load_cluster,
+    save,
+)
 from azimuth.cluster.system.directory import (
     GENTLY_BYTES,
     give_back,
@@ -61,7 +68,6 @@ from azimuth.cluster.system.markers import (
 from azimuth.cluster.system.security.tls import ADMIN, AUTHORITY, caller
 from azimuth.cluster.types import Az, NodeId, ShardId
 
-CONFIG_NAME = "cluster.toml"
 STATE_NAME = "state.json"
 LOCK_NAME = "lock"
 RESTORING_NAME = "restoring"
@@ -161,9 +167,7 @@ class ClusterDirectory(Platform):
     def saved_config(self) -> ClusterConfig:
         """The configuration in cluster.toml. Raises ConfigError if the file is missing or invalid."""
         if (config := self._saved_config) is None:
-            if not self.exists():
-                raise ConfigError(f"no cluster in {self.directory}: run `azimuth up` first, or give --dir")
-            config = self._saved_config = load(self.config_path)
+            config = self._saved_config = load_cluster(self.directory)
         return config
 
     @property

@@ -24,7 +24,6 @@ import psutil
 
 from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.control.local.cluster_directory import (
-    CONFIG_NAME,
     LOCK_NAME,
     LOG_NAMES,
     RESTORING_NAME,
@@ -59,7 +58,7 @@ from azimuth.cluster.runtime.delayed_start import describe_delay
 from azimuth.cluster.runtime.settings.schema import values_of
 from azimuth.cluster.shard.modules import Versions
 from azimuth.cluster.shard.settings import Values
-from azimuth.cluster.system.config import check_survives_a_zone
+from azimuth.cluster.system.config import CONFIG_NAME, check_survives_a_zone
 from azimuth.cluster.system.directory import make_directories
 from azimuth.cluster.system.markers import MARKERS_NAME
 from azimuth.cluster.system.socket_directory import remove_socket_directories

@@ -72,13 +72,13 @@ def clear(directory: Path) -> None:
     """Kill the nodes of all clusters under `directory`, unmount their disks, and delete the directory."""
     if not directory.is_dir():
         return
-    from azimuth.cluster.control.local.cluster_directory import CONFIG_NAME
     from azimuth.cluster.control.local.launcher import Launcher
     from azimuth.cluster.live.app.program import kill_leftovers
     from azimuth.cluster.live.faults.tmpfs import (  # imported late: most reapers never need them
         SmallDisk,
         leftovers,
     )
+    from azimuth.cluster.system.config import CONFIG_NAME
 
     kill_leftovers(directory)
     for config_path in sorted(directory.rglob(CONFIG_NAME)):

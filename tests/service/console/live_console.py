@@ -11,9 +11,9 @@ from pathlib import Path
 import redis
 from playwright.sync_api import Page, expect
 
-from azimuth.cluster.control.local.cluster_directory import CONFIG_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import down
+from azimuth.cluster.system.config import CONFIG_NAME
 
 
 @contextmanager
