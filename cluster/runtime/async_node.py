@@ -310,14 +310,8 @@ def serving_of(view: View | None) -> str:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """Ask the engine to exit, and send SIGKILL if `process` still runs after END_TIMEOUT_S.
-
-    On Linux, the request is SIGTERM. On other systems, `process` is a watchdog (guard.py) that kills the
-    engine when this function closes the watchdog's stdin.
-    """
-    if process.stdin is not None:
-        process.stdin.close()
-    elif process.returncode is None:
+    """Send SIGTERM to the engine, and SIGKILL if it still runs after END_TIMEOUT_S."""
+    if process.returncode is None:
         with suppress(ProcessLookupError):
             process.terminate()
     try:

@@ -205,8 +205,6 @@ class EngineInstance:
         command_table = await sync_modules(self.engine, self._ask)  # last, because the modules may change
         if self.state is not State.BOOTING:
             return
-        if self.engine.guard == "pipe":
-            self.process.pid = int(info["process_id"])
         self._manage_memory(has_jemalloc=info.get("mem_allocator", "").startswith("jemalloc"))
         self.engine.run_id = info["run_id"]
         self.log.info(

@@ -116,10 +116,10 @@ class EngineProcess:
         been reaped."""
         if self._popen is None:
             self.ended.set_result(None)
-        elif self._popen.stdin is not None:
-            self._popen.stdin.close()  # the guard kills the engine and then ends
         else:
             self._popen.kill()
+            if self._popen.stdin is not None:
+                self._popen.stdin.close()
         kill_fork_children(self.directory)
         if self.socket.parent != self.directory:
             remove_socket_directory(self.directory)

@@ -160,7 +160,7 @@ def _answers(socket_path: Path) -> bool:
 
 def _end(process: subprocess.Popen[bytes]) -> None:
     if process.stdin is not None:
-        process.stdin.close()  # the guard process then kills the engine
+        process.stdin.close()  # the guard's watchdog then kills the engine
     else:
         process.kill()
     process.wait()

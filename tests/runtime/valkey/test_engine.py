@@ -91,7 +91,7 @@ async def test_a_killed_process_is_reported_once_and_its_lanes_close(make_valkey
     assert pid is not None
     os.kill(pid, signal.SIGKILL)
     _, reason = await recorder.until_event("died")
-    assert "SIGKILL" in str(reason) or "137" in str(reason)
+    assert "SIGKILL" in str(reason)
     assert valkey(engine).pid is None
     closed = Client(engine)
     await asyncio.wait_for(closed.closed.wait(), DEADLINE_S)
