@@ -6,9 +6,9 @@ from typing import Final
 import click
 
 from azimuth.cli.output import print_json
+from azimuth.cluster.front.commands.parameters import without_effect
 from azimuth.cluster.operations.settings import NOT_IN_ASYNC, Settings
 from azimuth.cluster.system.config import ClusterConfig
-from azimuth.cluster.system.valkey.parameters import without_effect
 
 EXIT_PENDING: Final = 3  # the change is committed, but not all nodes have applied it
 

@@ -13,11 +13,10 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import parameters_in, set_parameters
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.node.setting_names import AUTO
+from azimuth.cluster.front.commands.parameters import AUTO, PARAMETERS, checked, without_effect
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.settings.schema import PARAMETER
-from azimuth.cluster.system.valkey.parameters import PARAMETERS, checked, without_effect
 
 
 @click.group("parameters")

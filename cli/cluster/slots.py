@@ -14,6 +14,7 @@ from azimuth.cli.output import make_console, print_json, progress
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.front.commands.parameters import size_in_bytes
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.failover import check_shard
 from azimuth.cluster.operations.progress import size_text
@@ -28,7 +29,6 @@ from azimuth.cluster.slot_moves.operations.move_slots import (
 )
 from azimuth.cluster.slot_moves.operations.slot_plans import Planned
 from azimuth.cluster.slot_moves.operations.slot_sizes import ShardSizes, read_sizes
-from azimuth.cluster.system.valkey.parameters import size_in_bytes
 from azimuth.cluster.types import ShardId
 
 LARGEST_SLOTS: Final = 3  # listed for each shard

@@ -15,6 +15,7 @@ from rich.table import Table
 from azimuth.cli.options import GivenFile, dir_option, json_option
 from azimuth.cli.output import make_console, print_json
 from azimuth.cli.password_file import read_passwords
+from azimuth.cluster.access.access_string import parse_access
 from azimuth.cluster.access.acl import ALL_PERMISSIONS, ALL_USERS, BY_TOKEN, OPEN_ACCESS, Access
 from azimuth.cluster.access.engine_users import DEFAULT
 from azimuth.cluster.access.operations import change_access, read_access
@@ -41,11 +42,15 @@ def password_options[Command: Callable[..., Any]](command: Command) -> Command:
     return command
 
 
-def ask_passwords(file: Any, no_password: bool, iam: bool) -> list[str]:
-    """Return a user's password hashes according to `--password-file`, `--no-password` or `--iam`. Prompts for
-    a password if none of these options was given."""
+def ask_passwords(file: Any, no_password: bool, iam: bool, access: str = "") -> list[str]:
+    """Return a user's password hashes according to `--password-file`, `--no-password` or `--iam`. Without
+    these options, returns those in the access string `access`, or else prompts for a password."""
     if no_password + iam + (file is not None) > 1:
         raise click.UsageError("--no-password, --password-file and --iam exclude each other")
+    if (listed := parse_access(access).passwords) is not None:
+        if not (no_password or iam or file is not None):
+            return listed
+        click.echo("azimuth: the option replaces the passwords in the access string", err=True)
     if iam:
         return [BY_TOKEN]
     if no_password:
@@ -135,7 +140,7 @@ def user_group() -> None:
 
     \b
     Example:
-        azimuth user create app --access "~app:* +@all -@dangerous"
+        azimuth user create app --access "~* &* +@all -@dangerous +info +client|list"
         redis-cli -c -p 7001 --user app --askpass
     """
 
@@ -143,7 +148,10 @@ def user_group() -> None:
 @user_group.command("create")
 @click.argument("name")
 @click.option(
-    "--access", default=ALL_PERMISSIONS, show_default=True, help="Rights, in the syntax of Redis' ACL."
+    "--access",
+    default=ALL_PERMISSIONS,
+    show_default=True,
+    help="Rights, in the syntax of Redis' ACL, or a line of ACL LIST.",
 )
 @password_options
 @dir_option
@@ -157,10 +165,14 @@ def create_user(
 
     \b
     Examples:
-        azimuth user create app --access "~app:* +@all -@dangerous"
+        azimuth user create app --access "~* &* +@all -@dangerous +info +client|list"
         azimuth user create default --password-file secret.txt
     """
-    fields = {"name": name, "rules": access, "passwords": ask_passwords(password_file, no_password, iam)}
+    fields = {
+        "name": name,
+        "rules": access,
+        "passwords": ask_passwords(password_file, no_password, iam, access),
+    }
     carry_out(
         directory,
         "user create",

@@ -2,8 +2,8 @@
 
 Read the files in this order:
 
-1. The record: acl.py defines users and ACLs. operations.py changes them in a running cluster, with the rule
-   for passwords in passwords.py.
+1. The record: acl.py defines users and ACLs, and access_string.py parses their rules. operations.py changes
+   them in a running cluster, with the rule for passwords in passwords.py.
 2. A login at a node: authentication.py checks it against the newest committed record. user_log.py proposes
    and applies that record, and ends the logins that no longer hold. acl_log.py lists the refused logins.
 3. Permissions: engine_users.py configures the users in the engine, which enforces their rules, as extended by

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 import msgpack
 
+from azimuth.cluster.access.access_string import checked_access
 from azimuth.cluster.errors import ConfigError
 
 HOLDS_SHARED_STATE = False
@@ -32,17 +33,13 @@ FORMAT_VERSION: Final = 1
 OPEN_ACCESS: Final = "open-access"  # built-in ACL that requires no login
 ALL_PERMISSIONS: Final = "~* &* +@all"  # an access string
 ALL_USERS: Final = "all-users"  # built-in ACL that admits every user
-USERS_MAX, PASSWORDS_MAX, ACCESS_CHARS_MAX, RECORD_BYTES_MAX = 1_000, 2, 4_096, 512 << 10
+USERS_MAX, PASSWORDS_MAX, RECORD_BYTES_MAX = 1_000, 2, 512 << 10
 # Stored instead of a password hash for a user who logs in with tokens (access/process/iam.py). No password
 # has this hash.
 BY_TOKEN: Final = b"iam".hex().ljust(64, "0")
 _LIST_FIELDS: Final = ("passwords", "users")  # the other arguments of a change are strings
 _NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,39}")
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
-# Rules that an access string must not contain, because credentials and the user's state are set separately.
-_NOT_ACCESS: Final = re.compile(
-    r"[<>#!].*|nopass|resetpass|reset|on|off|sanitize-payload|skip-sanitize-payload"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,26 +156,6 @@ def _check_fields(action: str, fields: Mapping[str, Any]) -> None:
                 raise ConfigError(f"{action}: the argument {name!r} must be a list of strings")
         elif not isinstance(value, str):
             raise ConfigError(f"{action}: the argument {name!r} must be a string")
-
-
-def checked_access(text: str) -> str:
-    """Validate and normalize a user's ACL rules, such as "on ~app:* +@read".
-
-    The result has single spaces between rules, and no leading `on`. Raises ConfigError if the text is too
-    long, is not printable, or sets credentials. It is also raised if a rule changes the user's state, except
-    for a leading `on` or `off`. Unknown rules are left for the engine to reject.
-    """
-    rules = text.split()
-    state = rules.pop(0).lower() if rules and rules[0].lower() in ("on", "off") else "on"
-    if len(text) > ACCESS_CHARS_MAX or not text.isprintable():
-        raise ConfigError(f"access string: at most {ACCESS_CHARS_MAX} printable characters")
-    for rule in rules:
-        if _NOT_ACCESS.fullmatch(rule.lower()):
-            shown = rule if rule.isalpha() else rule[0] + "…"  # the rule may contain a password
-            raise ConfigError(
-                f"access string: {shown!r} is not allowed there; passwords have options of their own"
-            )
-    return " ".join(rules if state == "on" else ["off", *rules])
 
 
 def _checked_name(name: str, what: str) -> str:

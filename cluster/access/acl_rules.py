@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final
 
+from azimuth.cluster.access.access_string import split_selectors
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.rules import determinism, module_rewrites
 
@@ -72,25 +73,6 @@ def with_rule_in_selectors(rules: list[str], added: str) -> list[str]:
 
 def _is_refused(spec: CommandSpec) -> bool:
     return spec.disposition is Disposition.REFUSED
-
-
-def split_selectors(rules: Iterable[str]) -> list[list[str]] | None:
-    """Return the rules outside of parentheses, followed by the rules of each selector. Returns None if a
-    parenthesis is not closed, which the engine will report."""
-    found: list[list[str]] = [[]]
-    is_open = False
-    for rule in rules:
-        if not is_open and rule.startswith("("):
-            is_open, rule = True, rule[1:]
-            found.append([])
-        if is_open:
-            is_open = not rule.endswith(")")
-            found[-1] += rule.removesuffix(")").split()
-        elif rule.lower() == "clearselectors":
-            del found[1:]
-        else:
-            found[0].append(rule)
-    return None if is_open else found
 
 
 def _extended(rules: list[str], table: CommandTable) -> list[list[str]]:

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from azimuth.cluster.access.access_string import parse_access
 from azimuth.cluster.access.acl import Access, decode
 from azimuth.cluster.access.authentication import RULES_REFUSED
 from azimuth.cluster.errors import AzimuthError, ConfigError
@@ -39,10 +40,13 @@ def change_access(platform: Platform, action: str, fields: dict[str, Any]) -> Ch
 
     `action` names the change, such as "user create", and `fields` holds its arguments (see
     cluster/access/acl.py). Returns the new users and ACLs, and the nodes that do not have them yet. Raises
-    ConfigError if the change fails.
+    ConfigError if the change fails. Passwords in the access string apply only if `fields` has none.
     """
     if platform.config.durability == "async":
         raise ConfigError("an asynchronous cluster has no users")
+    if isinstance(fields.get("rules"), str):
+        rules, passwords = parse_access(fields["rules"])
+        fields = ({} if passwords is None else {"passwords": passwords}) | fields | {"rules": rules}
     nodes = platform.node_ids()
     with platform.admin() as client:
         access = _change(client, platform, action, fields)

@@ -14,6 +14,7 @@ from azimuth.cluster.control.local.stopped_settings import (
     config_with,
 )
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.front.commands.parameters import PARAMETERS, checked
 from azimuth.cluster.operations.settings import (
     Edit,
     NodeSettings,
@@ -32,7 +33,6 @@ from azimuth.cluster.runtime.settings.schema import (
 )
 from azimuth.cluster.shard.settings import Changes, SettingsRecord, Values
 from azimuth.cluster.system.config import ClusterConfig
-from azimuth.cluster.system.valkey.parameters import PARAMETERS, checked
 
 NETWORK_RULES_MAX: Final = 500  # a node parses the rules on its event loop, which delays its heartbeats
 

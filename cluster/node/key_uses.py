@@ -13,7 +13,7 @@ import hiredis
 import msgpack
 
 from azimuth.cluster.engine.protocol import DATABASES
-from azimuth.cluster.front.commands.config import POLICY
+from azimuth.cluster.front.commands.parameters import POLICY
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.parameters import Parameters

@@ -1,8 +1,8 @@
 """The engine parameters in effect on a node: the defaults, overridden by the cluster-wide settings."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
-from azimuth.cluster.front.commands.config import MAXMEMORY, POLICY, TIMEOUT
+from azimuth.cluster.front.commands.parameters import MAXMEMORY, POLICY, TIMEOUT, safe_value
 from azimuth.cluster.node.setting_names import PARAMETER_PREFIX
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_memory import ShardMemory
@@ -17,6 +17,7 @@ class Parameters:
         self.on_change = Subscribers[[Mapping[str, str], bool]]()
         self.values: Mapping[str, str] = {}
         self.memory = ShardMemory()  # for `maxmemory` "auto"
+        self.applied_value: Callable[[str, str], str] = safe_value  # replaced by the engine's own rule
         self._defaults: Mapping[str, str] = {}
         self._fixed: Mapping[str, str] = {}
         self._settings = settings

@@ -14,6 +14,3 @@ SHARD_VERSION_PREFIX: Final = "features."  # see shard_version.py; operators do 
 STORE_PREFIX: Final = "stores."  # followed by a location; the value is the identity of the store there
 UNFINISHED_PREFIX: Final = "unfinished."  # see operations/unfinished.py
 WRITE_STOP: Final = UNFINISHED_PREFIX + "deletion"  # see write_stop.py; the value is a time in Unix ms
-
-
-AUTO: Final = "auto"  # for `maxmemory`: computed by each node (runtime/memory/node.py)

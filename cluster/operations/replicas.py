@@ -13,7 +13,8 @@ from azimuth.cluster.az.replicas import Goal, Place, Plan, check_plan, on_hosts,
 from azimuth.cluster.az.topology import NodeSpec, is_same_host, voters_needed
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import ConfigError, LaunchError
-from azimuth.cluster.node.setting_names import AUTO, PARAMETER_PREFIX
+from azimuth.cluster.front.commands.parameters import AUTO
+from azimuth.cluster.node.setting_names import PARAMETER_PREFIX
 from azimuth.cluster.operations.change_members import (
     Refused,
     begin_change,

@@ -32,6 +32,7 @@ from azimuth.cluster.control.local.new_cluster import remove_unless_written
 from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.control.operations.upgrade import upgrade
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.front.commands.parameters import NO_DEFRAG, checked
 from azimuth.cluster.node.setting_names import DAILY_LINEAGE
 from azimuth.cluster.operations.drain import drain, undrain
 from azimuth.cluster.operations.failover import fail_over
@@ -46,7 +47,6 @@ from azimuth.cluster.slot_moves.operations.move_slots import (
     rebalance_slots,
 )
 from azimuth.cluster.system.valkey.binary import find_engine
-from azimuth.cluster.system.valkey.parameters import NO_DEFRAG, checked
 from azimuth.cluster.system.valkey.trial import can_defragment
 from azimuth.cluster.types import ShardId, Slot
 

@@ -23,6 +23,7 @@ from azimuth.cluster.az.topology import ADDRESS_KEYS, PORT_MAX, NodeSpec, ShardS
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.forwarder.caches.option import LostTracking
 from azimuth.cluster.front.clients.memory_meter import COMMANDS_IN_BUDGET
+from azimuth.cluster.front.commands.parameters import checked
 from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS, RaftConfig, read_timing, timing_values
@@ -47,7 +48,6 @@ from azimuth.cluster.system.security.master_keys import checked_provider
 from azimuth.cluster.system.text_files import read_text
 from azimuth.cluster.system.valkey.binary import BULK_BYTES_MAX
 from azimuth.cluster.system.valkey.modules import parse_module
-from azimuth.cluster.system.valkey.parameters import checked
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 TLS_NAME = "tls"  # certificates made by `up --tls`, beside cluster.toml
@@ -262,7 +262,7 @@ class ClusterConfig:
     limits: Limits = Limits()
     snapshots: SnapshotSettings = SnapshotSettings()
     tls: str = ""  # directory of the certificates; "": no TLS
-    engine_parameters: Mapping[str, str] = field(default_factory=dict)  # system/valkey/parameters.py
+    engine_parameters: Mapping[str, str] = field(default_factory=dict)  # front/commands/parameters.py
     network_allow: tuple[str, ...] | None = (
         None  # networks from which clients may connect (system/security/allowlist.py)
     )
@@ -589,7 +589,7 @@ def _read_config(root: Table) -> ClusterConfig:
         ),
         snapshots=SnapshotSettings(**_read_table(root.table("snapshots"), _SNAPSHOT_KEYS)),
         tls=tls.take("directory", str, ""),
-        engine_parameters=checked(engine.take("parameters", dict, {}), "engine.parameters."),
+        engine_parameters=checked(engine.take("parameters", dict, {}), "engine.parameters.", clamp=True),
         network_allow=allow,
         encryption=provider,
         **read_values(_TOP_LEVEL_KEYS, root),

@@ -4,10 +4,10 @@ import hiredis
 import pytest
 
 from azimuth.cluster.front.commands import config
+from azimuth.cluster.front.commands.parameters import complete
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.rules import determinism
 from azimuth.cluster.node.parameters import Parameters
-from azimuth.cluster.system.valkey.parameters import complete
 from tests.engine.replica_pair import let_a_millisecond_expire, value_of
 from tests.engine.rewriting_front import WAYS, Front
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -83,13 +83,16 @@ def test_probe_for_a_transaction_changes_nothing(front, command):
 @pytest.mark.parametrize(
     ("value", "sent"),
     [
-        *((small, "4096") for small in ("1", "4095", "1KB", "4k", "0" * 40 + "1")),
-        *((other, other) for other in ("0", "4096", "1mb", "-1", "x")),
+        *((refused, None) for refused in ("1", "4095", "1KB", "4k", "0" * 40 + "1", "-1", "x")),
+        *(("0", "0"), ("4096", "4096"), ("1mb", "1048576")),
     ],
 )
 def test_client_cannot_give_the_engine_small_stream_nodes(value, sent):
     parameters = Parameters(None)
     parameters.read(complete({}), {})
     words = [b"CONFIG", b"SET", b"STREAM-node-max-bytes"]
-    raw, _ = config.for_engine([*words, value.encode()], parameters)
-    assert raw == encode_command([*words, sent.encode()])
+    raw, rewrite = config.for_engine([*words, value.encode()], parameters)
+    if sent is None:
+        assert words[2] not in raw and rewrite(b"+OK\r\n").startswith(b"-ERR CONFIG SET failed")
+    else:
+        assert raw == encode_command([*words, sent.encode()])

@@ -1,7 +1,9 @@
 """Tests that the programs in `examples/` work, and that each detects a violation of its guarantee."""
 
+import hashlib
 import importlib
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -154,3 +156,30 @@ def test_example_keeps_its_guarantee_when_a_zone_is_lost(name: str, monkeypatch:
         text=True,
     )
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+JOB_QUEUE = """
+import sys
+from azimuth.cluster.live.example import opened
+with opened(sys.argv[1]) as users:
+    users.visit(0, 1)
+    print(users.broken([(0, 1)]))
+"""
+
+
+@pytest.mark.e2e
+@needs_libraries
+@pytest.mark.parametrize("name", ["jobs", "reports", pytest.param("mails", marks=DOWNLOADS)])
+def test_access_string_of_the_manual_is_enough_for_rq_celery_and_bullmq(name: str, make_cluster) -> None:
+    access = re.findall(r'--access "([^"]+)"', (ROOT.parent / "docs/operate/access.md").read_text())[0]
+    cluster = make_cluster(plain=True)
+    for user, rules in (("admin", "+@all"), ("app", access)):
+        line = f"user {user} on #{hashlib.sha256(b'secret').hexdigest()} sanitize-payload {rules}"
+        command = [*AZIMUTH, "user", "create", user, "--access", line, "--dir", cluster.launcher.directory]
+        subprocess.run(command, check=True, stdin=subprocess.DEVNULL)
+    node = cluster.launcher.node(cluster.primary("0001"))
+    address = {ADDRESS: f"redis://app:secret@{node.host}:{node.port}"}
+    output = subprocess.check_output([sys.executable, "-c", JOB_QUEUE, name], env=os.environ | address)
+    assert output.splitlines()[-1] == b"[]"
+    with redis.Redis(node.host, node.port, username="admin", password="secret") as admin:
+        assert admin.acl_log() == []

@@ -704,8 +704,8 @@ def test_config_set_applies_to_all_nodes(world: World, primary: Member, client: 
         client.call("CONFIG", "SET", "maxmemory", "100mb", "timeout", 300, "hash-max-ziplist-entries", 3)
         == b"OK"
     )
-    assert client.call("CONFIG", "GET", "maxmemory") == [b"maxmemory", b"100mb"]
-    seen = {"timeout": "300", "maxmemory": "100mb", "hash-max-listpack-entries": "3"}
+    assert client.call("CONFIG", "GET", "maxmemory") == [b"maxmemory", b"104857600"]
+    seen = {"timeout": "300", "maxmemory": "104857600", "hash-max-listpack-entries": "3"}
     world.run(SECOND)
     assert [dict(member.node.clients.parameters.values) for member in world.members.values()] == [seen] * 3
 

@@ -54,7 +54,7 @@ def test_acl_admits_its_users_and_open_access_admits_every_client() -> None:
         ("user create", {**ANN, "name": OPEN_ACCESS}, "must begin with a letter"),
         ("user create", {**ANN, "name": "eve", "rules": "+get >hunter2"}, "'>…' is not allowed there"),
         ("user create", {**ANN, "name": "eve", "rules": "nopass +get"}, "'nopass' is not allowed there"),
-        ("user create", {**ANN, "name": "eve", "rules": "+get\r\nFLUSHALL"}, "printable"),
+        ("user create", {**ANN, "name": "eve", "rules": "+get\x1b[0m"}, "printable"),
         ("user create", {**ANN, "name": "eve", "passwords": ["secret"]}, "each given as its SHA-256"),
         ("user create", {**ANN, "name": "eve", "passwords": [HASH] * 3}, "at most 2 passwords"),
         ("user update", {"name": "eve"}, "there is no user eve"),

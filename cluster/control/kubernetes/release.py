@@ -27,10 +27,10 @@ from azimuth.cluster.az.topology import (
 )
 from azimuth.cluster.control.certificates import service_names
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.front.commands.parameters import checked
 from azimuth.cluster.runtime.settings.schema import NETWORK_ALLOW, PARAMETER, SNAPSHOT
 from azimuth.cluster.system.config import TLS_NAME, ClusterConfig, load, render
 from azimuth.cluster.system.security.allowlist import checked_network, sorted_networks
-from azimuth.cluster.system.valkey.parameters import checked
 from azimuth.cluster.types import Az, ShardId
 
 # Values that the nodes of a running cluster must agree on, or that are part of their addresses.

@@ -21,8 +21,8 @@ from typing import Final, Literal, NamedTuple
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.info import fields_of, in_databases
+from azimuth.cluster.front.commands.parameters import PARAMETERS
 from azimuth.cluster.operations.node_status import ServingState
-from azimuth.cluster.system.valkey.parameters import PARAMETERS
 from azimuth.cluster.types import NodeId
 
 

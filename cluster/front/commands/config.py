@@ -1,40 +1,33 @@
 """CONFIG GET and SET, for the parameters of `azimuth parameters` and a few more that clients commonly read.
 
-The engine answers, because it knows which values are valid. The node distributes accepted values to all other
-nodes (node/parameters.py). No other engine setting is shown or can be set. For settings that the node manages
-itself, the node's value replaces the engine's.
+The table in parameters.py validates each value, and the engine may still refuse one that it cannot apply.
+The node distributes accepted values to all other nodes (node/parameters.py). No other engine setting is shown
+or can be set. For settings that the node manages itself, the node's value replaces the engine's.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front.commands import parameters as table
+from azimuth.cluster.front.commands.parameters import (
+    AUTO,
+    LOG_LENGTHS,
+    MAXMEMORY,
+    NO_EVICTION,
+    PARAMETERS,
+    POLICY,
+    TIMEOUT,
+    InvalidValue,
+    canonical_name,
+)
 from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_pairs
+from azimuth.cluster.front.protocol.channel_patterns import matches
 from azimuth.cluster.front.protocol.command_table import as_error_text
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
 
-TIMEOUT: Final = "timeout"  # for idle clients; the node applies it, since the engine sees only lanes
-MAXMEMORY: Final = "maxmemory"
-POLICY: Final = "maxmemory-policy"
-NO_EVICTION: Final = "noeviction"
-VALUE_CHARS_MAX: Final = 200  # every node stores the value
-_ALIASES: Final = {
-    "commandlog-execution-slower-than": "slowlog-log-slower-than",
-    "commandlog-slow-execution-max-len": "slowlog-max-len",
-    "list-max-ziplist-size": "list-max-listpack-size",
-    "lua-time-limit": "busy-reply-threshold",
-}  # the engine's aliases, mapped to the parameter names
-LOG_LENGTHS: Final = {
-    b"slow": "slowlog-max-len",
-    b"large-request": "commandlog-large-request-max-len",
-    b"large-reply": "commandlog-large-reply-max-len",
-}
-STREAM_NODE_BYTES: Final = "stream-node-max-bytes"
-STREAM_NODE_BYTES_MIN: Final = 4096  # the most that the engine allocates for a stream node in advance
-_UNITS: Final = {"": 1, "b": 1, "k": 10**3, "kb": 2**10, "m": 10**6, "mb": 2**20, "g": 10**9, "gb": 2**30}
-_NUMBER: Final = re.compile(r"(-?[0-9]{1,30})([a-z]*)")
 _OK: Final = b"+OK\r\n"
 _NO_OP: Final = (TIMEOUT.encode(), b"0")  # a no-op for CONFIG SET: the engine's timeout is always 0
 
@@ -57,6 +50,10 @@ class Parameters(Protocol):
         reports."""
         ...
 
+    def applied_value(self, name: str, value: str) -> str:
+        """Return the value that this node's engine would get in place of `value`."""
+        ...
+
     def say(self, values: Mapping[str, str]) -> None:
         """Apply the parameter values of a client's CONFIG SET, and distribute them to the other nodes."""
         ...
@@ -66,44 +63,11 @@ def _name(word: bytes) -> str:
     return canonical_name(word.decode("utf-8", "replace"))
 
 
-def canonical_name(name: str) -> str:
-    """Return the canonical name of a CONFIG parameter: in lower case, with aliases resolved."""
-    name = name.lower()
-    return _ALIASES.get(name) or re.sub("^(hash|zset)-max-ziplist-", r"\1-max-listpack-", name)
-
-
-def parse_number(text: str, *, with_unit: bool) -> int | None:
-    """Return the value of a whole number such as "-1" or "100MB", or None if `text` is not one."""
-    match = _NUMBER.fullmatch(text.lower())
-    if match is None or match[2] not in (_UNITS if with_unit else ("",)):
-        return None
-    return int(match[1]) * _UNITS[match[2]]
-
-
-def safe_value(name: str, value: str) -> str:
-    """Return `value` for the parameter `name`, or the nearest value with which no engine corrupts data.
-
-    After `stream-node-max-bytes` is lowered below STREAM_NODE_BYTES_MIN, XADD can leave a pointer to freed
-    memory in a stream, unless the allocator shrinks blocks in place (valkey#4705).
-    """
-    digits = value.lstrip("0")  # the engine accepts any number of leading zeros
-    size = parse_number(digits, with_unit=True) if name == STREAM_NODE_BYTES else None
-    return str(STREAM_NODE_BYTES_MIN) if size is not None and 0 < size < STREAM_NODE_BYTES_MIN else value
-
-
-def engine_value(name: str, value: str) -> str:
-    """Return the value to set in the engine for a configuration parameter.
-
-    The maximum lengths of SLOWLOG and COMMANDLOG are quadrupled. The engine also logs the node's own commands
-    there, and without the extra room these would evict the entries of clients.
-    """
-    length = strict_integer(value.encode()) if name in LOG_LENGTHS.values() else None
-    return str(4 * length) if length is not None and 0 < length < 1 << 32 else value
-
-
-def shown(reply: bytes, parameters: Parameters) -> bytes:
-    """Rewrite the engine's reply to CONFIG GET for a client. Internal settings are hidden. Settings that the
-    node manages get the node's value instead of the engine's."""
+def shown(reply: bytes, parameters: Parameters, patterns: Sequence[bytes]) -> bytes:
+    """Rewrite the engine's reply to CONFIG GET with `patterns` for a client. Internal settings are hidden.
+    Settings that the node manages get the node's value instead of the engine's. Parameters without effect
+    have their stored value, also if the engine does not know them."""
+    stored = {name: value for name, value in parameters.values.items() if PARAMETERS[name].no_effect}
 
     def change(word: bytes, head: bytes, value: bytes) -> bytes:
         name = _name(word)
@@ -113,9 +77,14 @@ def shown(reply: bytes, parameters: Parameters) -> bytes:
             return head + encode_bulk(parameters.overridden[name].encode())
         if name in LOG_LENGTHS.values() and name in parameters.values:
             return head + encode_bulk(parameters.values[name].encode())
-        return head + value if name in parameters.values else b""
+        return head + value if name in parameters.values and name not in stored else b""
 
-    return change_pairs(reply, change)
+    more = [
+        encode_bulk(name.encode()) + encode_bulk(value.encode())
+        for name, value in stored.items()
+        if any(matches(pattern.lower(), name.encode()) for pattern in patterns)
+    ]
+    return change_pairs(reply, change, more)
 
 
 def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewrite]:
@@ -128,57 +97,58 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
     if foreign:
         return encode_command([b"CONFIG", b"GET", foreign[0]]), partial(_refusal, name=foreign[0])
     # A parameter may be named twice. Each of its values is validated, and the last one applies.
-    given = [(word, _name(word), value.decode("utf-8", "replace")) for word, value in pairs]
-    requested = {name: value for _, name, value in given}
-    faults = (_validation_error(name, value, parameters.facts.get(name)) for _, name, value in given)
-    errors = list(filter(None, faults))
-    engine_pairs = [
-        (word, safe_value(name, engine_value(name, value)).encode())
-        for word, name, value in given
-        if not errors and name not in parameters.facts
-    ]
-    if (
-        engine_pairs
-        and requested.get(POLICY, NO_EVICTION).lower() != NO_EVICTION
-        and MAXMEMORY not in requested
-    ):
+    requested: dict[str, str] = {}
+    engine_pairs: list[tuple[bytes, bytes]] = []
+    for word, given in pairs:
+        name = _name(word)
+        try:
+            value = _checked_value(name, given.decode("utf-8", "replace"), parameters)
+        except InvalidValue as error:
+            text = f"CONFIG SET failed (possibly related to argument '{name}') - {error.engine_text}"
+            return _command([]), partial(_unless_refused, Err(text).resp())
+        if name in parameters.values:
+            requested[name] = value
+            if value != AUTO:  # the node computes that limit, and sends it afterwards
+                engine_pairs += [(word, sent.encode()) for sent in table.for_engine({name: value}).values()]
+    if requested.get(POLICY, NO_EVICTION) != NO_EVICTION and requested.get(MAXMEMORY, AUTO) == AUTO:
         # The engine may have a tiny limit to refuse writes, at which the new policy would evict all keys. The
         # node sends the effective limit again afterwards (runtime/memory/engine.py).
         engine_pairs.append((MAXMEMORY.encode(), b"0"))
 
     def on_reply(reply: bytes) -> bytes:
-        if reply != _OK:
-            return reply
-        if errors:
-            return Err(f"CONFIG SET failed {errors[0]}").resp()
-        parameters.say({name: value for name, value in requested.items() if name in parameters.values})
-        return _OK
+        if reply == _OK:
+            parameters.say(requested)
+        return reply
 
-    return encode_command(
-        [b"CONFIG", b"SET", *(word for pair in engine_pairs or [_NO_OP] for word in pair)]
-    ), on_reply
+    return _command(engine_pairs), on_reply
 
 
-def _validation_error(name: str, value: str, fact: str | None) -> str:
-    """Validate one value of a CONFIG SET, and return the error text, or "" if the value is acceptable.
+def _command(pairs: Sequence[tuple[bytes, bytes]]) -> bytes:
+    """Encode a CONFIG SET. It is sent even without `pairs`, because the engine checks the user's rights."""
+    return encode_command([b"CONFIG", b"SET", *(word for pair in pairs or [_NO_OP] for word in pair)])
 
-    `fact` is the current value of a setting that the node manages, and None for any other setting. Clients
-    cannot change a managed setting, except `timeout`. The engine validates accepted values further.
-    """
-    seconds = strict_integer(value.encode())
-    if len(value) > VALUE_CHARS_MAX:
-        fault = "the value is too long"
-    elif name == TIMEOUT and (seconds is None or not 0 <= seconds < 1 << 31):
-        fault = "argument couldn't be parsed into an integer"
+
+def _unless_refused(error: bytes, reply: bytes) -> bytes:
+    return error if reply == _OK else reply
+
+
+def _checked_value(name: str, value: str, parameters: Parameters) -> str:
+    """Return the canonical form of one value of a CONFIG SET. Raises InvalidValue. A setting that the node
+    manages accepts only its current value, which changes nothing."""
+    if name in PARAMETERS:
+        value = table.canonical_value(name, value)
+        if (applied := parameters.applied_value(name, value)) == value:
+            return value
+        fault = f"this engine needs at least {applied}"
+    elif parameters.facts[name] in (value, value.lower()):
+        return value
     elif (
         name == "maxmemory-clients" and value[-1:] == "%" and (strict_integer(value[:-1].encode()) or 0) > 100
     ):
         fault = "percentage argument must be less or equal to 100"
-    elif name != TIMEOUT and fact not in (None, value, value.lower()):
-        fault = "can't set immutable config: Azimuth manages it"
     else:
-        return ""
-    return f"(possibly related to argument '{name}') - {fault}"
+        fault = "can't set immutable config: Azimuth manages it"
+    raise InvalidValue(fault, fault)
 
 
 def _refusal(found: bytes, name: bytes) -> bytes:

@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 import hiredis
 
-from azimuth.cluster.front.commands.config import LOG_LENGTHS
+from azimuth.cluster.front.commands.parameters import LOG_LENGTHS
 from azimuth.cluster.front.commands.scripts import without_slots
 from azimuth.cluster.front.lanes.lane import SLOW_US, client_of
 from azimuth.cluster.front.native.core import SlowCommand

@@ -51,7 +51,7 @@ def translated(
     elif name == "latency|histogram":
         rewrite = partial(info.of_clients, answered=server_state.answered.histograms(args[2:], protocol))
     elif name == "config|get":
-        rewrite = partial(config.shown, parameters=host.parameters)
+        rewrite = partial(config.shown, parameters=host.parameters, patterns=args[2:])
     elif name == "config|set":
         raw, rewrite = config.for_engine(args, host.parameters)
     elif name == "config|resetstat":

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from azimuth.cluster.access.acl_rules import split_selectors
+from azimuth.cluster.access.access_string import split_selectors
 from azimuth.cluster.front.commands.changed_keys import Changes
 from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.channel_patterns import PATTERN_BYTES_MAX, can_match_exactly, matches

@@ -29,9 +29,9 @@ from azimuth.cluster.front.clients.wait_queue import HeldClients
 from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.commands.client_counts import OWN_FIELD, forwarder_field
 from azimuth.cluster.front.commands.client_pause import Pause
-from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.front.commands.monitor import Monitors
+from azimuth.cluster.front.commands.parameters import TIMEOUT
 from azimuth.cluster.front.commands.read_only import write_refused
 from azimuth.cluster.front.commands.routes import NodeReport
 from azimuth.cluster.front.commands.scripts import Scripts

@@ -8,9 +8,10 @@ Only the root permissions count, not those of selectors.
 """
 
 import re
-from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
+
+from azimuth.cluster.access.access_string import split_selectors
 
 _ALL_KEYS: Final = re.compile(r"allkeys|(%w*r[rw]*)?~\*")
 
@@ -27,7 +28,7 @@ def visibility_of(access: str, databases: int) -> Visibility:
     """Evaluate the access string of a user, in a cluster with `databases` databases."""
     all_keys = all_channels = False
     all_databases = True
-    for rule in _root_rules(access.lower()):
+    for rule in (split_selectors(access.lower().split()) or [[]])[0]:
         if _ALL_KEYS.fullmatch(rule) or rule == "resetkeys":
             all_keys = rule != "resetkeys"
         elif rule in ("allchannels", "&*", "resetchannels"):
@@ -37,13 +38,3 @@ def visibility_of(access: str, databases: int) -> Visibility:
         elif rule.startswith("db="):
             all_databases = set(map(str, range(databases))) <= set(rule.removeprefix("db=").split(","))
     return Visibility(all_keys and all_databases, all_channels)
-
-
-def _root_rules(access: str) -> Iterator[str]:
-    """Yield the rules of an access string that are outside the parentheses of selectors."""
-    in_selector = False
-    for rule in access.split():
-        if in_selector or rule.startswith("("):
-            in_selector = not rule.endswith(")")
-        else:
-            yield rule

@@ -25,8 +25,7 @@ from typing import Final, Protocol
 import hiredis
 
 from azimuth.cluster.engine.info import parse_info
-from azimuth.cluster.front.commands.config import MAXMEMORY, NO_EVICTION, POLICY
-from azimuth.cluster.node.setting_names import AUTO
+from azimuth.cluster.front.commands.parameters import AUTO, MAXMEMORY, NO_EVICTION, POLICY, size_in_bytes
 from azimuth.cluster.runtime.memory.fragmentation import FragmentationLimit
 from azimuth.cluster.runtime.memory.limits import DataLimit, process_memory, rlimit_room_bytes
 from azimuth.cluster.runtime.memory.node import (
@@ -36,7 +35,6 @@ from azimuth.cluster.runtime.memory.node import (
     MemoryBudget,
     NodeMemory,
 )
-from azimuth.cluster.system.valkey.parameters import size_in_bytes
 from azimuth.cluster.types import Log
 
 BUFFER_BYTES: Final = MB  # above existing data, so that new connections alone evict nothing

@@ -4,6 +4,7 @@ import time
 from collections.abc import Mapping
 
 from azimuth.cluster.access.process.iam import IamKey, verifies
+from azimuth.cluster.front.commands.parameters import complete, for_engine, without_effect
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
 from azimuth.cluster.runtime.net.resolver import Resolver
@@ -11,7 +12,6 @@ from azimuth.cluster.runtime.settings.network import NetworkRules
 from azimuth.cluster.runtime.settings.schema import PARAMETER, keys_in, with_values
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.system.config import ClusterConfig
-from azimuth.cluster.system.valkey.parameters import complete, for_engine, without_effect
 
 
 class LiveSettings:
@@ -29,6 +29,8 @@ class LiveSettings:
         self._iam_keys: Mapping[str, IamKey] = {}
         self._no_effect: Mapping[str, str] = {}  # the parameters that were logged as having no effect
         node.parameters.on_change.add(self._update_engine)
+        if engine is not None:
+            node.parameters.applied_value = engine.applied_value
         node.clients.take_parameters(complete({}))
         node.cluster_settings.observers.append(self._apply)
         self._apply()

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.access.process.iam import IamKey
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.commands.config import TIMEOUT
+from azimuth.cluster.front.commands.parameters import PARAMETERS, TIMEOUT, checked
 from azimuth.cluster.node.setting_names import (
     ALLOWED_COMMANDS,
     AUTO_HANDOVER,
@@ -29,7 +29,6 @@ from azimuth.cluster.shard.settings import Changes, Values
 from azimuth.cluster.system.allowed_commands import allowed_commands
 from azimuth.cluster.system.config import ClusterConfig, SnapshotSettings
 from azimuth.cluster.system.security.allowlist import checked_network, sorted_networks
-from azimuth.cluster.system.valkey.parameters import PARAMETERS, checked
 
 PARAMETER: Final = PARAMETER_PREFIX
 NETWORK_ALLOW: Final = "network.allow"  # networks, separated by spaces

@@ -32,6 +32,7 @@ from typing import Any
 
 from azimuth.cluster.engine.protocol import Lane, checked_name
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.front.commands.parameters import safe_value
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.runtime.valkey.connections import LaneLink, Tap
 from azimuth.cluster.runtime.valkey.feed_pause import FeedPause
@@ -73,7 +74,12 @@ class ValkeyEngine(EngineState):
             if self._incarnation is not None:
                 self._incarnation.send_setting(name)
         if engine_knows and self._incarnation is not None:
-            self._incarnation.resend_adjusted_settings()
+            self._incarnation.resend_memory_limits()
+
+    def applied_value(self, name: str, value: str) -> str:
+        """Return the value that the engine gets if the parameter `name` is set to `value`."""
+        is_safe = self._incarnation is not None and self._incarnation.shrinks_in_place
+        return value if is_safe else safe_value(name, value)
 
     def use_modules(self, names: Collection[str]) -> None:
         """Load the installed modules with these `names` into the running process, and into every later

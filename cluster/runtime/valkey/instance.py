@@ -29,17 +29,18 @@ import hiredis
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.engine.protocol import EngineEvents, Lane
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.front.commands.config import (
+from azimuth.cluster.front.commands.info import with_fields
+from azimuth.cluster.front.commands.parameters import (
+    AUTO,
     MAXMEMORY,
+    PARAMETERS,
     POLICY,
     STREAM_NODE_BYTES,
     engine_value,
     safe_value,
 )
-from azimuth.cluster.front.commands.info import with_fields
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.front.protocol.resp import encode_command
-from azimuth.cluster.node.setting_names import AUTO
 from azimuth.cluster.runtime.memory.engine import EngineMemory, decay_command
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
@@ -52,7 +53,6 @@ from azimuth.cluster.runtime.valkey.state import EngineState
 from azimuth.cluster.search.queries.rescan import COMMANDS_TO_RESCAN
 from azimuth.cluster.system.valkey.binary import EMPTY_RDB, check_rdb_version, command_line, version_in_info
 from azimuth.cluster.system.valkey.modules import MODULE_SETTINGS, listed_modules, versions_of
-from azimuth.cluster.system.valkey.parameters import PARAMETERS
 from azimuth.cluster.types import Offset
 
 OFFSET_RETRY_S = 0.002
@@ -93,7 +93,7 @@ class EngineInstance:
         self._worked_s = 0.0  # time that the engine has worked since its last reply
         self._used_s = 0.0  # the engine's CPU time at the last check
         self._version = ""
-        self._shrinks_in_place = False  # its allocator never moves a block that it makes smaller
+        self.shrinks_in_place = False  # its allocator never moves a block that it makes smaller
         self._stream_database = 0  # the database selected in the feed when the engine was detached
         self._offset_awaited = False
         self._module_lock = asyncio.Lock()
@@ -178,7 +178,7 @@ class EngineInstance:
         info = parse_info(await self._ask("INFO", "server", "memory"))
         version = version_in_info(info)
         check_rdb_version(await self._ask("FUNCTION", "DUMP"))
-        self._shrinks_in_place = info.get("mem_allocator") == "libc" and sys.platform == "linux"
+        self.shrinks_in_place = info.get("mem_allocator") == "libc" and sys.platform == "linux"
         await self._ask("CONFIG", "SET", "masterauth", self.secret)
         self._version = version.split()[-1]
         self.engine.splits_script_errors = await splits_script_errors(self.process.socket)
@@ -262,12 +262,8 @@ class EngineInstance:
         assert self._memory is not None
         self._later(self._memory.check_heap(), self._check_heap)
 
-    def resend_adjusted_settings(self) -> None:
-        """Send the settings whose values depend on this process, because a client's CONFIG SET may have
-        replaced them."""
-        size = self.engine.parameters.get(STREAM_NODE_BYTES, "")
-        if size != safe_value(STREAM_NODE_BYTES, size):
-            self.send_setting(STREAM_NODE_BYTES)
+    def resend_memory_limits(self) -> None:
+        """Send the memory limits again, because a client's CONFIG SET may have replaced them."""
         if self._memory is not None and self.state is not State.OVER:
             self._memory.resend()
 
@@ -327,10 +323,10 @@ class EngineInstance:
         engine.unconfirmed_parameters.discard(name)
         engine.refused_parameters.pop(name, None)
         if name == STREAM_NODE_BYTES and value != engine.parameters[name]:
-            self.log.warning(
-                "parameter_has_no_effect", name=name, reason=f"this engine needs at least {value}"
-            )
-        if error and value != engine_value(name, PARAMETERS[name].default):  # an older engine lacks some
+            error = f"this engine needs at least {value}, which is in effect"
+        elif value == engine_value(name, PARAMETERS[name].default):
+            return  # an older engine lacks some parameters
+        if error:
             engine.refused_parameters[name] = error.removeprefix("the engine refused CONFIG: ")
             self.log.warning("parameter_refused", name=name, reason=error)
 
@@ -338,7 +334,7 @@ class EngineInstance:
         """Return the value of setting `name` to send with CONFIG SET. A `maxmemory` of "auto" is returned as
         "0", because `EngineMemory` computes and sends the real limit."""
         value = self.engine.place if name == PLACE_SETTING else self.engine.parameters[name]
-        if not self._shrinks_in_place:
+        if not self.shrinks_in_place:
             value = safe_value(name, value)
         return "0" if (name, value) == (MAXMEMORY, AUTO) else value
 

@@ -9,8 +9,8 @@ without clients: the change is not replicated.
 from typing import Final
 
 from azimuth.cluster.engine.protocol import DATABASES
+from azimuth.cluster.front.commands.parameters import PARAMETERS
 from azimuth.cluster.lua_files import load_lua
-from azimuth.cluster.system.valkey.parameters import PARAMETERS
 
 _SCRIPT: Final = load_lua(__file__, "negative_zero.lua").decode()
 

@@ -11,13 +11,18 @@ from typing import Any, Final
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.commands.config import canonical_name
+from azimuth.cluster.front.commands.parameters import (
+    NO_DEFRAG,
+    PARAMETERS,
+    canonical_name,
+    checked,
+    without_effect,
+)
 from azimuth.cluster.service.api.call import Answer, Call, operation
 from azimuth.cluster.service.api.engines import ENGINES, FAMILIES
 from azimuth.cluster.service.api.faults import Fault, bad_combination, bad_value
 from azimuth.cluster.service.api.resources import add_resource, remove_resource
 from azimuth.cluster.system.valkey.binary import find_engine
-from azimuth.cluster.system.valkey.parameters import NO_DEFRAG, PARAMETERS, checked, without_effect
 from azimuth.cluster.system.valkey.trial import can_defragment
 
 VPC: Final = "vpc-azimuth"

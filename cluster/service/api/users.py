@@ -10,7 +10,8 @@ from typing import Any, Final
 
 import redis
 
-from azimuth.cluster.access.acl import ALL_USERS, BY_TOKEN, OPEN_ACCESS, PASSWORDS_MAX, checked_access
+from azimuth.cluster.access.access_string import checked_access
+from azimuth.cluster.access.acl import ALL_USERS, BY_TOKEN, OPEN_ACCESS, PASSWORDS_MAX
 from azimuth.cluster.backups.commands.data_files import DataFile
 from azimuth.cluster.backups.commands.scratch_engine import loaded
 from azimuth.cluster.errors import ConfigError

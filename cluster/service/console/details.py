@@ -12,10 +12,10 @@ from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.control.monitoring.cost import bills, measure, read_prices
 from azimuth.cluster.control.settings import set_parameters
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.front.commands.parameters import PARAMETERS, without_effect
 from azimuth.cluster.operations.settings import Settings, read_settings
 from azimuth.cluster.runtime.settings.schema import PARAMETER
 from azimuth.cluster.service.service import Service
-from azimuth.cluster.system.valkey.parameters import PARAMETERS, without_effect
 
 Row = dict[str, Any]
 PASSWORD_CHARS: Final = (16, 128)  # MemoryDB's limits

@@ -74,7 +74,7 @@ def test_documented_access_strings_allow_cluster_commands_and_deny_dangerous_one
     examples = sorted(set(re.findall(r'--access "([^"]+)"', text)))
     assert examples
     allowed = ("GET app:1", "CLUSTER SLOTS", "COMMAND", "PING", "READONLY")
-    refused = ("GET other", "FLUSHALL", "FLUSHDB", "CLIENT PAUSE 1", "CLIENT KILL x", "CONFIG GET x")
+    refused = ("KEYS *", "FLUSHALL", "FLUSHDB", "CLIENT PAUSE 1", "CLIENT KILL x", "CONFIG GET x")
     with stock_engine(valkey_binary()) as engine, engine.connect() as connection:
         for access in examples:
             assert connection.call(b"ACL", b"SETUSER", b"app", b"reset", *access.encode().split()) == b"OK"

@@ -12,11 +12,11 @@ import pytest
 
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.front.commands import config
+from azimuth.cluster.front.commands.parameters import complete, for_engine
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.memory.node import MB, MemoryBudget, NodeMemory
 from azimuth.cluster.runtime.valkey import process
-from azimuth.cluster.system.valkey.parameters import complete, for_engine
 from tests.support.engine_driver import (
     Client,
     Maker,
@@ -315,4 +315,6 @@ async def test_only_an_engine_without_jemalloc_gets_small_stream_nodes(make: Mak
     await until(lambda: not engine.unconfirmed_parameters)
     has_jemalloc = b"mem_allocator:jemalloc" in await client.call("INFO", "memory")
     _, size = await client.call("CONFIG", "GET", "stream-node-max-bytes")
-    assert (size, engine.refused_parameters) == (b"4096" if has_jemalloc else b"1", {})
+    assert size == (b"4096" if has_jemalloc else b"1")
+    assert engine.applied_value("stream-node-max-bytes", "1") == size.decode()
+    assert list(engine.refused_parameters) == ["stream-node-max-bytes"] * has_jemalloc
