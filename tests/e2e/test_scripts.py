@@ -147,6 +147,19 @@ def test_a_script_knows_that_it_runs_in_a_cluster(cluster: RunningCluster) -> No
         assert client.eval("return redis.call('select', '0')", 0) == "OK"
 
 
+def test_script_cannot_hide_a_write_from_a_failover(cluster: RunningCluster) -> None:
+    helper = "local function run(...) return redis.call(...) end run('SELECT', 1) run('SET', KEYS[1], 'lost')"
+    unlogged = "redis[ARGV[1]](redis.REPL_NONE) return redis.call('SET', KEYS[1], 'new')"
+    with cluster.node_client(cluster.primary("0001")) as client:
+        with pytest.raises(ResponseError, match="only database 0"):
+            client.eval(helper, 1, "{b}hidden")
+        assert client.eval(unlogged, 1, "{b}hidden", "set_repl") == "OK"
+    done = run_azimuth(cluster.launcher.directory, "failover", "0001")
+    assert done.returncode == 0, done.stderr
+    with cluster.node_client(cluster.primary("0001")) as client:
+        assert client.get("{b}hidden") == "new"
+
+
 def test_function_sees_cluster_mode_on_every_shard_and_keeps_its_source(cluster: RunningCluster) -> None:
     with cluster.node_client(cluster.primary("0002")) as client:
         client.function_load(ASKS_INFO.decode())

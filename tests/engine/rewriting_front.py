@@ -2,7 +2,7 @@
 
 import hiredis
 
-from azimuth.cluster.front.commands.scripts import Scripts
+from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, Scripts
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_command, reply_end
 from azimuth.cluster.front.rules import determinism
@@ -17,9 +17,9 @@ LIBRARY = (
 class Front:
     """Sends commands to a stock engine as a node's front does."""
 
-    def __init__(self, engine: Connection, version: str = "") -> None:
+    def __init__(self, engine: Connection, version: str = "", *, plain: bool = False) -> None:
         self.engine = engine
-        self.table = CommandTable.from_engine(engine.call(b"COMMAND"), version=version)
+        self.table = CommandTable.from_engine(engine.call(b"COMMAND"), version=version, together=plain)
         self.scripts = Scripts(dict, lambda: self.table)
         library = self.scripts.library_for_engine(LIBRARY)
         assert engine.call(b"FUNCTION", b"LOAD", b"REPLACE", library) == b"lib"
@@ -38,7 +38,7 @@ class Front:
         """Return what the front makes of `as_typed`."""
         words = self.as_typed(way, words)
         raw, spec = encode_command(words), self.table.lookup(words)
-        if spec.name == "eval":
+        if spec.full_name in ABOUT_SCRIPTS:
             raw = self.scripts.for_engine(Command(words, raw), spec, 0)[0]
         reader = hiredis.Reader()
         reader.feed(determinism.as_script(words, spec, self.table) or raw)

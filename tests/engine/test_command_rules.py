@@ -110,9 +110,9 @@ class EntryPoints:
 
 @pytest.fixture(scope="module")
 def engines():
-    """The entry points for an engine with RedisJSON, for one with valkey-json, for the first one with the
-    rules of Valkey 9.0.1, for a plain cluster with a search module and the rules of Valkey 9.1.0, and for the
-    first one with the rules of Redis 7.4.
+    """The entry points for a plain cluster's engine with RedisJSON, for an engine with valkey-json, for the
+    first one with the rules of Valkey 9.0.1, for a plain cluster with a search module and the rules of Valkey
+    9.1.0, and for the first one with the rules of Redis 7.4.
 
     If valkey-json is not built, RedisJSON without JSON.NUMPOWBY gets its rules, and can run their Lua.
     """
@@ -128,7 +128,7 @@ def engines():
         last = start(modules.SEARCH) if HAS_MODULES else first
         commands = [command for command in second.call(b"COMMAND") if command[0].lower() != b"json.numpowby"]
         yield [
-            EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"))),
+            EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"), together=True)),
             EntryPoints(second, CommandTable.from_engine(commands)),
             EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"), version="Valkey 9.0.1")),
             EntryPoints(
@@ -364,7 +364,7 @@ def claimed(reply):
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
 def test_each_command_of_a_rule_has_an_example(rule):
     assert {name for example in rule.examples for name, _ in calls_of(example)} == set(rule.commands)
-    assert rule.holds_at(EntryPoint.PYTHON) and rule.holds_at(EntryPoint.NATIVE)
+    assert rule.holds_at(EntryPoint.PYTHON) == rule.holds_at(EntryPoint.NATIVE)
     if isinstance(rule, Replacement) and "." not in rule.commands[0]:
         assert rule.no_op is not None, "only the commands of modules have a common no-op"
 

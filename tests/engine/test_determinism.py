@@ -190,7 +190,7 @@ def test_rewritten_commands_reply_and_write_like_the_engine(
 
 
 def test_copy_to_another_database_works_alone_and_fails_in_a_script(pair: ReplicaPair) -> None:
-    front = Front(pair.primary)
+    front = Front(pair.primary, plain=True)
     with pair.replica_lagging():
         fill(pair.primary, "")
         let_a_millisecond_expire(pair.primary)

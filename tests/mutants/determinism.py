@@ -3,6 +3,7 @@
 from tests.mutants import Mutant
 
 _TESTS = "tests/engine/test_determinism.py"
+_CALLS = "tests/engine/test_script_calls.py"
 _SAME_DATA = f"{_TESTS}::test_commands_that_depend_on_the_process_give_the_replica_the_same_data"
 
 MUTANTS = (
@@ -33,5 +34,26 @@ MUTANTS = (
         old="checks.append(determinism.CHECK_IN_SCRIPT)",
         new="pass",
         test=f"{_SAME_DATA}[script]",
+    ),
+    Mutant(
+        why="a script's set_repl keeps its writes out of the log",
+        file="cluster/front/rules/lua/script/replace_api.lua",
+        old=" real.redis.set_repl(real.redis.REPL_ALL)",
+        new="",
+        test=f"{_CALLS}::test_write_after_set_repl_reaches_the_replica[valkey-EVAL]",
+    ),
+    Mutant(
+        why="a script that names set_repl keeps the engine's function",
+        file="cluster/front/rules/key_guard.py",
+        old="(?!set_repl\\b|",
+        new="(?!",
+        test=f"{_CALLS}::test_write_after_set_repl_reaches_the_replica[valkey-FCALL]",
+    ),
+    Mutant(
+        why="a script copies a key into a database that no client can read",
+        file="cluster/front/rules/lua/refusals/hidden_database.lua",
+        old="if option == 'db' and",
+        new="if false and",
+        test=f"{_CALLS}::test_forbidden_call_changes_nothing_however_it_is_reached[valkey-call-EVAL]",
     ),
 )

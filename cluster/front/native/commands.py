@@ -26,7 +26,7 @@ _PYTHON_COMMANDS: Final = frozenset({*CURSOR_AT, *rule_table.RESTORES})
 # With one of these words, a command may use other slots or databases.
 _PYTHON_OPTIONS: Final = {"copy": (b"db",), "sort": (b"by", b"get"), "sort_ro": (b"by", b"get")}
 # The commands whose `CommandSpec.variant` C recognizes, or leaves to Python.
-_VARIANTS_KNOWN: Final = frozenset({"copy", "eval", "xread", "xreadgroup"})
+_VARIANTS_KNOWN: Final = frozenset({"copy", "xread", "xreadgroup"})
 
 
 @lru_cache(maxsize=1)  # the nodes of a simulation share one table

@@ -2,11 +2,11 @@
 
 Keys of other shards are rejected, since the local engine would silently miss them. Cursors are marked
 (front/commands/cursors.py), writes that would differ on replicas are rewritten (determinism.py), and limits
-are applied.
+are applied. Calls that could lose writes are refused, and `set_repl` has no effect, so every write is logged.
 
 `redis.call` is wrapped (front/protocol/lua.py) unless the source shows that a call needs none of this. If the
-source hides its calls, or is too long to analyse, `redis` itself is replaced, along with everything that
-gives access to it. That is slower, and errors lose their line number.
+source hides its calls, uses `set_repl`, or is too long to analyse, `redis` itself is replaced, along with
+everything that gives access to it. That is slower, and errors lose their line number.
 
 A script receives the shard's slots and the engine's mark as a hidden last argument. FCALL does not show
 whether its function was edited, so a library reads them from INFO. Both can be outdated during a slot move,
@@ -43,7 +43,7 @@ _CALLBACK: Final = rb"(?:register_function\s*\(\s*\"[\w ]*\"\s*,|\bcallback\s*=)
 _API_GLOBALS: Final = b"_G|getfenv|load|loadstring"  # globals that give access to the real `redis`
 _SET: Final = re.compile(rb"\s*=(?!=)")
 # In `redis.call, x = …` it is unclear whether `redis.call` is assigned or is an element of a table.
-_FIELD: Final = re.compile(rb"\s*\.\s*(?!p?call\s*(?=,)%b)\w" % _ASSIGNED.pattern)
+_FIELD: Final = re.compile(rb"\s*\.\s*(?!set_repl\b|p?call\s*(?=,)%b)\w" % _ASSIGNED.pattern)
 
 _GUARD: Final = LuaTemplate(__file__, "lua/script/guard.lua")
 _CHECK_KEYS: Final = load_lua(__file__, "lua/script/check_keys.lua")
@@ -177,7 +177,8 @@ def _replacing(code: bytes, table: CommandTable, *, library: bool, keys: bool) -
 
 
 def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
-    """Return whether a Lua script may call Redis commands in ways that static analysis cannot see.
+    """Return whether a Lua script may call `set_repl`, or Redis commands in ways that static analysis cannot
+    see.
 
     Examples are passing the `redis` table around as a value, or reaching it through `_G`. Assignments to
     globals are ignored, because the engine rejects them.

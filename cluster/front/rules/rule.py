@@ -61,7 +61,8 @@ class Refusal(CommandRule):
     """A rule that refuses some calls with an error, before they change anything."""
 
     message: str  # without the prefix ERR
-    applies: Condition | None  # None for a rule about the payload of RESTORE, which cluster/rdb checks
+    # None for a rule about scripts only, or about the payload of RESTORE, which cluster/rdb checks
+    applies: Condition | None
     lua: bytes  # for scripts; defines `applies(name, words)`
 
 

@@ -115,6 +115,10 @@ def _stays_in_destination_database(table: CommandTable) -> bool:
     return has_databases and "ft.search" in table.specs and (8, 1) <= _version(table, "Valkey") < (9, 1, 1)
 
 
+def _is_cluster(table: CommandTable) -> bool:
+    return not table.specs["quit"].together  # every table has QUIT
+
+
 def _has_redis_json(table: CommandTable) -> bool:
     return "json.numpowby" in table.specs
 
@@ -142,6 +146,12 @@ _ABOUT_EXPIRED_FIELDS: Final = {
 _ABOUT_NEW_NAMES: Final = {
     EntryPoint.FILE: "stored data must open",
     EntryPoint.FOLLOWED_SERVER: "Redis lacks `import-mode`, so it cannot follow a server",
+}
+_ABOUT_SCRIPTS: Final = {
+    **_ABOUT_CALLS,
+    EntryPoint.PYTHON: "the node answers or refuses a client's call, or coordinates it with slot moves",
+    EntryPoint.NATIVE: "C leaves the same calls to Python as without this rule",
+    EntryPoint.FOLLOWED_SERVER: "command_filter.py and stream_parser.py check databases and flushes",
 }
 _ABOUT_EFFECTS: Final = {
     **_ABOUT_CALLS,
@@ -221,6 +231,36 @@ RULES: Final[tuple[CommandRule, ...]] = (
         lua=_lua("lua/refusals/time_mark.lua"),
         native=Rule.SPUBLISH,
         examples=(Example(f"SPUBLISH {MARK_PREFIX}c1 1", error="reserved for the nodes"),),
+    ),
+    # -- calls with which a script could lose writes --
+    Refusal(
+        name="another database in a script",
+        commands=("select", "move", "swapdb", "copy"),
+        reason="Neither clients nor slot moves would reach the keys in that database.",
+        message="SELECT, MOVE, SWAPDB and COPY with DB are refused: a cluster has only database 0, unless it "
+        "is started with --plain",
+        exempt=_ABOUT_SCRIPTS,
+        engine=_is_cluster,
+        applies=None,
+        lua=_lua("lua/refusals/hidden_database.lua"),
+        examples=(
+            Example("SELECT 1", error="only database 0"),
+            Example("MOVE k 1", _HASH, error="only database 0"),
+            Example("SWAPDB 0 1", _HASH, error="only database 0"),
+            Example("COPY k {k}2 DB 0 REPLACE db 1", _HASH, error="only database 0"),
+        ),
+    ),
+    Refusal(
+        name="flush in a script",
+        commands=("flushall", "flushdb"),
+        reason="It would also delete the keys that another shard is moving to this one.",
+        message="FLUSHALL and FLUSHDB are refused in scripts, because they could delete keys that are moving "
+        "to this shard; send them as commands",
+        exempt=_ABOUT_SCRIPTS,
+        engine=_is_cluster,
+        applies=None,
+        lua=b"local function applies() return true end",
+        examples=(Example("FLUSHALL|FLUSHDB SYNC", _HASH, error="refused in scripts"),),
     ),
     # -- commands that some engines execute wrongly --
     _other_database(

@@ -231,16 +231,6 @@ def test_what_memorydb_refuses_and_what_would_break_the_engine_is_refused(
     assert re.fullmatch(r"'[a-z|-]+'( to another database)? is refused: .+", spec.refusal)
 
 
-@pytest.mark.parametrize("loses", [b"redis.set_repl(redis.REPL_NONE) ", b"redis.call('FlushAll') "])
-def test_a_script_that_could_lose_writes_is_refused(table: CommandTable, loses: bytes) -> None:
-    """The script could lose its own writes, or keys that are being migrated to its shard."""
-    script = b"return redis.call('set', KEYS[1], ARGV[1])"
-    for before in ([b"EVAL"], [b"script", b"LOAD"], [b"FUNCTION", b"LOAD", b"REPLACE"]):
-        after = [b"1", b"k", b"data that says flushall"] if before == [b"EVAL"] else []
-        assert table.lookup([*before, loses + script, *after]).disposition is Disposition.REFUSED
-        assert table.lookup([*before, script, *after]).disposition is not Disposition.REFUSED
-
-
 @pytest.mark.parametrize(
     "before", [[b"EVAL"], [b"EVAL_RO"], [b"SCRIPT", b"LOAD"], [b"FUNCTION", b"LOAD", b"REPLACE"]]
 )
@@ -458,58 +448,12 @@ def test_sort_refuses_patterns_that_may_name_keys_of_other_slots(
             spec.slot(words(command))
 
 
-@pytest.mark.parametrize(
-    ("script", "refused"),
-    [
-        (b"redis.set_repl(redis.REPL_NONE)", True),
-        (b"local hide = redis['set_repl']; hide(0)", True),
-        (b"server . pcall ( 'FLUSHDB' )", True),
-        (b'--[[ it says flushall ]] redis.call "flushall"', True),
-        (b"-- never FLUSHALL here\nreturn redis.call('get', KEYS[1])", False),
-        (b"--[==[ redis.set_repl(0)\n ]] ]==] return 1", False),
-        (b"return redis.call('set', 'flushall:count', 'call(\\'flushall\\')')", False),
-        (b"local flushdb_at = 1; return 'set_repl'", False),
-        (b"local rcall = redis.call rcall('SELECT', 1)", True),
-        (b"local try = server.pcall; try 'flushdb'", True),
-        (b"local rcall = redis.call rcall('COPY', KEYS[1], KEYS[2], 'DB', 1)", True),
-        (b"local rcall = redis.call rcall('select', 0) rcall('set', 'move', 1) emit('move')", False),
-        (b"local emit = redis.call('get', KEYS[1]) and print; emit('move')", False),
-        (b"redis.call('SELECT', 1)", True),
-        (b"redis.call('select', ARGV[1])", True),
-        (b"redis.call('select', 0)", False),
-        (b"redis.call('SwapDB', 0, 1)", True),
-        (b"redis.call('COPY', KEYS[1], KEYS[2], 'DB', 1)", True),
-        (b"redis.call('COPY', KEYS[1], KEYS[2], 'DB', 0) redis.call('SET', 'db', 1)", False),
-        (b"redis.pcall('move', KEYS[1], 1)", True),
-        (b"table.remove(t); redis.call('lmove', KEYS[1], KEYS[1], 'left', 'left') -- move", False),
-        (b"return redis.call('get', 'select')", False),
-    ],
-)
-def test_script_check_ignores_comments_and_strings(script: bytes, refused: bool, table: CommandTable) -> None:
-    spec = table.lookup([b"EVAL", script, b"0"])
-    assert (spec.disposition is Disposition.REFUSED) == refused
-
-
-def test_long_script_is_searched_only_once(table: CommandTable, monkeypatch) -> None:
-    """A forwarder would otherwise take each dispatch of a very long script for a pause, and never send it."""
-    searches, search = [], command_table._search_code
-    monkeypatch.setattr(command_table, "_search_code", lambda *args: searches.append(1) or search(*args))
-    comment = b" --" + b"x" * (100 << 10)
-    for _ in range(3):
-        assert table.lookup([b"EVAL", b"redis.call('swapdb', 0, 1)" + comment, b"0"]).refusal
-        assert not table.lookup([b"EVAL", b"return 1" + comment, b"0"]).refusal
-    assert len(searches) == 2
-
-
 def test_plain_cluster_allows_keys_of_different_slots(valkey: StockEngine) -> None:
     with valkey.connect() as connection:
         plain = CommandTable.from_engine(connection.call(b"COMMAND"), together=True)
     for text in ("MSET a 1 b 2", "SORT a BY w_* GET o_*", "EVAL x 2 a b"):
         assert plain.lookup(words(text)).slot(words(text)) == 0
     assert plain.lookup(words("PING")).slot(words("PING")) is None
-    for script, disposition in (("FLUSHALL", Disposition.PLAIN), ("set_repl", Disposition.REFUSED)):
-        code = f"redis.call('{script}')" if script.isupper() else f"redis.{script}(redis.REPL_NONE)"
-        assert plain.lookup([b"EVAL", code.encode(), b"0"]).disposition is disposition
 
 
 def test_replicas_answer_no_read_that_shows_the_order_of_a_hash_table(table: CommandTable) -> None:

@@ -10,12 +10,17 @@ local redis, server, _G, getfenv, load, loadstring = redis do
     local function copy(from)
       local to = {}
       for name, value in pairs(from) do to[name] = value end
-      return setmetatable(to, {__index = from, __newindex = from})
+      return setmetatable(to, {
+        __index = function(_, name) return from[name] end,
+        __newindex = function(_, name, value) from[name] = value end,
+      })
     end
     local function here(f, ...) return f(...) end
     if loading then setmetatable(loading, {__index = first, __newindex = first}) end
     redis, _G = copy(real.redis), copy(real)
     server, redis.call, redis.pcall = redis, azimuth_keys(redis.call, here), azimuth_keys(redis.pcall, here)
+    -- The engine checks the argument. A write that is not replicated would be lost in a failover.
+    function redis.set_repl(...) real.redis.set_repl(...) real.redis.set_repl(real.redis.REPL_ALL) end
     function getfenv(of)
       local found = real.getfenv(type(of) == 'number' and of > 0 and of + 1 or of or 2)
       return rawget(found, 'redis') == real.redis and _G or getmetatable(found)

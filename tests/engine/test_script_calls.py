@@ -1,0 +1,140 @@
+"""A script's calls are checked when they run, however its text reaches them. The engines are real."""
+
+import pytest
+
+from azimuth.cluster.front.commands.script_cache import digest_of
+from azimuth.cluster.front.protocol import lua
+from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded
+from tests.engine.replica_pair import replica_pair
+from tests.engine.rewriting_front import Front
+from tests.support.stock_engine import redis8_binary, redis_binary, valkey_binary
+
+pytestmark = pytest.mark.process
+
+# In each of these, FIELD is a field of the `redis` table, and WORDS are the arguments for it.
+CALLERS = [
+    "return redis.FIELD(WORDS)",
+    "return (redis or server).FIELD(WORDS)",
+    "local function run(...) return redis.FIELD(...) end return run(WORDS)",
+    "local run = redis.FIELD return run(WORDS)",
+    "local api = redis return api . FIELD (WORDS)",
+    "local helpers = {run = redis.FIELD} return helpers.run(WORDS)",
+    "return redis[('FIELD'):lower()](WORDS)",
+    "return rawget(_G.redis, 'FIELD')(WORDS)",
+    "return select(2, pcall(redis.FIELD, WORDS))",
+    "for name, run in pairs(redis) do if name == 'FIELD' then return run(WORDS) end end",
+    "return loadstring('return redis.FIELD(...)')(WORDS)",
+    "return getmetatable(redis).__index.FIELD(WORDS)",
+    "return redis.FIELD(WORDS) --" + "x" * TEXT_BYTES_MAX,
+]
+FORBIDDEN = ["SELECT 1", "move k 1", "SwapDB 0 1", "COPY k c DB 1", "FLUSHALL", "flushdb ASYNC"]
+BINARIES = {"valkey": valkey_binary, "redis7": redis_binary, "redis8": redis8_binary}
+
+
+@pytest.fixture(scope="module", params=BINARIES)
+def pair(request):
+    if (binary := BINARIES[request.param]()) is None:
+        pytest.skip("this engine is not installed")
+    with replica_pair(binary) as pair:
+        with pair.replica_lagging():
+            pass
+        yield pair
+
+
+@pytest.fixture
+def front(pair):
+    pair.primary.call(b"FLUSHALL")
+    return Front(pair.primary)
+
+
+def run(front, way, body, *arguments):
+    """Run the Lua `body` as a client's script or function, and return the reply."""
+    text, tail = body.encode(), [b"0", *map(str.encode, arguments)]
+    if way == "EVAL":
+        return front("direct", [b"EVAL", text, *tail])
+    if way == "EVALSHA":
+        front("direct", [b"SCRIPT", b"LOAD", text])
+        return front("direct", [b"EVALSHA", digest_of(text), *tail])
+    library = b"#!lua name=calls\nredis.register_function('run', function(KEYS, ARGV) %b\nend)" % text
+    edited = front.scripts.library_for_engine(library)
+    assert lua.as_written(edited) == library
+    assert front.engine.call(b"FUNCTION", b"LOAD", b"REPLACE", edited) == b"calls"
+    return front.engine.call(b"FCALL", b"run", *tail)
+
+
+def filled(caller, field, words):
+    return caller.replace("FIELD", field).replace("WORDS", words)
+
+
+@pytest.mark.parametrize("way", ["EVAL", "EVALSHA", "FCALL"])
+@pytest.mark.parametrize("field", ["call", "pcall"])
+def test_forbidden_call_changes_nothing_however_it_is_reached(front, way, field):
+    front.engine.call(b"SET", b"k", b"kept")
+    for caller in CALLERS:
+        for command in FORBIDDEN if len(caller) < TEXT_BYTES_MAX else FORBIDDEN[:1]:
+            for words in ("unpack(ARGV)", ", ".join(map(repr, command.split()))):
+                reply = run(front, way, filled(caller, field, words), *command.split())
+                assert "refused" in str(reply) or "getmetatable" in caller, (caller[:90], command)
+                assert isinstance(reply, Exception | bytes) and reply != b"OK", (caller[:90], command)
+                assert front.engine.call(b"GET", b"k") == b"kept"
+                assert b"db1:" not in front.engine.call(b"INFO", b"keyspace")
+
+
+@pytest.mark.parametrize("way", ["EVAL", "EVALSHA", "FCALL"])
+def test_write_after_set_repl_reaches_the_replica(pair, front, way):
+    for number, caller in enumerate(CALLERS):
+        hide = filled(caller, "set_repl", "redis.REPL_NONE")
+        body = f"pcall(function() {hide}\nend) return redis.call('SET', 'k{number}', 'new')"
+        assert run(front, way, body) == b"OK", caller[:90]
+    pair.wait_for_replica()
+    assert pair.replica.call(b"DBSIZE") == len(CALLERS)
+
+
+def test_library_that_keeps_the_table_of_its_loading_cannot_hide_a_write(pair, front):
+    library = b"""#!lua name=calls
+        local api = redis
+        api.register_function('run', function(_, args)
+            pcall(function() api[args[1]](0) end)
+            pcall(function() api[args[2]]('SELECT', 1) end)
+            return redis.call('SET', 'k', 'new')
+        end)"""
+    assert front.engine.call(b"FUNCTION", b"LOAD", b"REPLACE", front.scripts.library_for_engine(library))
+    assert front.engine.call(b"FCALL", b"run", b"0", b"set_repl", b"call") == b"OK"
+    pair.wait_for_replica()
+    assert pair.replica.call(b"GET", b"k") == b"new"
+
+
+def test_set_repl_still_checks_its_argument(front):
+    assert run(front, "EVAL", "redis.set_repl(redis.REPL_NONE) return 1") == 1
+    assert "Invalid replication flags" in str(run(front, "EVAL", "redis.set_repl(99)"))
+
+
+def test_database_0_and_calls_that_do_not_run_are_allowed(front):
+    body = """redis.call('SELECT', 0) redis.call('SET', 'db', 1)
+        if ARGV[1] == 'never' then redis.call('FLUSHALL') end
+        return redis.call('COPY', 'db', 'copy', 'DB', 0)"""
+    assert run(front, "EVAL", body) == 1
+
+
+@pytest.mark.parametrize("command", FORBIDDEN)
+def test_plain_cluster_allows_other_databases_and_flushes(pair, command):
+    pair.primary.call(b"SET", b"k", b"1")
+    assert not isinstance(Front(pair.primary, plain=True)("hidden call", command), Exception)
+
+
+def test_ordinary_script_is_not_edited(front):
+    script = (
+        b"local n = redis.call('INCR', KEYS[1]) redis.call('SET', KEYS[2], 'select') return n -- set_repl"
+    )
+    assert guarded(script, front.table) == script
+
+
+def test_library_with_an_earlier_release_s_edits_gets_the_checks(front):
+    stored = (
+        b"#!lua name=calls\n"
+        + lua.prelude(b"local function azimuth_keys(f) return f end local azimuth_calls = azimuth_keys")
+        + b"azimuth_calls(redis.register_function)('run', function(_, args) "
+        + b"return azimuth_keys(redis.call%b)(unpack(args)) end)" % lua.HERE
+    )
+    assert front.engine.call(b"FUNCTION", b"LOAD", b"REPLACE", front.scripts.library_for_engine(stored))
+    assert "only database 0" in str(front.engine.call(b"FCALL", b"run", b"0", b"SELECT", b"1"))
