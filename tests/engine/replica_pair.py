@@ -100,7 +100,7 @@ def value_of(engine: Connection, key: bytes) -> object:
 
 
 def _stream(reply: list, *, counts_reads: bool) -> object:
-    """Leave out what the engine does not replicate: idle consumers, deliveries, and lag on Redis 7.0."""
+    """Leave out what the engine does not replicate: idle consumers, delivery times, and lag on Redis 7.0."""
     stream = _fields(reply)
     del stream[b"radix-tree-keys"], stream[b"radix-tree-nodes"]
     groups = [_fields(group) for group in stream.pop(b"groups")]
@@ -108,7 +108,7 @@ def _stream(reply: list, *, counts_reads: bool) -> object:
         if not counts_reads:
             del group[b"entries-read"], group[b"lag"]
         del group[b"consumers"]
-        group[b"pending"] = [entry[:2] for entry in group[b"pending"]]
+        group[b"pending"] = [(*entry[:2], entry[3]) for entry in group[b"pending"]]
     return stream, groups
 
 

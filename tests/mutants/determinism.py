@@ -36,6 +36,14 @@ MUTANTS = (
         test=f"{_SAME_DATA}[script]",
     ),
     Mutant(
+        why="the delivery counts of entries that are read again are not logged",
+        file="cluster/front/rules/lua/rewrites/delivery_counts.lua",
+        old="if #ids > 1 then",
+        new="if false then",
+        test="tests/engine/test_delivery_counts.py::"
+        "test_replica_has_the_counts_of_entries_that_were_read_again[valkey-direct]",
+    ),
+    Mutant(
         why="a script's set_repl keeps its writes out of the log",
         file="cluster/front/rules/lua/script/replace_api.lua",
         old=" real.redis.set_repl(real.redis.REPL_ALL)",

@@ -117,7 +117,7 @@ def test_whatever_c_sends_is_what_python_would_send(front, table, seed):
 @pytest.mark.parametrize(
     "text",
     [
-        "XREADGROUP GROUP g c COUNT 999999999 STREAMS {a}1 {a}2 > 0",
+        "XREADGROUP GROUP g c COUNT 999999999 STREAMS {a}1 {a}2 > >",
         "XREADGROUP COUNT 0 GROUP noack count BLOCK 5 STREAMS {a}1 >",
         "XREADGROUP GROUP g c COUNT 5 COUNT -1 STREAMS {a}1 >",
         "XREADGROUP GROUP g c NOACK STREAMS {a}1 >",

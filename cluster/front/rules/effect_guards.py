@@ -51,9 +51,10 @@ def limit_xreadgroup(args: list[bytes], bytes_max: int) -> list[bytes] | None:
     sizes = [_claim_bytes(key, *names) for key in keys]
     if sum(sizes) > bytes_max // _STREAM_BYTES_DIVISOR:
         raise too_large_error("XREADGROUP", bytes_max, "read fewer streams at a time, or use shorter names")
-    # COUNT applies to each stream. Reading a consumer's history logs no entries.
-    bytes_per_count = sum(size for size, id_ in zip(sizes, ids, strict=False) if option_name(id_) == b">")
-    if not bytes_per_count or (b"noack" in options and _NOACK_OPTIONS.issuperset(options)):
+    is_unlogged = b"noack" in options and _NOACK_OPTIONS.issuperset(options)
+    # COUNT applies to each stream. NOACK applies only to new entries.
+    logged = zip(sizes, map(option_name, ids), strict=False)
+    if not (bytes_per_count := sum(size for size, id_ in logged if id_ != b">" or not is_unlogged)):
         return None
     count_max = bytes_max // bytes_per_count
     if 0 < _count(options, default=0) <= count_max:

@@ -365,7 +365,7 @@ RULES: Final[tuple[CommandRule, ...]] = (
     EffectLimit(
         name="XREADGROUP",
         commands=("xreadgroup",),
-        reason="Each new entry is logged as an XCLAIM. COUNT is lowered, and the next call gets the rest.",
+        reason="Each entry is logged as an XCLAIM. COUNT is lowered, and the next call gets the rest.",
         exempt=_ABOUT_EFFECTS,
         limit=effect_guards.limit_xreadgroup,
         native=Rule.XREADGROUP,
@@ -490,6 +490,24 @@ RULES: Final[tuple[CommandRule, ...]] = (
         no_op=write_guards.with_empty_range,
         native=Rule.LUA,
         examples=(Example("ZREMRANGEBYLEX k - +", _SORTED_SET, runs="zrem"),),
+    ),
+    Replacement(
+        name="XREADGROUP of pending entries",
+        commands=("xreadgroup",),
+        reason="The engine counts these deliveries without logging them. Each count is logged as an XCLAIM.",
+        exempt=_ABOUT_READS,
+        applies=write_guards.reads_pending_entries,
+        no_op=write_guards.with_invalid_count,
+        lua=_lua("lua/rewrites/delivery_counts.lua"),
+        uses_helpers=False,
+        native=Rule.XREADGROUP,
+        examples=(
+            Example(
+                "XREADGROUP GROUP g c STREAMS k 0",
+                (*_STREAM, "XREADGROUP GROUP g c STREAMS k >"),
+                runs="xclaim",
+            ),
+        ),
     ),
     # -- writes that only some engine versions log wrongly --
     Replacement(

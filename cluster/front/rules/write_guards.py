@@ -3,7 +3,7 @@
 The engine replicates these commands as they were typed, although their result depends on the process.
 rule_table.py assigns the functions to commands.
 
-Left out: delivery counts and idle consumers of streams (decision 21).
+Left out: the idle times of a stream's consumers (decision 21).
 """
 
 from collections.abc import Sequence
@@ -12,12 +12,14 @@ from typing import Final
 from azimuth.cluster.front.protocol.options import (
     EXPIRY_OPTIONS,
     SORT_OPTIONS,
+    STREAM_OPTIONS,
     each_option,
     last_options,
     option_name,
 )
 
 _ABSENT_FIELD: Final = b"\0azimuth.absent\0"
+_LUA_ARGUMENTS_MAX: Final = 7900  # of one call
 
 
 def _field_positions(args: Sequence[bytes]) -> range:
@@ -68,6 +70,20 @@ def stores_by_encoding(args: Sequence[bytes]) -> bool:
     sorted set's internal encoding, which may differ on a replica."""
     options = last_options(args, 5, {b"limit": 2})
     return b"bylex" in options or (b"limit" in options and b"".join(options[b"limit"].values[:1])[:1] == b"-")
+
+
+def reads_pending_entries(args: Sequence[bytes]) -> bool:
+    """Return whether XREADGROUP reads entries again that its consumer has already received."""
+    streams = last_options(args, 1, STREAM_OPTIONS).get(b"streams")
+    words = streams.values if streams and len(args) <= _LUA_ARGUMENTS_MAX else ()
+    count = len(words) // 2
+    return any(option_name(id_) != b">" for id_ in words[count : 2 * count])
+
+
+def with_invalid_count(args: Sequence[bytes]) -> list[bytes]:
+    """Return a call of XREADGROUP whose COUNT is not a number. The command must have STREAMS."""
+    at = last_options(args, 1, STREAM_OPTIONS)[b"streams"].at
+    return [*args[:at], b"COUNT", b"?", *args[at:]]
 
 
 def with_absent_field(args: Sequence[bytes]) -> list[bytes]:

@@ -5,7 +5,7 @@ from functools import partial
 
 from azimuth.cluster.front.commands import client_counts, command_info, config, cursors, info
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, libraries_as_written
-from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_text
+from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_elements, change_text
 from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
 from azimuth.cluster.front.rules import determinism, module_rewrites
@@ -67,8 +67,25 @@ def translated(
             prepared, rewrite = module_rewrites.for_protocol(args, protocol, host.table)
             raw = determinism.as_script(prepared, spec, host.table) or raw
     elif spec.is_write and host.table is not None:
-        raw = determinism.as_script(args, spec, host.table) or raw
+        script = determinism.as_script(args, spec, host.table)
+        raw = script or raw
+        if script and name == "xreadgroup":
+            rewrite = partial(_as_stream_reply, protocol)
     return raw, rewrite
+
+
+def _as_stream_reply(protocol: int, reply: bytes) -> bytes:
+    """Convert the reply of the script that replaces XREADGROUP into that of the command. Lua has no null
+    array for the fields of a deleted entry, and no map that keeps the order of the streams."""
+
+    def with_null_arrays(place: int, element: bytes) -> bytes:
+        if element == b"$-1\r\n":
+            return b"*-1\r\n"
+        return change_elements(element, with_null_arrays) if b"\n$-1\r\n" in element else element
+
+    if protocol == 2 or reply[:1] != b"*":
+        return with_null_arrays(0, reply)
+    return b"%" + change_elements(reply, lambda place, stream: stream.removeprefix(b"*2\r\n"))[1:]
 
 
 def add_probes(

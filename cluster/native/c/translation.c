@@ -178,14 +178,14 @@ static bool may_be_unsafe_valkey_update(const Request *request) {
 typedef struct {
     int streams_at;    /* the position of the keyword STREAMS */
     int64_t count;     /* the option COUNT; not positive if it is missing or invalid */
-    int64_t count_max; /* the largest COUNT whose effects fit into a log entry; INT64_MAX if any does, 0 if none */
+    int64_t count_max; /* the largest COUNT whose effects fit into a log entry; INT64_MAX if any does, 0 for Python */
 } GroupRead;
 
 static GroupRead parse_xreadgroup(const Front *front, const Request *request) {
     const Slice *args = request->args;
     GroupRead read = {.count_max = INT64_MAX};
-    size_t names_size = 0, bytes_per_count = 0, stream_bytes = 0;
-    bool has_noack = false, may_claim = false;
+    size_t names_size = 0, stream_bytes = 0;
+    bool has_noack = false, may_claim = false, reads_pending = false;
     int at = 1;
     for (; at < request->count && !option_is(args[at], "streams"); at++) {
         if (option_is(args[at], "group") && at + 2 < request->count) {
@@ -204,16 +204,14 @@ static GroupRead parse_xreadgroup(const Front *front, const Request *request) {
     }
     int streams = (request->count - at - 1) / 2;
     for (int key = at + 1; key <= at + streams; key++) {
-        size_t size = CLAIM_BYTES + args[key].size + names_size;
-        stream_bytes += size;
-        if (option_is(args[key + streams], ">"))
-            bytes_per_count += size;
+        stream_bytes += CLAIM_BYTES + args[key].size + names_size;
+        reads_pending |= !option_is(args[key + streams], ">");
     }
     read.streams_at = at;
-    if (stream_bytes > front->memory_limits.effect_bytes_max / STREAM_BYTES_DIVISOR)
+    if (reads_pending || stream_bytes > front->memory_limits.effect_bytes_max / STREAM_BYTES_DIVISOR)
         read.count_max = 0;
-    else if (bytes_per_count > 0 && (may_claim || !has_noack))
-        read.count_max = (int64_t)(front->memory_limits.effect_bytes_max / bytes_per_count);
+    else if (stream_bytes > 0 && (may_claim || !has_noack))
+        read.count_max = (int64_t)(front->memory_limits.effect_bytes_max / stream_bytes);
     return read;
 }
 

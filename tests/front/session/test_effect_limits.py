@@ -29,6 +29,7 @@ def limited(line: str) -> str:
     [
         ("XREADGROUP GROUP g c STREAMS s >", "XREADGROUP GROUP g c COUNT 10 STREAMS s >"),
         ("xreadgroup count 0 group g c streams s >", "xreadgroup count 0 group g c COUNT 10 streams s >"),
+        ("XREADGROUP GROUP g c NOACK STREAMS s 0", "XREADGROUP GROUP g c NOACK COUNT 10 STREAMS s 0"),
         ("XREADGROUP GROUP g c COUNT 11 STREAMS s >", "XREADGROUP GROUP g c COUNT 11 COUNT 10 STREAMS s >"),
         (
             "XREADGROUP GROUP g c BLOCK 0 STREAMS s t > >",
@@ -56,7 +57,6 @@ def test_count_is_lowered(line: str, expected: str) -> None:
     [
         "XREADGROUP GROUP g c COUNT 10 STREAMS s >",
         "XREADGROUP GROUP g c NOACK STREAMS s >",
-        "XREADGROUP GROUP g c STREAMS s 0",
         "XREADGROUP GROUP g c STREAMS",
         "XREADGROUP GROUP",
         "XREADGROUP COUNT",
