@@ -29,6 +29,7 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "example": "testing.example:example_group",
     "failover": "cluster.operations:failover",
     "iam": "security.iam:iam_group",
+    "init": "cluster.hosts:init",
     "keys": "security.keys:keys_group",
     "kubernetes": "kubernetes:kubernetes_group",
     "logs": "monitoring.logs:logs",
@@ -56,6 +57,7 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
 SECTIONS: Final = {
     "Run a cluster": {
         "up": "Start a cluster on this machine and return when every shard serves.",
+        "init": "Form a new cluster whose nodes a supervisor runs, and return when every shard serves.",
         "status": "Show the health of the cluster, and each node's role, term, offsets, lag, engine and "
         "address.",
         "down": "Stop every node and keep the data.",

@@ -92,6 +92,7 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "iam key create": Policy(WORKS),
     "iam key delete": Policy(WORKS),
     "iam key list": Policy(WORKS, is_audited=False),
+    "init": Policy(WORKS),
     "keys enable": Policy(
         WORKS,
         uses_master_key=True,

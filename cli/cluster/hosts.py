@@ -1,18 +1,19 @@
-"""`azimuth node plan`, `run`, `ready` and `sync`: a cluster over several hosts, where a supervisor runs each
-node."""
+"""`azimuth init`, and `azimuth node plan`, `run`, `ready` and `sync`: a cluster over several hosts, where a
+supervisor runs each node."""
 
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
 import click
 
 from azimuth.cli.cluster.host_steps import START, START_RESTORED, copy_steps, print_last_steps, with_store
 from azimuth.cli.options import GivenPath, config_flags, dir_option, json_option, region_options
-from azimuth.cli.output import print_json
+from azimuth.cli.output import print_json, progress
 from azimuth.cluster.az.regions import Region, Regions
 from azimuth.cluster.az.topology import PORT_MAX
 from azimuth.cluster.control.admin_client import AdminClient
@@ -29,6 +30,7 @@ from azimuth.cluster.control.operations.plan_hosts import (
 )
 from azimuth.cluster.control.operations.systemd_unit import DATA, shared_directory
 from azimuth.cluster.errors import ConfigError, counted
+from azimuth.cluster.operations.init import init_cluster
 from azimuth.cluster.operations.node_status import SERVING_ROLES
 from azimuth.cluster.operations.placement import hosts_by_zone
 from azimuth.cluster.operations.topology_refresh import sync_topology
@@ -122,8 +124,7 @@ def plan(
 ) -> None:
     """Plan a new cluster on several hosts: every shard gets a node in each zone.
 
-    Without --out it prints only cluster.toml. A shard forms when all its nodes have started, however late
-    that is.
+    Without --out it prints only cluster.toml. Once all nodes run, `azimuth init` forms the cluster.
 
     For NAT, port mapping and tunnels, add keys to a host: HOST,KEY=VALUE,... The keys are port, peer_port,
     bind_host, bind_port, bind_peer_port, announce_host and announce_port. Ports count up for each further
@@ -184,6 +185,7 @@ def plan(
             f"the user azimuth must have the same id on all hosts, and be able to write to {directory}"
         )
     click.echo(f"then, on each: {then}")
+    click.echo(f"then, once: azimuth init --dir {quote(str(out))}")
 
 
 def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> tuple[list[Path], list[Path]]:
@@ -193,6 +195,42 @@ def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> t
     source = open_store(store, out)
     with bar() as report:
         return write_out_seeded(config, out, lambda launcher: seed_set(source, name, launcher, report))
+
+
+@click.command()
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=click.FloatRange(min=0),
+    default=300.0,
+    metavar="SECONDS",
+    help="How long to wait for the nodes.  [default: 300]",
+)
+@dir_option
+@json_option
+def init(timeout_s: float, directory: Path, as_json: bool) -> None:
+    """Form a new cluster whose nodes a supervisor runs, and return when every shard serves.
+
+    Nodes without data wait for this command, because they cannot tell a first start from lost or unmounted
+    volumes. `azimuth up`, `azimuth shard add` and the Helm chart do not need it.
+
+    The command may be repeated after an interruption. It records each shard that it has formed in the
+    directory, and never forms that shard again. A read-only directory, as in a container, keeps no record,
+    so do not run the command there from a start script.
+
+    \b
+    Examples:
+        azimuth init --dir demo
+        docker compose exec az-a azimuth init --dir /etc/azimuth
+    """
+    with progress("forming the cluster") as on_progress:
+        formed = init_cluster(Launcher(directory), timeout_s, on_progress)
+    if as_json:
+        print_json({"formed": formed})
+    elif formed:
+        click.echo(f"formed {counted(len(formed), 'shard')}, and every shard serves")
+    else:
+        click.echo("the cluster has formed already: nothing changed")
 
 
 @click.command("run")
@@ -221,8 +259,8 @@ def run_node(
     """Run one node in the foreground, under a supervisor. It logs to stderr and ends on SIGTERM, after a
     primary has handed over.
 
-    A node that finds no log asks the other nodes of its shard. If none of them ever had a log, they form the
-    shard. Otherwise the node recovers from them before it votes.
+    A node that finds no log recovers from the other nodes of its shard before it votes. If none of them has a
+    log, they wait: for `azimuth init` in a new cluster, and otherwise for their volumes.
 
     \b
     Examples:

@@ -163,8 +163,8 @@ def accept_loss_command(shard: str, directory: Path, as_json: bool) -> None:
     """Let a shard that lost all its disks serve again, without its data.
 
     First check that no volume is merely unmounted: afterwards the old disks must never be used again. The
-    command refuses unless every node of the shard answers and has no log. If the shard has already started
-    again empty, the command only clears the warning of `azimuth status`.
+    command refuses unless every node of the shard answers and has no log. If the shard has started from
+    old disks instead, the command gives up what they lack, and clears the warning of `azimuth status`.
 
     The shard takes its slots, members, functions, indexes, users and settings from the other shards. The
     command lists what no shard has any more.

@@ -178,13 +178,6 @@ class ShardWriter:
 
     # -- starting --
 
-    def has_data(self) -> bool:
-        """Return whether the shard owned slots at the end of its archive. Writes nothing."""
-        for folder in reversed(generation_folders(self._store, self._cluster.cluster_id, self._shard)):
-            if (header := read_tail(self._store, list_end(self._store, folder))) is not None:
-                return header.owns_slots(self._shard)
-        return False
-
     def resume(self) -> ArchiveEnd | None:
         """Find the end of the archive, from which `append` continues unless it has a defect.
 

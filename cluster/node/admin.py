@@ -231,6 +231,11 @@ class NodeAdmin:
         reply.members.extend(members_of(shard.nodes).encode() for shard in node.topology.shards)
         return reply
 
+    async def FirstStart(self, request: admin_pb2.FirstStartRequest) -> admin_pb2.FirstStartReply:
+        if request.incarnation == self._node.settings.incarnation:
+            self._node.bootstrap.request_first_start(may_start=request.may_start)
+        return admin_pb2.FirstStartReply()
+
     async def AcceptLoss(self, request: admin_pb2.AcceptLossRequest) -> admin_pb2.AcceptLossReply:
         if request.incarnation not in (0, self._node.settings.incarnation):
             return admin_pb2.AcceptLossReply(has_restarted=True)

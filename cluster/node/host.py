@@ -157,7 +157,7 @@ class HistoryStore(Protocol):
 
     @property
     def history(self) -> ShardHistory:
-        """The stored evidence of whether the shard has had a leader before, as read when the node started."""
+        """What the data directory showed about the shard's past when the node started."""
         ...
 
     @property
@@ -166,13 +166,9 @@ class HistoryStore(Protocol):
         until the id is on disk."""
         ...
 
-    @property
-    def is_new_cluster(self) -> bool:
-        """Whether the cluster was created in a directory that would also show that the shard has formed."""
-        ...
-
     def record_accepted_loss(self) -> None:
-        """Record that an operator has given up the data that the shard had before its last bootstrap."""
+        """Record durably that an operator has given up the shard's data. After a restart without a log, the
+        node then knows that the shard is not new."""
         ...
 
     def record_founder(self, member: NodeId, founder_id: int) -> None:

@@ -76,7 +76,6 @@ class ClusterSettings(Part):
         self.observers: list[Callable[[], None]] = []  # called after each change of the record
         self.commit_observers: list[Callable[[], None]] = []  # called after each change of `committed`
         self.save_failure = ""  # why the last attempt to save the record failed
-        self.peers_ahead: set[NodeId] = set()  # those that may have changes that this node lacks
         self._context = context
         self._files = files
         self._send = send
@@ -222,10 +221,7 @@ class ClusterSettings(Part):
         if changes is not None:
             self.merge(changes)
         differs = update.digest != self.record.digest
-        if changes is None and differs:
-            self.peers_ahead.add(sender)
-        else:
-            self.peers_ahead.discard(sender)
+        if changes is not None or not differs:
             self._is_current |= update.is_current is True
         if differs or update.wants_reply:
             self._send(sender, self.update(with_record=True))

@@ -1,10 +1,8 @@
 """Records the lowest version of a shard's members (cluster/version.py) in a cluster-wide setting.
 
 The shard's leader writes the setting. Settings are logged, saved and gossiped, so the record outlasts
-restarts and log compaction, and reaches the other shards. It has two uses:
-
-1. A new storage format is written only once `ShardVersion.committed` has reached the version of that format.
-2. The setting proves that the shard has had a leader (bootstrap.py).
+restarts and log compaction, and reaches the other shards. A new storage format is written only once
+`ShardVersion.committed` has reached the version of that format.
 
 A member counts with the version in its last handshake, so the record falls if a node is downgraded. A member
 without a handshake counts with the recorded version, so that a restart of the leader changes nothing.
@@ -15,7 +13,6 @@ from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.setting_names import SHARD_VERSION_PREFIX
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.shard.settings import Values
-from azimuth.cluster.types import ShardId
 from azimuth.cluster.version import OLDEST_VERSION, VERSION
 
 
@@ -47,9 +44,3 @@ class ShardVersion(Part):
     def _version_in(self, values: Values) -> int:
         value = values.get(self._name, "")
         return int(value) if value.isdecimal() else OLDEST_VERSION
-
-
-def has_had_leader(shard: ShardId, values: Values) -> bool:
-    """Return whether the settings `values` include one that only a leader of `shard` writes. In stored
-    settings, the last part of its name may be another word than `version`."""
-    return any(name.rpartition(".")[0] == SHARD_VERSION_PREFIX + shard for name in values)

@@ -13,7 +13,6 @@ from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.admin import Admin
 from azimuth.cluster.operations.bootstrap import Answers, check_all_lost, why_not_formed
 from azimuth.cluster.operations.cluster_status import describe_states, lacks_functions, primaries_by_shard
-from azimuth.cluster.operations.founders import has_formed_again, record_founders
 from azimuth.cluster.operations.layout import current_topology
 from azimuth.cluster.operations.platform import Platform
 from azimuth.cluster.operations.progress import Progress
@@ -33,7 +32,7 @@ DISCOVERY_POLL_S: Final = 0.25
 class AcceptedLoss:
     """The result of accepting a shard's loss."""
 
-    formed: bool  # False if the shard had started again empty by itself
+    formed: bool  # False if the shard had a log, but one that lacks data
     lost: list[str]  # describes everything that is gone
     warnings: list[str]
 
@@ -41,7 +40,7 @@ class AcceptedLoss:
 def accept_loss(platform: Platform, shard_id: str, on_progress: Progress) -> AcceptedLoss:
     """Let a shard that lost all its disks serve again without its keys.
 
-    If the shard has already started again empty, this only clears the warning of `azimuth status`. Raises
+    If the shard has started from old disks instead, this gives up the data that they lack. Raises
     ConfigError if a voter does not answer, has restarted or still has a log, or if another shard cannot give
     its state. Raises LaunchError after a timeout.
     """
@@ -102,19 +101,16 @@ class _Acceptance:
     def run(self) -> AcceptedLoss:
         platform, shard, seen = self._platform, self._shard, self._admin.statuses(self._voters)
         reporting = {node: it for node, it in seen.items() if it.archive_history_lost or it.lacks_slots}
-        is_empty = has_formed_again(platform, shard, seen) or any(
-            it.archive_history_lost for it in seen.values()
-        )
-        if (is_empty or reporting) and why_not_formed(shard, seen) is None:
-            founders = {node: it for node, it in seen.items() if it.founder_id and not it.recovering}
-            self._send(reporting | (founders if is_empty else {}))
+        is_empty = any(it.archive_history_lost for it in seen.values())
+        if reporting and why_not_formed(shard, seen) is None:
+            self._send(reporting)
             accept_missing_slots(self._admin, shard, seen.values())
-            record_founders(platform, shard, seen)
             if not is_empty:
                 return AcceptedLoss(False, [f"the keys of the slots that shard {shard.id} lacked"], [])
             return AcceptedLoss(False, self._describe_losses(has_survivor=bool(self._others)), [])
-        check_all_lost(shard, seen)
+        check_all_lost(shard, seen, platform.first_start(shard.id))
         also_lost, has_survivor = self._await_other_shards()
+        platform.use_up_first_start(shard.id)
         self._send(seen)
         self._await_primary(seen)
         if not also_lost:
@@ -161,7 +157,7 @@ class _Acceptance:
                 raise ConfigError(f"{node} has restarted: see `azimuth status` before you try again")
 
     def _await_primary(self, seen: Answers) -> None:
-        """Wait until the processes in `seen` have formed the shard, and record them as its founders."""
+        """Wait until the processes in `seen` have formed the shard."""
         waiter = self._new_waiter()
         while True:
             answers = self._admin.statuses(self._voters)
@@ -170,10 +166,8 @@ class _Acceptance:
             waiter.sleep_or_raise(
                 f"a primary of shard {self._shard.id}", describe_states(self._voters, answers)
             )
-        same = {node: it for node, it in answers.items() if it.incarnation == seen[node].incarnation}
-        if not same:
+        if all(it.incarnation != seen[node].incarnation for node, it in answers.items()):
             raise ConfigError(f"all nodes of shard {self._shard.id} have restarted: see `azimuth status`")
-        record_founders(self._platform, self._shard, same)
 
     def _await_shared_state(self) -> None:
         waiter, shard = self._new_waiter(), self._shard.id

@@ -197,6 +197,12 @@ class Admin(ABC):
                 self.foreign_replies[self.addresses[node]] = replies.pop(node)
         return replies
 
+    def first_start(self, node: NodeId, incarnation: int, *, may_start: bool) -> None:
+        """Ask the process `incarnation` of `node` to prepare its shard's first start, and with `may_start` to
+        complete it. The caller must repeat the request until the node's status shows the effect."""
+        request = admin_pb2.FirstStartRequest(incarnation=incarnation, may_start=may_start)
+        self._call_all([node], "FirstStart", request, 1.0)
+
     def accept_loss(self, node: NodeId, incarnation: int, timeout_s: float = 5.0) -> bool:
         """Allow `node`, whose shard has lost all its disks, to bootstrap that shard again without data.
         Returns False if the node has restarted since it reported `incarnation`. Raises Unreachable."""

@@ -78,9 +78,8 @@ class NodeStatus:
     bootstrap_phase: BootstrapPhase | None
     bootstrap_lacks_seed: bool
     bootstrap_unanswered: int  # voters that it has not reached
-    bootstrap_archive_failed: bool  # it waits for a log archive that it cannot read
-    founder_id: int | None
-    loss_accepted: bool  # an operator has given up the shard's data from before that founder id
+    bootstrap_loss_accepted: bool  # this process may form its shard again, without the lost data
+    loss_accepted: bool  # an operator has ever given up the shard's data
     history_id: int  # of its shard's data (shard/history.py); 0 until one is committed
     incarnation: int  # a random id of its process
     inherited_access_version: int  # of the users that it received while it had no log
@@ -166,9 +165,8 @@ class NodeStatus:
             bootstrap_phase=_member_or_none(BootstrapPhase, counters.get("bootstrap_phase")),
             bootstrap_lacks_seed=bool(counters.get("bootstrap_lacks_seed")),
             bootstrap_unanswered=counters.get("bootstrap_unanswered", 0),
-            bootstrap_archive_failed=bool(counters.get("bootstrap_archive_failed")),
+            bootstrap_loss_accepted=bool(counters.get("bootstrap_loss_accepted")),
             loss_accepted=bool(counters.get("loss_accepted")),
-            founder_id=counters.get("founder_id"),
             history_id=counters.get("history_id", 0),
             incarnation=counters.get("incarnation", 0),
             inherited_access_version=counters.get("inherited_access_version", 0),

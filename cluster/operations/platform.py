@@ -9,17 +9,25 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.admin import Admin
-from azimuth.cluster.operations.bootstrap import has_log_entries, why_majority_lost, why_not_formed
+from azimuth.cluster.operations.bootstrap import (
+    Answers,
+    FirstStart,
+    has_log_entries,
+    why_majority_lost,
+    why_not_formed,
+)
 from azimuth.cluster.operations.cluster_status import (
     describe_states,
     extend_while_loading,
     primaries_by_shard,
 )
+from azimuth.cluster.operations.first_start import advance_first_start
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.options import Options
 from azimuth.cluster.operations.placement import HostProbe
@@ -87,12 +95,16 @@ class Platform(ABC):
         """Write the progress of unfinished commands to state.json atomically."""
 
     @abstractmethod
-    def load_founders(self, shard: ShardId) -> tuple[dict[str, int], bool]:
-        """Return the arguments of the last `store_founders` for `shard`, or ({}, False)."""
+    def first_start(self, shard: ShardId) -> FirstStart:
+        """Read the record of the first start of `shard`."""
 
     @abstractmethod
-    def store_founders(self, shard: ShardId, founders: dict[str, int], *, lost: bool) -> None:
-        """Record the founder id of each node of `shard`, and whether the shard has lost its data."""
+    def request_first_start(self, shard: ShardId) -> None:
+        """Record that `shard` is new, and may be formed."""
+
+    @abstractmethod
+    def use_up_first_start(self, shard: ShardId) -> None:
+        """Record durably that `shard` must not be formed again. Raises LaunchError if a request remains."""
 
     @abstractmethod
     def is_supervised(self, node: NodeId) -> bool:
@@ -173,10 +185,6 @@ class Platform(ABC):
     def disabled_backups(self, settings: Values | None) -> list[str]:
         """Name the scheduled backups that are off with `settings`, by default with those in cluster.toml."""
         return []
-
-    def forget_shard(self, shard: ShardId) -> None:
-        """Delete the records that a removed shard with the id `shard` has left in this directory."""
-        self.store_founders(shard, {}, lost=False)
 
     # -- the saved and the reported topology ----------------------------------------------------------------
 
@@ -287,7 +295,7 @@ class Platform(ABC):
 
     def add_shard(self, shard: ShardSpec) -> None:
         """Add a new shard to cluster.toml, with the certificates that its nodes need to start."""
-        self.forget_shard(shard.id)
+        self.request_first_start(shard.id)
         self._save_with_certificates(replace(self.topology, shards=(*self.topology.shards, shard)))
 
     def _save_with_certificates(self, topology: Topology) -> None:
@@ -368,6 +376,20 @@ class Platform(ABC):
 
     # -- waiting --------------------------------------------------------------------------------------------
 
+    def form_new_shards(self, admin: Admin, answers: Answers, *, also_unrecorded: bool = False) -> None:
+        """Take the next step in forming each shard whose first start is requested or was interrupted.
+        `answers` are the nodes' status replies. `also_unrecorded` is the request of `azimuth init`."""
+        requested = {FirstStart.REQUESTED, *([FirstStart.UNRECORDED] if also_unrecorded else [])}
+        for shard in self.topology.shards:
+            advance_first_start(
+                admin,
+                self.topology,
+                shard,
+                answers,
+                is_requested=self.first_start(shard.id) in requested,
+                use_up=partial(self.use_up_first_start, shard.id),
+            )
+
     def wait_serving(
         self,
         nodes: Sequence[NodeId] | None = None,
@@ -376,7 +398,8 @@ class Platform(ABC):
         *,
         spare_the_rest: bool = False,
     ) -> dict[NodeId, str]:
-        """Wait until `nodes` answer and every shard with a running majority has a serving primary.
+        """Wait until `nodes` answer and every shard with a running majority has a serving primary. New shards
+        are formed meanwhile.
 
         `nodes` defaults to all nodes that no supervisor runs. Raises LaunchError if the timeout expires, one
         of `nodes` exits, or a shard's engines keep crashing. The timeout restarts while engines load data.
@@ -394,13 +417,16 @@ class Platform(ABC):
                 if ended and not (spare_the_rest and len(electable) == len(self.topology.shards)):
                     raise LaunchError(next(f"node {node} ended: {words}" for node, words in ended.items()))
                 answers = admin.statuses(self.node_ids())
+                self.form_new_shards(admin, answers)
                 silent = [node for node in wanted if node not in answers and node not in ended]
                 primaries = primaries_by_shard(answers.values())
                 waiting = [shard for shard in electable if shard not in primaries]
                 if not silent and not waiting:
                     return ended
                 self._check_engines([answer for answer in answers.values() if answer.shard in waiting])
-                problems = [why_not_formed(self.topology.shard(shard), answers) for shard in waiting]
+                problems = [
+                    why_not_formed(self.topology.shard(it), answers, self.first_start(it)) for it in waiting
+                ]
                 if losses := [
                     problem.text for problem in problems if problem is not None and problem.is_loss
                 ]:

@@ -5,7 +5,7 @@ shard without slots can be removed. The shards' logs check both (node/shard_chan
 interrupted or delayed at any step, and any copy of the directory can finish it. To add a shard:
 
 1. The first shard reserves its id and its addresses (operations/address_claims.py).
-2. The shard is added to cluster.toml. Its nodes start, here or under a supervisor, and elect a primary.
+2. The shard is added to cluster.toml. Its nodes start, here or under a supervisor, and form it.
 3. Each node is notified (`Introduce`) and stores the change. A node that misses this learns it by gossip.
 4. The new nodes receive the cluster's users, settings and functions, and the reservation ends.
 
@@ -158,6 +158,8 @@ def add_shard(
             for node in nodes if supervised else ():
                 platform.mark_supervised(node)
             platform.add_shard(shard)
+        elif not is_known:  # it has no data yet, and another directory may have planned it
+            platform.request_first_start(shard.id)
         is_planned_here = shard.id in platform.load_notes().get(ADD, {})
         if not supervised:
             if is_known:  # other directories may have given the shard members, which they run
@@ -458,6 +460,7 @@ def _await_started(
         is_known = shard.id in read_records(admin, platform.topology)
         while True:
             answers = ask(platform.topology, admin, nodes)
+            platform.form_new_shards(admin, answers)
             silent = [
                 f"{it.id} on {it.host}" for it in shard.nodes if it.id in nodes and it.id not in answers
             ]

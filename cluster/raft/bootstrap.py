@@ -1,21 +1,22 @@
-"""How a new group forms, without a clock and without a flag from the operator.
+"""How a new group forms: once, and only on request.
 
-A member without a log cannot tell a first start from a lost disk, so it starts as recovering
-(recovery.py) and asks the other voters. The group forms in three steps. Each step is durable before it is
-reported, and each needs an answer from **every** other voter:
+A member without a log cannot tell a first start from a lost disk. So it starts as recovering (recovery.py),
+and is WAITING until the caller passes an operator's request in `ShardHistory`, which makes it EMPTY. The
+group then forms in three steps. Each step is durable before it is reported, and each needs an answer from
+**every** other voter:
 
-    EMPTY ──no voter has started──> PREPARED ──all are prepared──> STARTED ──all have started──> may campaign
+    EMPTY ──all are requested──> PREPARED ──all are prepared──> STARTED ──all have started──> may campaign
 
 1. **PREPARED**: the member stops recovering. If it had voted or acknowledged anything on an earlier disk,
    another voter would have started. Only answers to a question of this process count.
 2. **STARTED**: the member raises its term, and from then on prevents step 1 of the others. They are all past
    that step, so a crash cannot leave them waiting for each other. A member that loses its disk now recovers
-   from the first leader.
+   from the first leader. This step needs a second request, before which the operator's command records that
+   the first one is used up (operations/first_start.py).
 3. **The first election** waits until all have started. So once the log has an entry, any one surviving disk
    prevents the group from forming again.
 
-If all disks are lost, the voters alone cannot know. The caller passes other evidence in `ShardHistory`. A
-member with such evidence reports LOST, and the group does not form until the operator accepts the loss.
+A member that knows that the group had a log reports LOST, and follows only a request that accepts the loss.
 
 A **seed** is a snapshot at index 1 and term 1 that a restore gives to new members. It counts as no log. A
 member without the seed votes, but leaves the first election to members that have it.
@@ -37,21 +38,19 @@ from azimuth.cluster.raft.messages import (
 from azimuth.cluster.raft.state import RaftState
 from azimuth.cluster.types import Index, NodeId, Term
 
-NOT_STARTED = frozenset({BootstrapPhase.EMPTY, BootstrapPhase.PREPARED, BootstrapPhase.LOST})
+NOT_STARTED = frozenset(BootstrapPhase) - {BootstrapPhase.STARTED, BootstrapPhase.NONE}
 _NO_TERM = Term(0)
 
 
 @dataclass(slots=True)
 class ShardHistory:
-    """Evidence from outside the Raft logs that shows whether a Raft group has existed before.
+    """The operator's requests to one process, and what it knows about its group from outside the Raft logs.
+    The caller may update the fields at any time."""
 
-    A group that has lost all its logs looks like a new group. This evidence prevents it from restarting with
-    no data. The caller may update the fields at any time.
-    """
-
+    may_prepare: bool = False  # the operator has requested the first start
+    may_start: bool = False  # and has used up that request
     formed_before: bool = False  # the group has had a leader
     needs_seed: bool = False  # the group was restored from a snapshot, so it must not start empty
-    complete: bool = True  # False while the caller still collects evidence
     term: Term = _NO_TERM  # the highest term in which the group is known to have had a leader
     loss_accepted: bool = False  # the operator allows the group to form again
 
@@ -75,7 +74,7 @@ class Bootstrap:
         self._answers: dict[NodeId, RecoveryResponse] = {}
         self._all_started = False
         self._next_question_ticked_us = 0
-        self._logged: tuple[bool, list[NodeId]] | None = None
+        self._logged: tuple[bool, bool, list[NodeId]] | None = None
         self._logged_loss = False
         if self.phase is not BootstrapPhase.NONE:
             node.clock.restart(is_new=True)
@@ -94,7 +93,9 @@ class Bootstrap:
             return BootstrapPhase.STARTED
         if history.formed_before and not history.loss_accepted:
             return BootstrapPhase.LOST
-        return BootstrapPhase.PREPARED if node.has_recovered else BootstrapPhase.EMPTY
+        if node.has_recovered:
+            return BootstrapPhase.PREPARED
+        return BootstrapPhase.EMPTY if history.may_prepare else BootstrapPhase.WAITING
 
     @property
     def may_campaign(self) -> bool:
@@ -111,8 +112,8 @@ class Bootstrap:
     def may_be_new(self) -> bool:
         """Whether the Raft group may be new, because no voter is known to have started it.
 
-        True if this member and every voter that has answered are in the bootstrap phase EMPTY, PREPARED or
-        LOST. A group that has lost all its logs can meet this condition too.
+        True if this member and every voter that has answered are in a phase of NOT_STARTED. A group that has
+        lost all its logs can meet this condition too.
         """
         return {self.phase, *(answer.phase for answer in self._answers.values())} <= NOT_STARTED
 
@@ -176,12 +177,13 @@ class Bootstrap:
         all_answered = not self.missing()
         if node.recovering:
             is_new = all_answered and everyone <= {BootstrapPhase.EMPTY, BootstrapPhase.PREPARED}
-            if is_new and self._history.complete and node.term == node.log.last_term:
+            if is_new and node.term == node.log.last_term:
                 node.events.info("bootstrap_prepared")
                 self._stop_recovering()
         elif phase is not BootstrapPhase.STARTED:
             all_prepared = all_answered and everyone == {BootstrapPhase.PREPARED}
-            if node.term == node.log.last_term and (all_prepared or BootstrapPhase.STARTED in everyone):
+            may_start = (all_prepared and self._history.may_start) or BootstrapPhase.STARTED in everyone
+            if may_start and node.term == node.log.last_term:
                 terms = (answer.term for answer in self._answers.values())
                 self._raise_term(max(Term(node.term + 1), self._history.term, *terms))
         elif all_answered and not everyone & NOT_STARTED and not self._all_started:
@@ -194,13 +196,20 @@ class Bootstrap:
         phases = {self.phase, *(answer.phase for answer in self._answers.values())}
         missing = self.missing()
         is_lost = not missing and BootstrapPhase.LOST in phases and phases <= NOT_STARTED
-        if (is_lost, missing) == self._logged:
+        is_waiting = self.phase is BootstrapPhase.WAITING and self.may_be_new
+        if (is_lost, is_waiting, missing) == self._logged:
             return
-        self._logged = is_lost, missing
+        self._logged = is_lost, is_waiting, missing
         if is_lost:
             self._node.events.error("all_logs_lost", see="docs/operate/lost-shard.md")
         elif missing:
             self._node.events.info("bootstrap_waiting", voters=missing)
+        if is_waiting and not is_lost:
+            self._node.events.info(
+                "waiting_for_first_start",
+                if_new="run `azimuth init` once all nodes run",
+                otherwise="check that the volume is mounted, and see docs/operate/lost-shard.md",
+            )
 
     def _others(self) -> list[NodeId]:
         return sorted(self._node.membership.voters - {self._node.node_id})

@@ -39,6 +39,7 @@ class BootstrapPhase(IntEnum):
     PREPARED = 2
     STARTED = 3
     LOST = 4  # the member has no log, and knows that the group had one
+    WAITING = 5  # the member has no log, and nobody has requested a first start
 
 
 @dataclass(frozen=True, slots=True)

@@ -94,7 +94,7 @@ class RaftNode(RaftState):
         * `membership_index`: the log index of `membership`, if known.
         * `recovering`: the member may have lost its disk, so it does not vote until that is safe
           (recovery.py).
-        * `history`: evidence of whether the group existed before. Passing it enables automatic bootstrap
+        * `history`: the operator's requests to form the group. Passing it enables the bootstrap
           (bootstrap.py). Without it, the members of a new group must start with `recovering=False`.
         """
         memberships = MembershipLog(membership, membership_index)

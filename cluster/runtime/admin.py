@@ -409,6 +409,12 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         await self._admit(context, checks_recipient=False)  # the reply shows which node has this address
         return await self._node_admin.Layout(request)
 
+    async def FirstStart(
+        self, request: admin_pb2.FirstStartRequest, context: Context
+    ) -> admin_pb2.FirstStartReply:
+        await self._admit(context)
+        return await self._node_admin.FirstStart(request)
+
     async def AcceptLoss(
         self, request: admin_pb2.AcceptLossRequest, context: Context
     ) -> admin_pb2.AcceptLossReply:

@@ -263,7 +263,6 @@ class NodeProcess:
         in_thread = partial(self.loop.run_in_executor, None)
         self._history_files = HistoryFiles(
             self.config,
-            self._config_path.parent,
             self.spec.shard,
             self.data,
             self.log,

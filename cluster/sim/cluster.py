@@ -136,7 +136,7 @@ class SimCluster(Environment):
         if self.safety is not None:
             self.safety.shards[spec.shard].nodes.append(spec.id)
         if machine.keeps_snapshots and (self.config.first_start or self.config.starts_empty):
-            machine.history_store = SimHistory(has_marker=self.config.starts_empty)
+            machine.history_store = SimHistory()
             machine.wipe()
         self.on_machine_added.notify(machine)
         return machine

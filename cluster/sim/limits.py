@@ -100,7 +100,6 @@ JOB_LIMITS: Final[dict[str, tuple[int, ...]]] = {
 # The waits that most runs with random operators shorten, so that more commands fit into them
 OPERATOR_LIMITS: Final[dict[str, tuple[int, ...]]] = {
     "node.admin.CHANGE_TIMEOUT_S": (1,),
-    "node.bootstrap.WITNESS_TIMEOUT_US": (100_000,),
     "node.history.UPLOAD_PAUSE_US": (400_000,),
     "shard.sequencer.PAUSE_US": (100_000,),
     "shard.sequencer.RESEND_US": (50_000,),

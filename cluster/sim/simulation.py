@@ -37,7 +37,7 @@ from azimuth.cluster.sim.early_reader import EarlyReader
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.damaged_copies import damage_copies
 from azimuth.cluster.sim.faults.engine_versions import finish_upgrades, upgrade_outdated
-from azimuth.cluster.sim.faults.first_start import schedule_first_start
+from azimuth.cluster.sim.faults.first_start import request_first_start, schedule_first_start
 from azimuth.cluster.sim.final_operations import FinalOperations
 from azimuth.cluster.sim.forwarder_checks import start_forwarder_checks
 from azimuth.cluster.sim.forwarder_checks.caches import CacheCheck
@@ -168,6 +168,9 @@ class Simulation(OperatedCluster):
 
     def _boot(self) -> None:
         self.trace.phase("boot")
+        for shard in self.shards:
+            if self.members_of(shard)[0].history_store is not None:
+                request_first_start(self, shard)
         if self.config.first_start and self.is_azimuth:
             self.go(schedule_first_start(self))
         else:

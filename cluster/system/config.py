@@ -337,7 +337,7 @@ class ClusterConfig:
         bool, Option("true: the shards start from a snapshot's data, never empty (`node plan --restore`)")
     ] = False
     formed_shards: Annotated[
-        str, Option("ids of shards that have served and must not start empty, separated by spaces")
+        str, Option("ids of shards that `azimuth init` must not form again, separated by spaces")
     ] = ""
     allow_unsafe_placement: Annotated[
         bool, Option("true: a zone or a region may hold a majority of a shard")

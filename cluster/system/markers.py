@@ -3,9 +3,8 @@
 Those in a node's data directory are explained in node/data_directory/files.py. Shared markers are in
 `markers/` beside cluster.toml, and are named `CLUSTER_ID.SUBJECT.KIND`:
 
-    SHARD.created      the shard was created in this directory, with a log archive (node/bootstrap.py)
-    SHARD.formed       the shard has had a leader (runtime/storage/shard_history.py)
-    SHARD.founders     what `azimuth status` has seen of the shard (cluster/operations/founders.py)
+    SHARD.new          the shard's first start is requested (cluster/operations/first_start.py)
+    SHARD.formed       that request is used up
     NODE.supervised    a supervisor runs the node (cluster/control/local/cluster_directory.py)
 """
 
@@ -17,7 +16,7 @@ from azimuth.cluster.node.data_directory.files import FORMED_NAME
 from azimuth.cluster.system.directory import make_directories, sync_directory
 
 MARKERS_NAME = "markers"
-CREATED, FORMED, FOUNDERS, SUPERVISED = "created", FORMED_NAME, "founders", "supervised"
+NEW, FORMED, SUPERVISED = "new", FORMED_NAME, "supervised"
 
 
 def is_marked(data: Path, name: str) -> bool:

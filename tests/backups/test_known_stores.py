@@ -108,7 +108,7 @@ def test_archive_and_daily_snapshot_do_not_make_a_missing_store(launcher, tmp_pa
         loop = asyncio.get_running_loop()
         config = WorkerConfig(str(path), ClusterInfo("c1", "demo", False), "0001", "", "identity")
         worker, answer = WorkerProcess(lambda: config, loop), loop.create_future()
-        worker.run(ShardWriter.has_data, answer.set_result)
+        worker.run(ShardWriter.resume, answer.set_result)
         await answer
         worker._end_child()
         worker.close()

@@ -46,6 +46,7 @@ class Hosts:
             if plan["data"] and az != AZS[0]:
                 self.type(f"scp -r {plan['data'][host]} root@{host}:/var/lib/azimuth")
             self.type(f"ssh root@{host} '{plan['then']}'")
+        self.azimuth("init")
         self.azimuth("status", "--wait")
         (self.directory / "password").write_text(PASSWORD)
         self.azimuth("user", "create", "admin", "--password-file", str(self.directory / "password"))

@@ -28,6 +28,7 @@ class LoopbackHosts:
         words = ["--no-tls", "--port", str(free_base_port(2, 2, DEFAULT_AZS)), "--out", str(self.directory)]
         subprocess.run([*AZIMUTH, "node", "plan", *places, *words, *options], check=True, capture_output=True)
         self.start(*self.launcher.node_ids())
+        self.ask("init")
         self.ask("status --wait")
 
     @property

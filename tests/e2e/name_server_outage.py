@@ -52,6 +52,7 @@ def main(directory: Path) -> None:
         processes = [start_node(directory, number, undo) for number in (1, 2, 3)]
         wait_until(lambda: "start_delayed" in written_text(directory / "1.log"), "a node waits for its name")
         first.is_down, second.is_throttling = True, False
+        assert (formed := run_azimuth(directory, "init")).returncode == 0, formed.stderr
         wait_until(all_nodes_take_writes, "the cluster serves with the second name server")
         wait_until(
             lambda: sorted(node["role"] for node in nodes()) == ["primary", "replica", "replica"],

@@ -80,13 +80,8 @@ def test_a_shard_that_starts_empty_beside_its_archive_has_lost_its_disks(make_cl
     directory.mkdir(0o700)
     shutil.copy(old.launcher.config_path, directory)
     with closing(RunningCluster(Launcher(directory))) as cluster:
-        assert "shard 0001 lost all its disks" in run_azimuth(directory, "up").stderr
-        cluster.launcher.kill(cluster.launcher.node_ids())
-        unmounted = store.rename(short_path / "unmounted")
-        store.touch()  # a store that fails does not keep the shard from forming
-        cluster.again()
-        store.unlink()
-        unmounted.rename(store)
+        assert "lost all its disks" in run_azimuth(directory, "up").stderr
+        azimuth(directory, "init")  # by mistake
 
         def has_loss() -> bool:
             return "the log archive has its data until" in cluster.overview()["reason"]

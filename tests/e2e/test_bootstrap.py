@@ -1,4 +1,4 @@
-"""First starts and lost disks on real nodes: a shard forms by itself, and never again without a warning."""
+"""First starts and lost disks on real nodes: a shard forms once, on request."""
 
 import json
 import shutil
@@ -14,15 +14,16 @@ from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import identify, kill_families
 from azimuth.cluster.control.local.status import collect
-from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan, up
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts, write_out
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.operations.accept_loss import accept_loss
+from azimuth.cluster.operations.bootstrap import FirstStart
 from azimuth.cluster.system.config import load, save
 from tests.support.modules import SEARCH, needs_modules
 from tests.support.programs import AZIMUTH, run_azimuth
 from tests.support.running_cluster import RunningCluster
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE_S, wait_until, written_text
 
 pytestmark = pytest.mark.e2e
 
@@ -54,6 +55,11 @@ class Supervisor:
             with open(self.root / f"{node}.log", "ab") as log:
                 self._processes[node] = subprocess.Popen([*AZIMUTH, "node", "run", *argv], stderr=log)
 
+    def form(self, directory: Path | None = None) -> None:
+        done = run_azimuth(directory or self.directory, "init", "--json")
+        assert done.returncode == 0 and json.loads(done.stdout) == {"formed": ["0001"]}, done.stderr
+        self.wait_for("ok:")
+
     def kill(self, *nodes: str) -> None:
         for node in nodes or list(self._processes):
             process = self._processes.pop(node)
@@ -64,6 +70,17 @@ class Supervisor:
         self.kill(*nodes)
         for node in nodes:
             shutil.rmtree(self.root / node)
+
+    def unmount(self) -> None:
+        self.kill()
+        for node in NODES:
+            (self.root / node).rename(self.root / f"{node}.volume")
+
+    def mount(self, *nodes: str) -> None:
+        self.lose_disks(*nodes)
+        for node in nodes:
+            (self.root / f"{node}.volume").rename(self.root / node)
+        self.start(*nodes)
 
     def wait_for(self, words: str) -> str:
         """Wait until the first line of `status` contains `words`, and return that line."""
@@ -95,12 +112,11 @@ def test_new_flag_and_new_until_do_not_let_empty_nodes_vote(supervisor: Supervis
     supervisor.start(first, second)
     assert supervisor.wait_for(f"waits for {third}").startswith("down")
     supervisor.start(third)
-    supervisor.wait_for("ok:")
+    supervisor.form()
     assert supervisor.call(first, "SET", "paid", "yes")
 
     supervisor.kill(third)
     supervisor.lose_disks(first, second)
-    shutil.rmtree(supervisor.etc / "markers")  # as if cluster.toml were on a read-only volume
     supervisor.start(first, second)
     assert supervisor.wait_for(f"waits for {third}").startswith("down")
     refused = run_azimuth(supervisor.directory, "shard", "accept-loss", "0001")
@@ -111,66 +127,66 @@ def test_new_flag_and_new_until_do_not_let_empty_nodes_vote(supervisor: Supervis
     assert refused.returncode == 1 and f"still a log or snapshot on {third}" in refused.stderr
 
 
-def test_status_detects_a_shard_that_formed_again_where_no_node_could_know(supervisor: Supervisor) -> None:
+def test_shard_forms_once_on_request_and_waits_for_volumes_that_are_not_mounted(
+    supervisor: Supervisor,
+) -> None:
     supervisor.start(*NODES)
-    supervisor.wait_for("ok:")
-    wait_until(lambda: all((supervisor.root / node / "formed").exists() for node in NODES), "markers exist")
-    supervisor.wait_for("ok:")
-    supervisor.lose_disks(*NODES)
-    shutil.rmtree(supervisor.etc / "markers")
+    assert supervisor.wait_for("waits for its first start: run `azimuth init`").startswith("down")
+    wait_until(lambda: "azimuth init" in written_text(supervisor.root / f"{NODES[0]}.log"), "the log says so")
+    supervisor.form()
+    assert supervisor.call(NODES[0], "SET", "balance", "100")
+    assert "nothing changed" in run_azimuth(supervisor.directory, "init").stdout
+
+    supervisor.unmount()
     supervisor.start(*NODES)
-    assert not supervisor.wait_for("lost all its disks and has started again empty").startswith("ok")
-    copy = shutil.copytree(supervisor.directory, supervisor.root / "copy")
-    done = run_azimuth(copy, "shard", "accept-loss", "0001", "--json")
-    accepted = json.loads(done.stdout)
-    assert (accepted["shard"], accepted["formed"]) == ("0001", False)
-    assert "clients now connect without a login" in " ".join(accepted["lost"])
+    supervisor.wait_for("shard 0001 lost all its disks: check that its volumes are mounted")
+    refused = run_azimuth(supervisor.directory, "init")
+    assert refused.returncode == 1 and "lost all its disks" in refused.stderr
+    with pytest.raises(redis.RedisError):
+        supervisor.call(NODES[0], "GET", "balance")
+
+    supervisor.mount(*NODES)
     supervisor.wait_for("ok:")
+    assert supervisor.call(NODES[0], "GET", "balance") == "100"
 
 
-@pytest.mark.nightly
-def test_shard_without_a_log_forms_only_once_it_can_read_its_archive(supervisor: Supervisor) -> None:
-    path, store = supervisor.etc / "cluster.toml", supervisor.root / "store"
-    config = load(path)
-    save(replace(config, snapshots=replace(config.snapshots, archive_days=1, store=str(store))), path)
-    store.symlink_to(store)  # every access fails
-    supervisor.start(*NODES)
-    assert supervisor.wait_for("repair the store").startswith("down")
-    store.unlink()
-    supervisor.wait_for("ok:")
+@pytest.mark.parametrize("may_start", [False, True], ids=["before it is used up", "after it is used up"])
+def test_up_completes_a_first_start_that_was_interrupted(short_path, monkeypatch, may_start) -> None:
+    launcher, send = Launcher(short_path / "new"), AdminClient.first_start
 
-    wait_until(lambda: all((supervisor.root / node / "formed").exists() for node in NODES), "markers exist")
-    supervisor.wait_for("ok:")
-    supervisor.lose_disks(*NODES)
-    shutil.rmtree(supervisor.etc / "markers")
-    shutil.rmtree(store, ignore_errors=True)
-    store.symlink_to(store)
-    supervisor.start(*NODES)
-    supervisor.wait_for("repair the store")
-    copy = shutil.copytree(supervisor.directory, supervisor.root / "copy")
-    assert accept_loss(Launcher(copy), "0001", print).formed
-    store.unlink()
-    supervisor.wait_for("ok:")
+    def interrupt(admin, node, incarnation, **step):
+        if step["may_start"] == may_start:
+            raise InterruptedError
+        send(admin, node, incarnation, **step)
+
+    launcher.create(plan(UpOptions(shards=1, port=free_base_port(1, 2, DEFAULT_AZS))))
+    try:
+        with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+            patch.setattr(AdminClient, "first_start", interrupt)
+            up(launcher, UpOptions())
+        assert (launcher.first_start("0001") is FirstStart.USED) == may_start and not launcher.running()
+        assert up(launcher, UpOptions()).started == list(NODES)
+    finally:
+        launcher.kill(launcher.node_ids())
 
 
 def test_shard_that_lost_all_disks_waits_for_the_operator(
     make_cluster: Callable[..., RunningCluster],
 ) -> None:
-    """The evidence is first in the cluster's directory, and then only in the memory of the other shard."""
+    """The second time, the directory has lost its markers too."""
     cluster = make_cluster(shards=2)
     launcher = cluster.launcher
     nodes = [node.id for node in launcher.topology.shard("0002").nodes]
-    for evidence in ("directory", "other shard"):
+    for has_markers in (True, False):
         with cluster.client() as client:
             cluster.try_until_acked(client, "SET", "a", "lost")  # slot 15495
-        wait_until(lambda: len(list(launcher.directory.glob("markers/*.0002.formed"))) == 1, "it is marked")
-        launcher.kill(launcher.node_ids() if evidence == "directory" else nodes)
+        launcher.kill(launcher.node_ids())
         for node in nodes:
             shutil.rmtree(launcher.node_directory(node))
-        if evidence == "other shard":
+        if not has_markers:
             shutil.rmtree(launcher.directory / "markers")
         done = run_azimuth(launcher.directory, "up")
-        assert done.returncode == 1 and "shard 0002 lost all its disks" in done.stderr, evidence
+        assert done.returncode == 1 and "lost all its disks" in done.stderr, has_markers
         assert cluster.overview()["verdict"] == "down"
         done = run_azimuth(launcher.directory, "shard", "accept-loss", "0002")
         assert done.stdout == "shard 0002 serves again, empty\n", done.stderr
@@ -180,14 +196,13 @@ def test_shard_that_lost_all_disks_waits_for_the_operator(
 
 
 def test_suspended_command_does_not_accept_a_later_loss(supervisor: Supervisor, monkeypatch) -> None:
-    """The only evidence that the shard has served is in cluster.toml, as with Helm."""
-    path = supervisor.etc / "cluster.toml"
+    path = supervisor.launcher.config_path
     save(replace(load(path), formed_shards="0001"), path)
     send = AdminClient.accept_loss
 
     def start_without_disks() -> None:
         supervisor.start(*NODES)
-        supervisor.wait_for("lost all its disks: restore")
+        supervisor.wait_for("lost all its disks")
 
     def send_after_another_loss(*arguments):
         monkeypatch.setattr(AdminClient, "accept_loss", send)
@@ -199,7 +214,7 @@ def test_suspended_command_does_not_accept_a_later_loss(supervisor: Supervisor, 
     monkeypatch.setattr(AdminClient, "accept_loss", send_after_another_loss)
     with pytest.raises(ConfigError, match="0001-001 has restarted"):
         accept_loss(supervisor.launcher, "0001", print)
-    supervisor.wait_for("lost all its disks: restore")
+    supervisor.wait_for("lost all its disks")
 
 
 @pytest.mark.nightly
@@ -247,7 +262,6 @@ def test_lost_shard_takes_members_functions_and_indexes_from_the_other(make_clus
 def test_two_lost_shards_are_accepted_one_after_the_other(make_cluster) -> None:
     cluster = make_cluster(shards=2, replicas=1)
     launcher = cluster.launcher
-    wait_until(lambda: len(list(launcher.directory.glob("markers/*.formed"))) == 2, "they are marked")
     launcher.kill(launcher.node_ids())
     for node in launcher.node_ids():
         shutil.rmtree(launcher.node_directory(node))
@@ -259,42 +273,34 @@ def test_two_lost_shards_are_accepted_one_after_the_other(make_cluster) -> None:
 
 
 def test_logs_of_two_first_starts_are_never_mixed(supervisor: Supervisor) -> None:
-    """The shard forms again while its volumes are not mounted, and they return one node at a time."""
+    """A host's copy of the directory has no record of the first start, so `init` forms the shard again there
+    while the volumes are not mounted. They return one node at a time."""
 
-    def start_all_and_write(value: str) -> None:
+    def start_all_and_write(value: str, directory: Path) -> None:
         supervisor.start(*NODES)
+        supervisor.form(directory)
         files = [supervisor.root / node / "founders.json" for node in NODES]
         wait_until(
             lambda: all(f.exists() and len(json.loads(f.read_text())) == 2 for f in files), "ids are known"
         )
         assert supervisor.call(NODES[0], "SET", "key", value)
 
-    def mount(node: str) -> None:
-        supervisor.lose_disks(node)
-        (supervisor.root / f"{node}.volume").rename(supervisor.root / node)
-        supervisor.start(node)
+    start_all_and_write("original", supervisor.directory)
+    supervisor.unmount()
+    start_all_and_write("replaced", supervisor.etc)
 
-    start_all_and_write("original")
-    supervisor.wait_for("ok:")
-    supervisor.kill()
-    for node in NODES:
-        (supervisor.root / node).rename(supervisor.root / f"{node}.volume")
-    shutil.rmtree(supervisor.etc / "markers")
-    start_all_and_write("replaced")
-    supervisor.wait_for("has started again empty")
-
-    mount(NODES[2])
+    supervisor.mount(NODES[2])
     supervisor.wait_for("are from different first starts")
     assert supervisor.call(NODES[0], "GET", "key") == "replaced"
-    mount(NODES[1])
-    mount(NODES[0])
+    supervisor.mount(NODES[1])
+    supervisor.mount(NODES[0])
     supervisor.wait_for("ok:")
     assert supervisor.call(NODES[2], "GET", "key") == "original"
 
 
 def test_status_names_a_follower_that_runs_on_an_old_copy_of_its_disk(supervisor: Supervisor) -> None:
     supervisor.start(*NODES)
-    supervisor.wait_for("ok:")
+    supervisor.form()
     running = RunningCluster(supervisor.launcher)
     primary = running.primary()
     follower = next(node for node in NODES if node != primary)

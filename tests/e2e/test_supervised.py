@@ -138,6 +138,7 @@ def test_commands_refuse_to_manage_supervised_nodes_but_can_replace_them(
 ) -> None:
     for node in ("0001-001", "0001-002", "0001-003"):
         start_node(node=node)
+    assert run_azimuth(directory, "init").returncode == 0
     assert run_azimuth(directory, "status", "--wait").returncode == 0
     refused = (
         "az kill az-a",
@@ -171,6 +172,7 @@ def test_new_member_on_a_mistyped_host_is_replaced_by_one_on_the_right_host(
 ) -> None:
     for node in ("0001-001", "0001-002", "0001-003"):
         start_node(node=node)
+    assert run_azimuth(directory, "init").returncode == 0
     assert run_azimuth(directory, "status", "--wait").returncode == 0
     argv = [*AZIMUTH, "replica", "add", "0001", "--dir", str(directory)]
     for host, nodes in (("127.0.0.2", ()), ("127.0.0.1", ("0001-005", "0001-006"))):

@@ -7,6 +7,27 @@ TESTS = "tests/raft/test_bootstrap.py::"
 
 MUTANTS = (
     Mutant(
+        why="a shard forms without a request, for example while its volumes are not mounted",
+        file=BOOTSTRAP,
+        old="BootstrapPhase.EMPTY if history.may_prepare else BootstrapPhase.WAITING",
+        new="BootstrapPhase.EMPTY",
+        test=TESTS + "test_group_does_not_form_until_every_voter_has_the_request",
+    ),
+    Mutant(
+        why="a shard elects a leader before the request for its first start is used up",
+        file=BOOTSTRAP,
+        old="(all_prepared and self._history.may_start)",
+        new="all_prepared",
+        test=TESTS + "test_prepared_group_survives_a_restart_and_elects_only_after_the_second_request",
+    ),
+    Mutant(
+        why="a delayed first start forms a shard that has lost its disks since",
+        file="cluster/node/admin.py",
+        old="if request.incarnation == self._node.settings.incarnation:",
+        new="if True:",
+        test="tests/node/test_lost_shard.py::test_first_start_reaches_only_the_process_that_the_command_has_seen",
+    ),
+    Mutant(
         why="a member with an empty disk votes before every voter has answered",
         file=BOOTSTRAP,
         old="is_new = all_answered and everyone",

@@ -96,13 +96,6 @@ MUTANTS = (
         test=NODE_TESTS + "test_no_change_of_users_gets_the_version_of_one_that_may_still_commit",
     ),
     Mutant(
-        why="a shard forms before its archive has answered",
-        file="cluster/node/bootstrap.py",
-        old="has_witnesses and not self._archive_deadline_us",
-        new="has_witnesses",
-        test=NODE_TESTS + "test_shard_forms_only_after_its_archive_has_shown_no_data",
-    ),
-    Mutant(
         why="a loss is accepted while another shard is down",
         file="cluster/operations/accept_loss.py",
         old="if it.id not in able)",

@@ -16,6 +16,11 @@ SECOND = 1_000_000
 class FormingWorld(World):
     """A world whose shards form like real ones. Its nodes store nothing but their logs."""
 
+    def __init__(self, *arguments, **options) -> None:
+        super().__init__(*arguments, **options)
+        for member in self.members.values():
+            member.node.bootstrap.request_first_start(may_start=True)
+
     def new_incarnation(self) -> int:
         return self.rng.getrandbits(52) + 1
 
@@ -24,9 +29,7 @@ class FormingWorld(World):
             files=None, wall_ms=lambda: self.now // 1000, on_recovery_finished=lambda: None
         )
         is_empty = not member.storage.last_index
-        return SnapshotSetup(
-            shell, SnapshotPolicy(), Opened([], None, False), is_empty, SimHistory(has_marker=False)
-        )
+        return SnapshotSetup(shell, SnapshotPolicy(), Opened([], None, False), is_empty, SimHistory())
 
     def nodes(self, shard: str = "0001") -> list:
         return [it.node for it in self.members.values() if it.id.startswith(shard) and it.alive]

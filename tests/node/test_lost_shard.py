@@ -8,11 +8,11 @@ import pytest
 
 from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.node import admin, bootstrap
+from azimuth.cluster.node import admin
 from azimuth.cluster.raft.messages import BootstrapPhase, EntryKind
+from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import members_of
-from azimuth.cluster.sim.machine.stored_state import SimHistory
 from tests.node.forming_world import SECOND, FormingWorld
 from tests.support.memory_storage import MemoryStorage
 
@@ -64,49 +64,37 @@ def test_lost_shard_forms_with_its_last_members_and_supersedes_their_record(worl
     assert leader.raft.last_index < 20, "the members are committed once"
 
 
-@pytest.mark.parametrize("answer", [True, False])
-def test_shard_forms_only_after_its_archive_has_shown_no_data(answer) -> None:
-    world = FormingWorld()
-    node = world.nodes()[0]
-    assert node.bootstrap.maybe_await_archive()
-    world.run(3 * SECOND)
-    node.bootstrap.on_archive_answer(answer)
-    world.run(SECOND)
-    assert node.bootstrap.phase is (BootstrapPhase.LOST if answer is True else BootstrapPhase.NONE)
-
-
-@pytest.mark.parametrize("is_silent", [True, False])
-@pytest.mark.parametrize("way_out", ["repair", "accept", "new cluster"])
-def test_shard_waits_for_an_archive_that_it_cannot_read(monkeypatch, is_silent, way_out) -> None:
-    monkeypatch.setattr(bootstrap, "ARCHIVE_TIMEOUT_US", SECOND // 4 if is_silent else 100 * SECOND)
-    monkeypatch.setattr(SimHistory, "is_new_cluster", way_out == "new cluster")
-    world = FormingWorld()
-    forming = world.nodes()[0].bootstrap
-    assert forming.maybe_await_archive()
-    if not is_silent:
-        forming.on_archive_answer(OSError("unreachable"))
-    if way_out != "new cluster":
-        world.run(SECOND)
-        assert forming.awaits_archive and forming.problems()
-        forming.accept_loss() if way_out == "accept" else forming.on_archive_answer(False)
-    assert world.primary() and not forming.problems()
-
-
-def test_restarted_shard_still_knows_that_the_lost_one_has_served(world) -> None:
-    world.run(3 * SECOND)
-    others = [node.node_id for node in world.nodes("0002")]
+def test_shard_without_logs_waits_although_no_other_shard_remembers_it(world) -> None:
     for name in world.members:
         world.crash(name)
-    world.run(SECOND)
-    for name in others:
+    for name, member in world.members.items():
+        member.storage = MemoryStorage()
         world.start(name)
-    world.run(SECOND)
-    for name in sorted(world.members.keys() - others):
-        world.members[name].storage = MemoryStorage()
-        world.start(name)
+    world.run(5 * SECOND)
+    assert {member.node.bootstrap.phase for member in world.members.values()} == {BootstrapPhase.WAITING}
+
+
+def test_first_start_is_ignored_by_a_shard_that_another_shard_remembers(world) -> None:
+    world.restart(loses_disks=True)
     world.run(SECOND)
     for node in world.nodes():
-        assert not node.bootstrap.history.term and node.bootstrap.phase is BootstrapPhase.LOST
+        node.bootstrap.request_first_start(may_start=True)
+    world.run(SECOND)
+    assert {node.bootstrap.phase for node in world.nodes()} == {BootstrapPhase.LOST}
+
+
+@pytest.mark.parametrize("is_same_process", [True, False])
+def test_first_start_reaches_only_the_process_that_the_command_has_seen(is_same_process) -> None:
+    world = FormingWorld()
+    world.primary()
+    before = world.nodes()[0].settings.incarnation
+    world.restart(loses_disks=True)
+    node = world.nodes()[0]
+    request = admin_pb2.FirstStartRequest(
+        incarnation=node.settings.incarnation if is_same_process else before
+    )
+    asyncio.run(admin.NodeAdmin(node, None, asyncio.sleep).FirstStart(request))
+    assert node.bootstrap.phase is (BootstrapPhase.EMPTY if is_same_process else BootstrapPhase.WAITING)
 
 
 def test_no_change_of_users_gets_the_version_of_one_that_may_still_commit(world, monkeypatch) -> None:

@@ -20,6 +20,11 @@ pytestmark = pytest.mark.nightly
 A, B, C, D, E = NAMES = tuple(NodeId(str(number)) for number in range(1, 6))
 
 
+def requested(**known) -> ShardHistory:
+    """Return the history of a process that has received both requests of a first start."""
+    return ShardHistory(may_prepare=True, may_start=True, **known)
+
+
 def empty_group(voters: int = 3, *, learners: tuple[NodeId, ...] = (), seed: int = 0) -> Cluster:
     """Return a group whose members have empty disks and do not run yet. Member 1 is preferred."""
     members = [
@@ -33,7 +38,7 @@ def empty_group(voters: int = 3, *, learners: tuple[NodeId, ...] = (), seed: int
     ]
     cluster = Cluster(members, learners=learners)
     for member in members:
-        member.history = ShardHistory()
+        member.history = requested()
         cluster.wipe(member.node_id)
     return cluster
 
@@ -59,10 +64,11 @@ def formed_group(voters: int = 3) -> Cluster:
 
 
 def lose_disks(cluster: Cluster, *names: NodeId) -> None:
+    """Restart `names` with empty disks, and wrongly request a first start from them."""
     for name in names:
         cluster.wipe(name)
     for name in names:
-        cluster.members[name].history = ShardHistory()
+        cluster.members[name].history = requested()
         cluster.start(name)
 
 
@@ -80,6 +86,34 @@ def test_group_forms_when_the_last_voter_starts_however_late(voters: int) -> Non
     assert [node.node_id for node in cluster.leaders()] == [A]
     assert all(node.has_recovered for node in cluster.running())
     assert "peer_lost_its_memory" not in cluster.marks
+
+
+@pytest.mark.parametrize("unrequested", [(A,), (C,), (A, B, C)])
+def test_group_does_not_form_until_every_voter_has_the_request(unrequested) -> None:
+    cluster = empty_group()
+    for name in unrequested:
+        cluster.members[name].history = ShardHistory()
+    start(cluster)
+    cluster.run(5000)
+    assert all(node.recovering and node.term == 0 for node in cluster.running())
+    assert "waiting_for_first_start" in cluster.marks
+
+
+def test_prepared_group_survives_a_restart_and_elects_only_after_the_second_request() -> None:
+    cluster = empty_group()
+    for member in cluster.members.values():
+        member.history = ShardHistory(may_prepare=True)
+    start(cluster)
+    cluster.run(3000)
+    for name, member in cluster.members.items():
+        cluster.crash(name)
+        member.history = ShardHistory()
+        cluster.start(name)
+    cluster.run(3000)
+    assert {node.bootstrap.phase for node in cluster.running()} == {BootstrapPhase.PREPARED}
+    cluster.members[B].history.may_start = True
+    cluster.run(3000)
+    assert cluster.leaders()
 
 
 def test_empty_member_does_not_vote_while_the_members_with_the_write_are_down() -> None:
@@ -161,7 +195,7 @@ def test_answers_from_the_first_start_do_not_count_after_a_disk_is_lost() -> Non
 
 def test_evidence_on_one_member_stops_the_group_until_the_loss_is_accepted() -> None:
     cluster = empty_group()
-    history = cluster.members[B].history = ShardHistory(formed_before=True, term=Term(7))
+    history = cluster.members[B].history = requested(formed_before=True, term=Term(7))
     start(cluster)
     cluster.run(5000)
     assert cluster.leaders() == [] and "all_logs_lost" in cluster.marks
@@ -235,7 +269,7 @@ def run_restored(seeded: set[NodeId], *, needs_seed: bool) -> set[NodeId]:
         nodes[name] = RaftNode(
             node_id=name, membership=Membership(frozenset({A, B, C})), config=RaftConfig(),
             storage=storages[name], rng=random.Random(name), now_us=0, log=NullLog(),
-            applied=Index(name in seeded), recovering=True, history=ShardHistory(needs_seed=needs_seed),
+            applied=Index(name in seeded), recovering=True, history=requested(needs_seed=needs_seed),
         )  # fmt: skip
     for now_us in range(0, 3_000_000, 10_000):
         for name, node in nodes.items():

@@ -40,7 +40,7 @@ def serve(connection: Connection) -> None:
                 key = StoredKey(store, cluster.cluster_id, key_provider)
                 writer = ShardWriter(store, cluster, shard, key, ArchivePolicy())
             assert repository is not None
-            if not identity and work is not ShardWriter.has_data:  # a shard without a log knows no identity
+            if not identity:
                 identity = repository.adopt()
             connection.send(identity if work is None else work(writer))
         except AzimuthError as error:

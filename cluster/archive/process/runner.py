@@ -170,25 +170,6 @@ class ProcessArchive:
             self._applied = days, store
             open_worker = partial(WorkerProcess, partial(self._worker_config, store), self._loop)
             self._node.archiver.configure(ArchiveSetup(open_worker, days * DAY_MS) if days else None)
-            if days and self._node.bootstrap.maybe_await_archive():
-                self._check_for_data(open_worker(), self._applied)
-            elif self._node.bootstrap.awaits_archive:  # the archive was turned off
-                self._node.bootstrap.on_archive_answer(False)
-
-    def _check_for_data(self, worker: WorkerProcess, applied: tuple[int, str]) -> None:
-        """Read whether the archive has data of the shard, and retry while the bootstrap waits for that and
-        the settings are still `applied`."""
-        bootstrap = self._node.bootstrap
-
-        def on_answer(has_data: bool | Exception) -> None:
-            if applied is self._applied:
-                bootstrap.on_archive_answer(has_data)
-            if applied is self._applied and bootstrap.awaits_archive:
-                self._loop.call_later(RETRY_S, self._check_for_data, worker, applied)
-            else:
-                worker.close()
-
-        worker.run(ShardWriter.has_data, on_answer)
 
     def _worker_config(self, store: str) -> WorkerConfig:
         config = self._settings.config
@@ -200,7 +181,7 @@ class ProcessArchive:
 
     def problems(self) -> list[str]:
         archiver, shard = self._node.archiver, self._node.shard.id
-        found = [archiver.problem(), *self._node.bootstrap.problems()]
+        found = [archiver.problem()]
         found += [problem for problem in self._watch.problems() if problem not in found[0]]
         if lost_ms := self._unaccepted_loss_ms():
             until = datetime.fromtimestamp(lost_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

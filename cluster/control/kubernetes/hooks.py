@@ -1,8 +1,8 @@
 """The two Jobs that Helm runs around every install, upgrade and rollback.
 
 `prepare` runs before Helm changes any resource. It checks the values, removes surplus shards while their pods
-still run, and lists new shards in cluster.toml. `finish` runs afterwards. It replaces outdated pods, applies
-settings, creates the first user, and moves slots to new shards.
+still run, and lists new shards in cluster.toml. `finish` runs afterwards. It forms new shards, replaces
+outdated pods, applies settings, creates the first user, and moves slots to new shards.
 
 Either may be killed at any point, and may be followed by a Job with other values. These rules keep that safe:
 
@@ -12,7 +12,7 @@ Either may be killed at any point, and may be followed by a Job with other value
 4. A removal is recorded before it starts, and is completed even if the next values keep that position. The
    position then gets a new shard with a new id and new volumes.
 5. Before a shard gets data, its StatefulSet is marked to be kept, and cluster.toml records that it has
-   formed. So an upgrade without the Jobs does not delete its pods, and it never starts again empty by itself.
+   formed. So an upgrade without the Jobs does not delete its pods, and no later Job forms it again, empty.
 6. A tool that ignores that mark deletes no volume. No shard is removed until the StatefulSet is back.
 """
 
@@ -41,8 +41,10 @@ from azimuth.cluster.control.kubernetes.state import StoredCluster
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.admin import Admin, ask
+from azimuth.cluster.operations.bootstrap import Answers
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
+from azimuth.cluster.operations.first_start import advance_first_start
 from azimuth.cluster.operations.modules import await_modules
 from azimuth.cluster.operations.node_status import is_supported
 from azimuth.cluster.operations.shards import add_shard, remove_shard
@@ -218,14 +220,15 @@ class Hooks:
         for position in range(1, len(stored.launcher().topology.shards) + 1):
             self._api.annotate("statefulsets", self._release.statefulset(position), KEEP_ANNOTATIONS)
         self._refresh_mounted_files()
-        Rollout(self._api, stored.launcher(), self._release.selector("node"), self._waiter).run()
+        selector = self._release.selector("node")
+        Rollout(self._api, stored.launcher(), selector, self._waiter, self._form_new_shards).run()
+        self._record_formed(*(shard.id for shard in stored.launcher().topology.shards))
         self._record_version()
         self._check_has_users()
         while state.adding:
             self._retry(partial(self._add_shard, state.adding[0]))
             self._log(f"added shard {state.adding.pop(0)}")
             stored.save()
-        self._record_formed_shards()
         if self._release.modules:
             await_modules(stored.launcher())
         self._retry(self._apply_settings)  # first, so that no client logs in before the network rules apply
@@ -253,31 +256,38 @@ class Hooks:
         self._state.version, self._state.engine_version = answer.version, answer.engine_version
         self._stored.save()
 
-    def _record_formed_shards(self) -> None:
-        """List all shards as formed in cluster.toml."""
+    def _form_new_shards(self, admin: Admin, answers: Answers) -> None:
+        """Take the next step in forming the shards of an installation, and those that are being added. Their
+        pods are not ready before that."""
+        config, state = self._stored.launcher().config, self._state
+        for shard in config.topology.shards:
+            is_new = not state.version or shard.id in state.adding
+            advance_first_start(
+                admin,
+                config.topology,
+                shard,
+                answers,
+                is_requested=is_new and shard.id not in config.formed_shards.split(),
+                use_up=partial(self._record_formed, shard.id),
+            )
+
+    def _record_formed(self, *shards: ShardId) -> None:
+        """List `shards` as formed in cluster.toml, which uses up the requests for their first start."""
         config = self._stored.launcher().config
-        formed = " ".join(shard.id for shard in config.topology.shards)
+        formed = " ".join(sorted({*config.formed_shards.split(), *shards}))
         if formed != config.formed_shards:
             self._stored.set_config(render(replace(config, formed_shards=formed)))
             self._stored.save()
             self._refresh_mounted_files()
 
     def _check_has_users(self) -> None:
-        """Handle a cluster that has lost its users with all its volumes. If an operator has accepted that,
-        plan to create the first user and the settings again. Raises AzimuthError if the nodes have formed an
-        empty cluster by themselves, because cluster.toml listed no formed shards yet."""
-        state, launcher = self._state, self._stored.launcher()
-        if not state.has_first_user or read_access(launcher).version:
-            return
-        if launcher.config.formed_shards:
+        """Plan to create the first user and the settings again, if the cluster has lost them with all its
+        volumes and an operator has accepted that."""
+        state = self._state
+        if state.has_first_user and not read_access(self._stored.launcher()).version:
             self._log("the cluster has lost its users and settings: applying the values again")
             state.has_first_user, state.settings = False, {}
             self._stored.save()
-        else:
-            raise AzimuthError(
-                "the cluster has lost all its volumes and has started again empty: restore them, or "
-                "delete the release as in docs/operate/kubernetes.md, install it again and restore a snapshot"
-            )
 
     def _add_shard(self, shard: str) -> None:
         add_shard(self._stored.launcher(), _ignore_progress, shard_id=shard, timeout_s=self._waiter.timeout_s)

@@ -11,6 +11,7 @@ with a lower ordinal, and with `OrderedReady` a new shard never forms. So the St
 Nothing is remembered between steps, so an interrupted rollout can be run again.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from azimuth.cluster.az.topology import NodeSpec
@@ -18,7 +19,8 @@ from azimuth.cluster.control.kubernetes.api import KubernetesApi, Resource
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import LaunchError
-from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.admin import Admin, ask
+from azimuth.cluster.operations.bootstrap import Answers
 from azimuth.cluster.operations.drain import RECONNECT_S
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.rolling_restart import RestartState, choose_next, prepare_restart
@@ -79,9 +81,18 @@ def describe_member(
 
 
 class Rollout:
-    """One rolling update of the pods and StatefulSets that match the label `selector`."""
+    """One rolling update of the pods and StatefulSets that match the label `selector`. Each round of the
+    nodes' status replies is passed to `on_answers`."""
 
-    def __init__(self, api: KubernetesApi, launcher: Launcher, selector: str, waiter: JobWaiter) -> None:
+    def __init__(
+        self,
+        api: KubernetesApi,
+        launcher: Launcher,
+        selector: str,
+        waiter: JobWaiter,
+        on_answers: Callable[[Admin, Answers], None] = lambda admin, answers: None,
+    ) -> None:
+        self._on_answers = on_answers
         self._api, self._launcher, self._selector, self._waiter = api, launcher, selector, waiter
         self._is_complete = False
         self.replaced: list[str] = []
@@ -128,6 +139,7 @@ class Rollout:
         # A new client each time, because gRPC keeps using the address that a replaced pod had.
         with self._launcher.admin() as admin:
             answers = ask(topology, admin, self._launcher.node_ids())
+            self._on_answers(admin, answers)
 
         def describe(node: NodeSpec) -> Member:
             name = pod_name(node)

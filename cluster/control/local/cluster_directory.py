@@ -5,7 +5,7 @@
                              an interrupted command needs to resume
     DIR/lock                 held (flock) by whichever command is changing something
     DIR/nodes/<id>/          the node's data, and node.log with its JSON lines
-    DIR/markers/             which shards have formed, and which nodes a supervisor runs
+    DIR/markers/             which shards are new or have formed, and which nodes a supervisor runs
     DIR/hosts/               what `azimuth node plan` has packed for each host
     DIR/audit.jsonl          which commands have changed the cluster (control/audit.py)
     DIR/events.jsonl         the events of removed nodes (control/monitoring/events.py)
@@ -35,6 +35,7 @@ from azimuth.cluster.control.local.upgrade_steps import upgrade_steps
 from azimuth.cluster.control.slowness import SystemClock
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.node.data_directory.files import NEW_NAME
+from azimuth.cluster.operations.bootstrap import FirstStart
 from azimuth.cluster.operations.platform import Notes, Platform, Topologies, unit_name
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.waiting import Waiter
@@ -55,16 +56,9 @@ from azimuth.cluster.system.directory import (
     give_back,
     is_ours_alone,
     make_directories,
-    save_atomically,
+    sync_directory,
 )
-from azimuth.cluster.system.markers import (
-    CREATED,
-    FORMED,
-    FOUNDERS,
-    SUPERVISED,
-    mark_shared,
-    shared_marker,
-)
+from azimuth.cluster.system.markers import FORMED, MARKERS_NAME, NEW, SUPERVISED, mark_shared, shared_marker
 from azimuth.cluster.system.security.tls import ADMIN, AUTHORITY, caller
 from azimuth.cluster.types import Az, NodeId, ShardId
 
@@ -273,9 +267,10 @@ class ClusterDirectory(Platform):
                 raise ConfigError(f"--dir {path}: not a directory")
             if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
                 raise ConfigError(f"--dir {path}: no permission to write there")
-            # A command that died before it wrote cluster.toml leaves a lock or `restoring`.
+            # A command that died before it wrote cluster.toml leaves a lock, markers or `restoring`.
             harmless = [
                 LOCK_NAME,
+                MARKERS_NAME,
                 RESTORING_NAME,
                 SNAPSHOTS_NAME,
                 TLS_NAME,
@@ -373,22 +368,26 @@ class ClusterDirectory(Platform):
     def store_notes(self, notes: Notes) -> None:
         self._write_state(replace(self.state(), begun=notes))
 
-    def load_founders(self, shard: ShardId) -> tuple[dict[str, int], bool]:
-        try:
-            raw = json.loads(self._marker(shard, FOUNDERS).read_bytes())
-            return dict(raw["founders"]), bool(raw["lost"])
-        except OSError, ValueError, KeyError, TypeError:
-            return {}, False
+    def first_start(self, shard: ShardId) -> FirstStart:
+        request = self._marker(shard, NEW)
+        if os.path.exists(request):
+            return FirstStart.REQUESTED
+        has_marker = any(request.parent.glob(f"{request.stem}.*"))  # any other marker is of a formed shard
+        is_used = has_marker or shard in self.config.formed_shards.split()
+        return FirstStart.USED if is_used else FirstStart.UNRECORDED
 
-    def store_founders(self, shard: ShardId, founders: dict[str, int], *, lost: bool) -> None:
-        path = self._marker(shard, FOUNDERS)
-        with suppress(OSError):  # a read-only directory keeps no evidence
-            make_directories(path.parent)
-            save_atomically(path, json.dumps({"founders": founders, "lost": lost}).encode())
+    def request_first_start(self, shard: ShardId) -> None:
+        mark_shared(self._marker(shard, NEW))
 
-    def forget_shard(self, shard: ShardId) -> None:
-        for kind in (FORMED, FOUNDERS):
-            self._marker(shard, kind).unlink(missing_ok=True)
+    def use_up_first_start(self, shard: ShardId) -> None:
+        with suppress(OSError):  # a read-only directory holds no request either
+            mark_shared(self._marker(shard, FORMED))
+        if os.path.exists(request := self._marker(shard, NEW)):
+            try:
+                request.unlink(missing_ok=True)
+                sync_directory(request.parent)
+            except OSError as error:
+                raise LaunchError(f"{request} cannot be deleted: {error.strerror}") from None
 
     def nodes_with_files(self) -> list[NodeId]:
         paths = self.directory.glob("nodes/*-[0-9][0-9][0-9]")
@@ -427,12 +426,13 @@ class ClusterDirectory(Platform):
                     ensure_certificates(config.tls_in(self.directory), config.topology)
                 marker = self.directory / RESTORING_NAME
                 marker.touch(mode=0o600) if restoring else marker.unlink(missing_ok=True)
+                for shard in config.topology.shards:
+                    mark_shared(shared_marker(self.directory, config.topology.cluster_id, shard.id, NEW))
                 save(config, self.config_path)
-                for shard in config.topology.shards if config.snapshots.archive_days else ():
-                    mark_shared(shared_marker(self.directory, config.topology.cluster_id, shard.id, CREATED))
         except BaseException:
             if not self.exists():
                 (self.directory / RESTORING_NAME).unlink(missing_ok=True)
+                shutil.rmtree(self.directory / MARKERS_NAME, ignore_errors=True)
             if not self.exists() and self._only_marked():
                 shutil.rmtree(self.directory / "nodes", ignore_errors=True)
             if made and not self.exists():

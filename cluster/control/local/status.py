@@ -55,10 +55,9 @@ from azimuth.cluster.errors import ConfigError, counted
 from azimuth.cluster.migration.commands.report import migration_for_status
 from azimuth.cluster.migration.completeness import UNFINISHED_RESTORE
 from azimuth.cluster.operations.admin import ask
-from azimuth.cluster.operations.bootstrap import why_majority_lost
+from azimuth.cluster.operations.bootstrap import why_majority_lost, why_not_formed, why_not_recovering
 from azimuth.cluster.operations.cluster_status import primary_of
 from azimuth.cluster.operations.find_unfinished import unfinished_operations
-from azimuth.cluster.operations.founders import formation_problem
 from azimuth.cluster.operations.node_status import SERVING_ROLES, NodeStatus, ServingState
 from azimuth.cluster.operations.progress import CopyProgress
 from azimuth.cluster.operations.settings import effective_topology
@@ -248,7 +247,8 @@ def shard_problem(launcher: Launcher, shard: ShardSpec, answers: Mapping[NodeId,
     `answers` holds the nodes' status replies."""
     if launcher.config.durability == "async":
         return None
-    problem = formation_problem(launcher, shard, answers) or why_majority_lost(shard, answers)
+    problem = why_not_formed(shard, answers, launcher.first_start(shard.id))
+    problem = problem or why_not_recovering(shard, answers) or why_majority_lost(shard, answers)
     return None if problem is None else problem.text
 
 

@@ -529,6 +529,18 @@ class LayoutReply(_message.Message):
     members: _containers.RepeatedScalarFieldContainer[bytes]
     def __init__(self, cluster_id: _Optional[str] = ..., records: _Optional[_Iterable[_Union[IntroduceRequest, _Mapping]]] = ..., stored: _Optional[bool] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., bind_host: _Optional[str] = ..., bind_port: _Optional[int] = ..., bind_peer_port: _Optional[int] = ..., node: _Optional[str] = ..., members: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
+class FirstStartRequest(_message.Message):
+    __slots__ = ("incarnation", "may_start")
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    MAY_START_FIELD_NUMBER: _ClassVar[int]
+    incarnation: int
+    may_start: bool
+    def __init__(self, incarnation: _Optional[int] = ..., may_start: _Optional[bool] = ...) -> None: ...
+
+class FirstStartReply(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class AcceptLossRequest(_message.Message):
     __slots__ = ("incarnation",)
     INCARNATION_FIELD_NUMBER: _ClassVar[int]

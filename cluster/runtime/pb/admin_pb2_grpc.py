@@ -5,7 +5,7 @@ import warnings
 
 from . import admin_pb2 as admin__pb2
 
-GRPC_GENERATED_VERSION = '1.86.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -113,6 +113,11 @@ class AdminStub:
                 '/azimuth.admin.Admin/Layout',
                 request_serializer=admin__pb2.LayoutRequest.SerializeToString,
                 response_deserializer=admin__pb2.LayoutReply.FromString,
+                _registered_method=True)
+        self.FirstStart = channel.unary_unary(
+                '/azimuth.admin.Admin/FirstStart',
+                request_serializer=admin__pb2.FirstStartRequest.SerializeToString,
+                response_deserializer=admin__pb2.FirstStartReply.FromString,
                 _registered_method=True)
         self.AcceptLoss = channel.unary_unary(
                 '/azimuth.admin.Admin/AcceptLoss',
@@ -275,6 +280,12 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FirstStart(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def AcceptLoss(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -429,6 +440,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Layout,
                     request_deserializer=admin__pb2.LayoutRequest.FromString,
                     response_serializer=admin__pb2.LayoutReply.SerializeToString,
+            ),
+            'FirstStart': grpc.unary_unary_rpc_method_handler(
+                    servicer.FirstStart,
+                    request_deserializer=admin__pb2.FirstStartRequest.FromString,
+                    response_serializer=admin__pb2.FirstStartReply.SerializeToString,
             ),
             'AcceptLoss': grpc.unary_unary_rpc_method_handler(
                     servicer.AcceptLoss,

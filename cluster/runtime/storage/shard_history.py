@@ -1,15 +1,11 @@
-"""Records that a shard has formed, outside the log, so that an empty disk is not taken for a first start.
+"""The files in which a node records, beside its log, how its shard has formed.
 
-    DATA/formed                          survives the loss of `wal/` and `snapshots/`. If this node took part
-                                         in forming the shard, the file holds a random number, its founder id
-    DATA/founders.json                   the founder ids of the other members
-    DATA/loss-accepted                   an operator has given up the data from before that founder id
-    CONFIG/markers/CLUSTER.SHARD.formed  beside cluster.toml: survives the loss of the data directory
+    DATA/formed          survives the loss of `wal/` and `snapshots/`. If this node took part in forming the
+                         shard, the file holds a random number, its founder id
+    DATA/founders.json   the founder ids of the other members
+    DATA/loss-accepted   an operator has given up the shard's earlier data
 
-The last file is skipped where the directory of cluster.toml is read-only. Losing either is harmless as long
-as one voter keeps its log (cluster/raft/bootstrap.py).
-
-If a shard forms twice, for example while its volumes are not mounted, both logs use the same terms and
+If a shard forms again after an accepted loss, and an old disk returns, both logs may use the same terms and
 indexes, and Raft would take them for equal. So a node refuses a member whose founder id has changed.
 """
 
@@ -27,7 +23,7 @@ from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.runtime.storage.data_directory import RealDataFiles
 from azimuth.cluster.system.config import ClusterConfig
 from azimuth.cluster.system.directory import save_atomically
-from azimuth.cluster.system.markers import CREATED, FORMED, mark_shared, shared_marker
+from azimuth.cluster.system.markers import FORMED, mark_shared
 from azimuth.cluster.types import Log, NodeId, ShardId
 
 FOUNDERS_NAME = "founders.json"
@@ -44,7 +40,6 @@ class HistoryFiles:
     def __init__(
         self,
         config: ClusterConfig,
-        config_directory: Path,
         shard: ShardId,
         data: Path,
         log: Log,
@@ -57,15 +52,11 @@ class HistoryFiles:
         usable Raft log."""
         self._files = RealDataFiles(data)
         self._own = data / FORMED
-        self._shared = shared_marker(config_directory, config.topology.cluster_id, shard, FORMED)
-        created = shared_marker(config_directory, config.topology.cluster_id, shard, CREATED)
-        self.is_new_cluster = os.path.exists(created) and os.access(created.parent, os.W_OK)
         self._accepted = data / ACCEPTED_NAME
         self._is_loss_accepted = os.path.exists(self._accepted)
         self._log = log
         self._run_blocking = run_blocking
-        formed_before = any(map(os.path.exists, (self._own, self._shared, data / BAD_NAME)))
-        formed_before |= shard in config.formed_shards.split()
+        formed_before = any(map(os.path.exists, (self._own, self._accepted, data / BAD_NAME)))
         has_slots = bool(config.topology.shard(shard).slots)  # a shard that is added later has no seed
         self.history = ShardHistory(formed_before=formed_before, needs_seed=config.restored and has_slots)
         self._founder_id = _read_number(self._own)
@@ -120,37 +111,22 @@ class HistoryFiles:
         ]
 
     def record_formed(self, *, as_founder: bool) -> None:
-        if as_founder and self.history.loss_accepted:
-            self.record_accepted_loss()
         self._run_blocking(lambda: self._write(secrets.randbits(52) + 1 if as_founder else 0))
 
     def record_accepted_loss(self) -> None:
+        mark_shared(self._accepted)
         self._is_loss_accepted = True
-        self._run_blocking(lambda: self._mark(self._accepted))
 
     def counters(self) -> dict[str, int]:
-        """Return this node's bootstrap id as the status counter `founder_id`, and whether it has a `wal.bad`.
-
-        The id is a random number that the node chose when the shard was bootstrapped, or 0 if the node joined
-        later. It is left out until it is on disk.
-        """
-        founder = {} if self._founder_id is None else {"founder_id": self._founder_id}
+        """Return, as status counters, whether this node has a `wal.bad` and has accepted a loss."""
         # The operator may move the log away while the node runs, but only a start can create one.
         self._has_set_aside_log = self._has_set_aside_log and has_set_aside_log(self._files)
         return {
-            **founder,
             "has_set_aside_log": int(self._has_set_aside_log),
             "loss_accepted": int(self._is_loss_accepted),
         }
 
-    def _mark(self, path: Path) -> None:
-        try:
-            mark_shared(path)
-        except OSError as error:
-            self._log.info("marker_not_written", path=str(path), reason=error.strerror)
-
     def _write(self, founder_id: int) -> None:
-        self._mark(self._shared)
         try:
             if self._founder_id is None:
                 save_atomically(self._own, b"%d\n" % founder_id)

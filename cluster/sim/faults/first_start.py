@@ -1,4 +1,4 @@
-"""A realistic first start: every disk is empty, and the voters form their shard by querying each other.
+"""A realistic first start: every disk is empty, and the voters form their shard on request.
 
 In other runs the simulator forms the shards itself, by starting their nodes as voters. Here nodes start late,
 crash, and lose their disks while the shard forms, and new members join without a log. Only the nodes of the
@@ -9,14 +9,18 @@ import random
 from dataclasses import replace
 from functools import partial
 
+from azimuth.cluster.operations.first_start import Step, next_step
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.types import ShardId
 
 SHARE = 0.15  # of the runs that keep snapshots
 LATE_US_MAX = 300_000
 FAULTS_MAX = 8
 DOWN_US_MAX = 300_000
+POLL_US = 10_000
 
 
 def draw_first_start(config: SimConfig) -> SimConfig:
@@ -28,6 +32,19 @@ def draw_first_start(config: SimConfig) -> SimConfig:
     """
     is_drawn = random.Random(f"first start {config.seed}").random() < SHARE
     return replace(config, first_start=True) if is_drawn and config.snapshot_bytes else config
+
+
+def request_first_start(sim: SimCluster, shard: ShardId, *, is_requested: bool = True) -> None:
+    """Act like `azimuth up` for `shard`, until that has a leader. `is_requested` is False once the request
+    is used up."""
+    nodes = [sim.machines[spec.id].node for spec in sim.topology.shard(shard).nodes]
+    voters = [node.inner.bootstrap if isinstance(node, AzimuthNode) else None for node in nodes]
+    step = next_step([None if it is None else it.phase for it in voters], is_requested=is_requested)
+    for voter in filter(None, voters) if step in (Step.PREPARE, Step.START) else ():
+        voter.request_first_start(may_start=step is Step.START)
+    is_requested &= step in (Step.WAIT, Step.PREPARE)
+    if sim.leader_of(shard) is None:
+        sim.world.after(POLL_US, partial(request_first_start, sim, shard, is_requested=is_requested))
 
 
 def schedule_first_start(sim: SimCluster) -> int:

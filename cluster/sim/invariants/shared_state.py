@@ -75,15 +75,11 @@ class SharedStateCheck:
         send(to, message)
 
     def _on_proposed(self, shard: ShardId, entry: Entry) -> None:
-        members, record = self._sim.members_of(shard), _history_record(entry)
+        record = _history_record(entry)
         if entry.kind is EntryKind.CONTROL:
             users = acl.decode(entry.payload)
             earlier = self._proposed_users[shard].setdefault((entry.term, users.version), users)
             assert earlier == users, f"a leader proposes two users of version {users.version} (34)"
-        if entry.index == 1 and members and self._sim.owners.log_of(shard).lost is None:
-            assert not all(isinstance(it.node, AzimuthNode) and it.node.awaits_archive for it in members), (
-                f"shard {shard} forms before its archive has answered (35)"
-            )
         term, piece_us = self._last_piece.pop(shard, (0, 0))
         if entry.kind is EntryKind.PIECE:
             self._last_piece[shard] = entry.term, self._sim.world.now

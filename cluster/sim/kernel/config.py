@@ -196,7 +196,6 @@ class SimConfig:
     reverts_a_shard: bool = False  # at the end, a shard starts from copies of its first disks
     outdated_node_percent: float = 0.0  # share of planned commands with a fault of outdated_nodes.py
     short_lease_percent: float = 0.0  # share of node starts with a shorter lease and heartbeat
-    archive_answer_us: int = 0  # a node without a log waits this long for an empty archive
     spare_azs: tuple[Az, ...] = ()  # AZs in which the faults may replace a member of each shard, in order
     victim: int = 0  # index of the only AZ whose disks may be corrupted or lost
     final_operations: tuple[FinalOperation, ...] = ()  # after the healing (sim/final_operations.py)

@@ -180,6 +180,8 @@ class Machine:
         assert self.process is None
         self.disk.lose()
         self.layout = ()
+        if self.history_store is not None:
+            self.history_store = type(self.history_store)()
         self.disk.damages = self.disk.flips = self.disk.snapshot_flips = 0
         self.watcher.on_lost(self.id)
 

@@ -28,23 +28,21 @@ class SimLayout(LayoutStore):
 
 
 class SimHistory:
-    """A `HistoryStore` for one node. If it `has_marker` beside cluster.toml, it remembers over the loss of
-    its disk that its shard has formed. Otherwise it models a cluster.toml on a read-only volume."""
+    """The `HistoryStore` on one disk."""
 
     founder_id = 0
-    is_new_cluster = False
 
-    def __init__(self, *, has_marker: bool) -> None:
-        self._has_marker = has_marker
+    def __init__(self) -> None:
         self._has_formed = False
 
     @property
     def history(self) -> ShardHistory:
         return ShardHistory(formed_before=self._has_formed)
 
-    def record_accepted_loss(self) -> None: ...
+    def record_accepted_loss(self) -> None:
+        self._has_formed = True
 
     def record_founder(self, member: NodeId, founder_id: int) -> None: ...
 
     def record_formed(self, *, as_founder: bool) -> None:
-        self._has_formed = self._has_marker
+        self._has_formed = True

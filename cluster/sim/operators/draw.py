@@ -70,7 +70,6 @@ def draw_operators(config: SimConfig) -> SimConfig:
         loses_a_shard=rng.random() < (0.8 if "shared state" in groups else 0.15),
         node_files=rng.choice(("current", "outdated", "edited")),
         short_lease_percent=rng.choice((0, 30, 30)),
-        archive_answer_us=rng.choice((0, 0, 0, 0, 400_000)),
         limits=tuple(
             LoweredLimit(name, rng.choice(it)) for name, it in OPERATOR_LIMITS.items() if rng.random() < 0.9
         ),

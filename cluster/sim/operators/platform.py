@@ -13,6 +13,7 @@ from typing import Final
 from azimuth.cluster.az.topology import NodeSpec, Topology, even_slot_ranges, placement_risk
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node.shutdown import leave
+from azimuth.cluster.operations.bootstrap import FirstStart
 from azimuth.cluster.operations.placement import HostProbe
 from azimuth.cluster.operations.platform import Notes, Platform
 from azimuth.cluster.operations.progress import Progress
@@ -35,7 +36,7 @@ class Directory:
     name: str
     topology: Topology
     notes: Notes = field(default_factory=dict)
-    founders: dict[ShardId, tuple[dict[str, int], bool]] = field(default_factory=dict)
+    new_shards: set[ShardId] = field(default_factory=set)  # whose first start is requested
     started: set[NodeId] = field(default_factory=set)  # the nodes that read this cluster.toml
     engine_version: str = ""  # installed by an upgrade
     is_locked: bool = False
@@ -96,12 +97,16 @@ class SimPlatform(Platform):
         self.process.step(is_change=False)
         self.files.notes = notes
 
-    def load_founders(self, shard: ShardId) -> tuple[dict[str, int], bool]:
-        return self.files.founders.get(shard, ({}, False))
+    def first_start(self, shard: ShardId) -> FirstStart:
+        return FirstStart.REQUESTED if shard in self.files.new_shards else FirstStart.USED
 
-    def store_founders(self, shard: ShardId, founders: dict[str, int], *, lost: bool) -> None:
+    def request_first_start(self, shard: ShardId) -> None:
         self.process.step(is_change=False)
-        self.files.founders[shard] = founders, lost
+        self.files.new_shards.add(shard)
+
+    def use_up_first_start(self, shard: ShardId) -> None:
+        self.process.step(is_change=False)
+        self.files.new_shards.discard(shard)
 
     def is_supervised(self, node: NodeId) -> bool:
         return False

@@ -24,6 +24,7 @@ CHANGES: Final = (
     "Introduce",
     "Transfer",
     "Access",
+    "FirstStart",
     "AcceptLoss",
 )
 RECONNECT_S: Final = 0.1

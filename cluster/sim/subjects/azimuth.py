@@ -132,13 +132,6 @@ class AzimuthNode:
         self._receive: Callable[[NodeId, Any], None] = self._deliver
         if self.data_loop is not None:
             self._use_data_loop(process, self.data_loop)
-        self.awaits_archive = bool(config.archive_answer_us) and self.inner.bootstrap.maybe_await_archive()
-        if self.awaits_archive:
-            process.after(config.archive_answer_us, self._on_archive_answer)
-
-    def _on_archive_answer(self) -> None:
-        self.awaits_archive = False
-        self.inner.bootstrap.on_archive_answer(has_data=False)
 
     def _quiesce_between_ticks(self, process: SimProcess) -> None:
         """Replace the simulator's periodic Raft tick with the production timer (`Ticks`), which pauses while

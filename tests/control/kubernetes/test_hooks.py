@@ -123,15 +123,6 @@ def test_shard_whose_statefulset_was_pruned_returns_with_its_volumes_and_slots(k
     assert (kubernetes.config_shards(), kubernetes.volumes) == before
 
 
-def test_upgrade_of_a_cluster_that_has_started_again_empty_fails(kubernetes) -> None:
-    kubernetes.helm()
-    data = kubernetes.objects["configmaps", "db-cluster"]["data"]
-    data["cluster.toml"] = data["cluster.toml"].replace('formed_shards = "0001"', "")  # as in older releases
-    kubernetes.access = Access()
-    with pytest.raises(AzimuthError, match="lost all its volumes"):
-        kubernetes.helm()
-
-
 def test_upgrade_after_an_accepted_loss_restores_the_first_user_and_the_settings(kubernetes) -> None:
     kubernetes.helm(parameters={"hz": 20})
     kubernetes.access, kubernetes.settings = Access(), {}

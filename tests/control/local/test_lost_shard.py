@@ -50,7 +50,6 @@ def test_loss_is_not_accepted_until_the_other_shard_can_give_its_state(
     monkeypatch, tmp_path, other, known, message
 ):
     monkeypatch.setattr(accept_loss, "ELECTION_TIMEOUT_S", 0)
-    monkeypatch.setattr(accept_loss, "has_formed_again", lambda *_: True)  # the record of an earlier loss
     topology, voters = make_topology(shards=2), [node.id for node in SHARD.nodes]
     counters = {"bootstrap_phase": BootstrapPhase.LOST, "incarnation": 1, "shards_known": known}
     found = {node: node_status(voters=voters, counters=counters) for node in voters}

@@ -372,6 +372,10 @@ def test_manifests_give_a_cluster_that_can_be_administered_and_updated(kubernete
     files = [f"--from-file={path}" for path in (here / "tls" / "ca.crt", *here.glob("tls/0001-*"))]
     kubernetes.kubectl("create", "secret", "generic", "azimuth-tls", *files)
     apply("1")
+    kubernetes.wait_until(
+        lambda: "first start" in kubernetes.execute("status", "--json").stdout, "the nodes wait"
+    )
+    kubernetes.azimuth("init")
     kubernetes.wait_until(lambda: sum(map(kubernetes.is_ready, kubernetes.pods())) == 3, "the pods are ready")
     kubernetes.azimuth("status", "--wait")
     kubernetes.azimuth("user", "create", "admin", "--password-file", "-", stdin=PASSWORD)
