@@ -106,7 +106,7 @@ def test_wrong_command_breaks_an_invariant(monkeypatch, command, invariant):
         ("shard.routing.member_change._check_placement", None, {}, "acts on a request"),
         ("shard.routing.member_change._check_id", None, {}, "same id"),
         ("node.history.HistoryLog.maybe_store", True, {"shards": 2}, "sends functions"),
-        ("node.shard_changes.check_has_no_slots", None, {"shards": 2}, "closed with slots"),
+        ("node.shard_changes.check_has_no_slots", None, {"shards": 2, "seed": 2}, "closed with slots"),
     ],
 )
 def test_missing_guard_of_a_node_breaks_an_invariant(monkeypatch, guard, result, changes, text):
