@@ -39,6 +39,7 @@ _ERRORS: Final = re.compile(rb"^# Errorstats\r\n(?:errorstat_[^\n]*\n)*", re.M)
 _ERROR: Final = re.compile(rb"^errorstat_([^:\r\n]*):count=(\d+)", re.M)
 _STATS: Final = re.compile(rb"^# Stats\r\n(?:[^\r\n]+\r\n)*", re.M)
 _PRIMARY: Final = re.compile(rb"^master_host:[^\n]*\nmaster_port:[^\n]*\nmaster_link_status:[^\n]*\n", re.M)
+_NEEDS_PRIMARY: Final = re.compile(rb"glide|SE\.Redis", re.I)  # valkey-glide and StackExchange.Redis
 
 
 class Plus(NamedTuple):
@@ -223,6 +224,32 @@ def as_node(
     return with_facts(
         {**facts, "total_error_replies": Plus(sum(errors.values()))}, change_text(reply, change)
     )
+
+
+def asks_for_role(args: Sequence[bytes], library: Mapping[bytes, bytes]) -> bool:
+    """Return whether a follower must show itself as a replica in its reply to the INFO command `args`.
+
+    Clients that choose one primary from a list of nodes send INFO REPLICATION, and keep switching if several
+    nodes claim that role. But some libraries refuse to use a single node that does not claim it. `library`
+    has the client's CLIENT SETINFO fields.
+    """
+    needs_primary = _NEEDS_PRIMARY.search(library.get(b"lib-name", b""))
+    return len(args) == 2 and args[1].lower() == b"replication" and not needs_primary
+
+
+def as_replica(reply: bytes, replication: Replication) -> bytes:
+    """Rewrite the leader's INFO reply so that it describes a replica of that leader. The reply stays
+    unchanged if this node knows no other primary."""
+    if replication.primary is None:
+        return reply
+    role = b"\nrole:slave\r\n%bslave_repl_offset:%d\r\n" % (_primary_lines(replication), replication.offset)
+
+    def change(body: bytes) -> bytes:
+        return _REPLICAS.sub(
+            lambda found: _replica_lines(replication), body.replace(b"\nrole:master\r\n", role)
+        )
+
+    return change_text(reply, change)
 
 
 def with_facts(facts: Mapping[str, object], reply: bytes) -> bytes:

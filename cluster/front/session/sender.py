@@ -220,7 +220,7 @@ class Sender:
         elif spec.full_name in command_sets.OF_ALL_NODES:
             raw, rewrite = self._host.ask_leader_too(client, command.args)
         elif spec.name == "info":
-            rewrite = partial(at_this_port, self._host)
+            rewrite = partial(at_this_port, self._host, client, command.args)
         elif spec.full_name == "script|load":
             rewrite = self.cache_when_loaded(command, None, is_forwarded=True)
         kind, blocks = kind_of(spec, command.args), _has_timeout(spec)

@@ -482,7 +482,7 @@ class TransactionCommands:
             elif is_local:
                 raw, rewrite = self._sender.translate(command, spec)
             elif spec.name == "info":
-                rewrite = partial(at_this_port, self._host)
+                rewrite = partial(at_this_port, self._host, self._client, command.args)
             if spec.full_name == "script|load" and position > transaction.last_script_flush:
                 rewrite = self._sender.cache_when_loaded(command, rewrite, is_forwarded=not is_local)
             commands.append(raw)

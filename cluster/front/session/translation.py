@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from functools import partial
 
+from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.commands import client_counts, command_info, config, cursors, info
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, libraries_as_written
 from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_elements, change_text
@@ -136,11 +137,14 @@ def _last_save(host: SessionHost, reply: bytes) -> bytes:
     return f":{saved}\r\n".encode() if saved and reply[:1] == b":" else reply
 
 
-def at_this_port(host: SessionHost, reply: bytes) -> bytes:
+def at_this_port(host: SessionHost, client: Client, args: list[bytes], reply: bytes) -> bytes:
     """Replace the port, TLS and availability zone fields in the leader's INFO reply with this node's values,
-    and correct its numbers of clients. Used when this node has forwarded a client's INFO to the leader."""
+    and correct its numbers of clients and its role. Used when this node has forwarded the client's INFO, with
+    the words `args`, to the leader."""
     about_port = ("tcp_port", "listener0", "availability_zone", "tls_", "native_")
     facts = host.facts()
+    if host.engine_host is not None and info.asks_for_role(args, client.record.library):
+        reply = info.as_replica(reply, host.engine_host.replicas.replication())
     reply = change_text(reply, partial(client_counts.with_each_client_once, facts))
     return info.with_facts({name: fact for name, fact in facts.items() if name.startswith(about_port)}, reply)
 
