@@ -9,7 +9,11 @@ const { Cluster } = require("ioredis");
 
 const url = new URL(process.env.REDIS_URL ?? "redis://127.0.0.1:7001");
 const connection = new Cluster([{ host: url.hostname, port: Number(url.port) }], {
-  redisOptions: { maxRetriesPerRequest: null },
+  redisOptions: {
+    maxRetriesPerRequest: null,
+    username: decodeURIComponent(url.username),
+    password: decodeURIComponent(url.password),
+  },
 });
 const QUEUE = "{mails}"; // the braces keep all keys of the queue in one slot
 

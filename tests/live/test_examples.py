@@ -19,6 +19,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.live.example import ADDRESS, ExampleResult, constants, names, opened, run_example
 from azimuth.cluster.system.valkey.binary import find_engine
+from tests.support.cluster_fixtures import make_cluster as make_cluster
 from tests.support.programs import AZIMUTH
 from tests.support.selection import needs_tool
 from tests.support.waiting import wait_until
@@ -172,7 +173,7 @@ with opened(sys.argv[1]) as users:
 @pytest.mark.parametrize("name", ["jobs", "reports", pytest.param("mails", marks=DOWNLOADS)])
 def test_access_string_of_the_manual_is_enough_for_rq_celery_and_bullmq(name: str, make_cluster) -> None:
     access = re.findall(r'--access "([^"]+)"', (ROOT.parent / "docs/operate/access.md").read_text())[0]
-    cluster = make_cluster(plain=True)
+    cluster = make_cluster(shards=1, plain=name != "mails")  # BullMQ has a cluster client
     for user, rules in (("admin", "+@all"), ("app", access)):
         line = f"user {user} on #{hashlib.sha256(b'secret').hexdigest()} sanitize-payload {rules}"
         command = [*AZIMUTH, "user", "create", user, "--access", line, "--dir", cluster.launcher.directory]
