@@ -15,6 +15,7 @@ Columns and the ends of values are not tracked.
 
 import re
 import tomllib
+import unicodedata
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
@@ -46,8 +47,12 @@ def read_toml(text: str, file: str) -> Table:
 
 def _not_toml(message: str, text: str) -> str:
     """Reformat a tomllib error message to start with its line number."""
-    match = re.fullmatch(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", message, re.DOTALL)
+    match = re.fullmatch(r"(.*) \(at (?:line (\d+), column (\d+)|end of document)\)", message, re.DOTALL)
     what, line = (match[1], match[2]) if match else (message, None)
+    # Pasted text often has a character that looks like a space or a quote.
+    char = text.split("\n")[int(line) - 1][int(match[3]) - 1 :][:1] if match and line else ""
+    if not char.isascii():
+        what += f", at U+{ord(char):04X} {unicodedata.name(char, '')}"
     return f"{line or text.count(chr(10), 0, len(text) - 1) + 1}: not TOML: {one_line(what)}"
 
 

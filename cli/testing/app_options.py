@@ -8,6 +8,7 @@ import click
 
 from azimuth.cli.options import module_option
 from azimuth.cli.testing.run_options import NumberRange
+from azimuth.cluster.access.access_string import parse_access
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.scenario.schema import NEEDS_SHARDS, TARGETS, Scenario
 
@@ -29,10 +30,19 @@ _OPTIONS: Final = (
         help="How long to wait for the program's first command, for its exit, and for --check.  [default: "
         "60, more on a slow machine]",
     ),
-    click.option("--router", is_flag=True, help="Connect --app through `azimuth router`."),
-    click.option("--plain", is_flag=True, help="Use one shard that looks like a single Redis."),
+    click.option(
+        "--router",
+        is_flag=True,
+        help="Connect --app through `azimuth router`, so it needs no cluster client.",
+    ),
+    click.option(
+        "--plain", is_flag=True, help="Use a plain cluster, if production has one. It has one shard."
+    ),
     click.option("--tls", is_flag=True, help="Use TLS. AZIMUTH_CA_FILE has the authority's certificate."),
     click.option("--users", is_flag=True, help="Require a login. AZIMUTH_URL has the user and password."),
+    click.option(
+        "--access", metavar="RULES", help="Like --users, but the user of --app has this access string."
+    ),
     module_option,
 )
 
@@ -56,10 +66,15 @@ class AppSettings:
     users: bool = False
     modules: tuple[str, ...] = ()
     router: bool = False
+    access: str | None = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "users", self.users or self.access is not None)
 
     def arguments(self) -> list[str]:
         """Return the command line arguments that select these settings."""
         values = [("--app", self.app), ("--check", self.check), *(("--module", it) for it in self.modules)]
+        values.append(("--access", self.access))
         values.append(("--app-timeout", None if self.timeout_s is None else f"{self.timeout_s:g}"))
         flags = {"--plain": self.plain, "--tls": self.tls, "--users": self.users, "--router": self.router}
         words = [word for option, value in values if value is not None for word in (option, value)]
@@ -72,8 +87,9 @@ class AppSettings:
                 raise click.UsageError(f"{option} is empty; give a shell command")
         if self.app is None and (self.check is not None or self.timeout_s is not None):
             raise click.UsageError("--check and --app-timeout need --app")
-        if self.app is None and self.router:
-            raise click.UsageError("--router needs --app")
+        if self.app is None and (self.router or self.access is not None):
+            raise click.UsageError(f"{'--router' if self.router else '--access'} needs --app")
+        parse_access(self.access or "")
         if on == "sim" and (self.app or self.tls or self.modules):
             raise click.UsageError("--app, --tls and --module need real processes; leave --on sim out")
         if compare is not None and self != AppSettings():

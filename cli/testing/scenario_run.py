@@ -409,7 +409,9 @@ def run_live(scenario: Scenario, seed: int, durability: Durability, how: RunSett
     keep = aside if how.report is None else how.report / name
     app = how.app
     application = (
-        None if app.app is None else UserApplication(app.app, app.check, app.timeout_s, router=app.router)
+        None
+        if app.app is None
+        else UserApplication(app.app, app.check, app.timeout_s, router=app.router, access=app.access)
     )
     live = (OperationsRun if how.operations else LiveRun)(
         scenario, seed=seed, durability=durability, netns=how.netns, keep=keep, ports=how.ports or (),

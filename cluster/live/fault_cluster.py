@@ -18,6 +18,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError, shown
 from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster, wait_until
 from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster, why_not
+from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.live.scenario_run import LiveScene, StatusWatch
 from azimuth.cluster.scenario.document import parse_document
 from azimuth.cluster.scenario.effects import REPAIRS, StepDone, Undo
@@ -78,8 +79,8 @@ def fault_step(shards: int, action: str, target: str | None, options: Mapping[st
     (step,) = scenario_with(shards, [table]).steps
     if (reason := why_not(step, durability="journal", netns=False)) is not None:
         raise ConfigError(f"{action}: {reason}, which only `azimuth scenario run` has")
-    if step.options.silent and action == "isolate":
-        raise ConfigError("in a test, only kill and power_cut can be silent")
+    if step.options.silent and (action == "isolate" or step.is_on_router):
+        raise ConfigError("in a test, only kill and power_cut can be silent, and only on nodes")
     if any(target.selector == APP for target in step.targets):
         raise ConfigError(f"only `azimuth scenario run` knows the shard of `{APP}`; give {KEY_PREFIX}KEY")
     return step
@@ -96,7 +97,8 @@ class FaultCluster(AzimuthCluster):
         self._active_faults = 0
 
     def _create(self, options: UpOptions, hosts: Mapping[str, str]) -> None:
-        setup = Setup(plain=bool(options.plain), modules=tuple(map(str, find_modules(options.modules))))
+        modules = tuple(map(str, find_modules(options.modules)))
+        setup = Setup(plain=bool(options.plain), tls=bool(options.tls), modules=modules)
         scenario = replace(scenario_with(options.shards or 1, []), setup=setup)
         tools = FaultTools(proxy=True, shim=True)
         self._live = LiveCluster(scenario, self.directory, durability="journal", tools=tools, seed=1)
@@ -112,6 +114,10 @@ class FaultCluster(AzimuthCluster):
         timers.start()
         self._cleanup.callback(timers.join)
         self._cleanup.callback(self._closing.set)
+
+    def _start_router(self) -> TemporaryRouter:
+        self._live.routers.append(router := super()._start_router())
+        return router
 
     def _run_timers(self) -> None:
         """Run the callbacks that faults have scheduled, such as the stalls of a slow engine."""
@@ -132,6 +138,8 @@ class FaultCluster(AzimuthCluster):
         and FaultHadNoEffect if it changed nothing.
         """
         step = fault_step(len(self.shards), action, target, options)
+        if step.is_on_router and self.router is None:
+            raise ConfigError("the cluster has no router; run pytest with --azimuth-router")
         if not self._active_faults:
             self._await_new_statuses()
         if step.options.silent:

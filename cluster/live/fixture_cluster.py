@@ -28,13 +28,18 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions
 from azimuth.cluster.control.slowness import given, measured, slowness, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.live.clients.redis_py import SOCKET_TIMEOUT_S, connect
+from azimuth.cluster.live.harness.setup import PROGRAM_USER, create_program_user, create_users
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.live.load_balancer import LoadBalancer
+from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.replace_node import replace_node
 from azimuth.cluster.operations.waiting import Waiter
+from azimuth.cluster.scenario.schema import RouterPart
+from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.security.tls import AUTHORITY
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 
 FLUSH_TIMEOUT_S = 120.0
@@ -55,6 +60,8 @@ class AzimuthCluster:
         self._admin_lock = threading.Lock()
         self._clients: list[Any] = []
         self._load_balancer: LoadBalancer | None = None
+        self._router: TemporaryRouter | None = None
+        self._access: str | None = None
         self._silent: list[
             tuple[str, int]
         ] = []  # the load balancer skips these, as health checks would cause
@@ -68,18 +75,24 @@ class AzimuthCluster:
         *,
         plain: bool = False,
         modules: Sequence[str] = (),
+        router: bool = False,
+        tls: bool = False,
+        access: str | None = None,
     ) -> AzimuthCluster:
         """Start a cluster and return it once every shard serves. Raises AzimuthError, after cleaning up, on
         failure.
 
         `hosts` maps AZs to the local addresses that they should listen on. With `plain`, the cluster has one
-        shard and looks like a single Redis server. `modules` are the values of `azimuth up --module`.
+        shard and looks like a single Redis server. `modules` are the values of `azimuth up --module`. With
+        `router`, `address` is a router's. With `access`, clients log in as a user with that access string.
         """
         cluster = cls()
+        cluster._access = access
+        options = UpOptions(shards=shards, azs=tuple(azs), plain=plain, modules=tuple(modules), tls=tls)
         try:
-            cluster._up(
-                UpOptions(shards=shards, azs=tuple(azs), plain=plain, modules=tuple(modules)), hosts or {}
-            )
+            cluster._up(options, hosts or {})
+            if router:
+                cluster._start_router()
         except BaseException:
             cluster.close()
             raise
@@ -100,12 +113,33 @@ class AzimuthCluster:
         self._admin = self._launcher.admin()
         self._first_azs = {shard.id: shard.nodes[0].az for shard in self._launcher.topology.shards}
         self.wait_healthy()
+        if self._access is not None:
+            create_users(self._launcher)  # for the plugin's own commands
+            create_program_user(self._launcher, self._access)
         if options.plain:
             self._load_balancer = LoadBalancer(
                 lambda: [it for it in self.addresses if it not in self._silent]
             )
         for host, port in () if options.plain else self.addresses:
-            wait_until(partial(knows_all_slots, host, port), f"{host}:{port} knows all primaries")
+            wait_until(partial(self._knows_all_slots, host, port), f"{host}:{port} knows all primaries")
+
+    def _start_router(self) -> TemporaryRouter:
+        options = RouterPart(primary_wait_ms=round(RouterPart().primary_wait_ms * slowness()))
+        self._router = TemporaryRouter(self._launcher, *options.arguments())
+        return self._router
+
+    def _knows_all_slots(self, host: str, port: int) -> bool:
+        """Return whether the node's CLUSTER SLOTS reply covers every slot.
+
+        A node that has just started does not yet know the other shards' primaries. A cluster client that
+        connects during that time fails.
+        """
+        try:
+            with self.admin_client(host, port, socket_timeout=5) as client:
+                rows: Any = client.execute_command("CLUSTER", "SLOTS")
+        except REDIS_ERRORS:
+            return False
+        return bool(sum(row[1] - row[0] + 1 for row in rows) == SLOT_COUNT)
 
     def close(self) -> None:
         """Stop every process and delete the directory. Idempotent. Ctrl-C is deferred until cleanup is
@@ -113,8 +147,9 @@ class AzimuthCluster:
         with uninterrupted(), ExitStack() as undo:  # runs in reverse order, even if a step fails
             undo.callback(self._temporary.close)
             undo.callback(self._admin.close)
-            if self._load_balancer is not None:
-                undo.callback(self._load_balancer.close)
+            for listener in (self._load_balancer, self._router):
+                if listener is not None:
+                    undo.callback(listener.close)
             for client in self._clients:
                 undo.callback(client.close)
             self._clients = []
@@ -143,16 +178,35 @@ class AzimuthCluster:
 
     @property
     def address(self) -> tuple[str, int]:
-        """The host and port for a client that is given only one. In a plain cluster they belong to a load
-        balancer and survive the loss of any AZ. Otherwise they are those of one node, from which the client
-        discovers the others."""
-        return self.addresses[0] if self._load_balancer is None else self._load_balancer.address
+        """The host and port for a client that is given only one. They belong to the router if there is one,
+        or to a plain cluster's load balancer, and then survive the loss of any AZ. Otherwise they are those
+        of one node, from which the client discovers the others."""
+        listener = self._router or self._load_balancer
+        return self.addresses[0] if listener is None else listener.address
 
     @property
     def url(self) -> str:
-        """The redis:// URL of `address`."""
-        host, port = self.address
-        return f"redis://{host}:{port}"
+        """The URL of `address`: rediss:// with TLS, and with the login if the cluster requires one."""
+        (host, port), login = self.address, f"{self.username}:{self.password}@" if self.username else ""
+        return f"{'rediss' if self.ca_file else 'redis'}://{login}{host}:{port}"
+
+    @property
+    def username(self) -> str | None:
+        return None if self._access is None else PROGRAM_USER
+
+    @property
+    def password(self) -> str | None:
+        return None if self._access is None else PASSWORD
+
+    @property
+    def ca_file(self) -> str | None:
+        """The path of the certificate that clients must trust, or None without TLS."""
+        config = self._launcher.config
+        return str(config.tls_in(self.directory) / f"{AUTHORITY}.crt") if config.tls else None
+
+    @property
+    def router(self) -> TemporaryRouter | None:
+        return self._router
 
     @property
     def azs(self) -> list[str]:
@@ -169,22 +223,35 @@ class AzimuthCluster:
         return [(node.host, node.port) for node in nodes if not node.journal_only]
 
     def client(self, **options: Any) -> Any:
-        """Return a redis-py client that never resends a command by itself: a `Redis` for a plain cluster, and
-        otherwise a `RedisCluster`. It is closed with the cluster.
+        """Return a redis-py client that never resends a command by itself: a `Redis` for a router or a plain
+        cluster, and otherwise a `RedisCluster`. It is closed with the cluster.
 
         `options` are passed to redis-py.
         """
-        if self.plain:
+        options = self._security(self.username) | options
+        if self.plain or self._router is not None:
+            wait_s = 0 if self._router is None else RouterPart().primary_wait_ms / 1000
             defaults: dict[str, Any] = {
                 "decode_responses": True,
                 "retry": Retry(NoBackoff(), 0),
-                "socket_timeout": SOCKET_TIMEOUT_S * slowness(),
+                "socket_timeout": (SOCKET_TIMEOUT_S + wait_s) * slowness(),
             }
             client = redis.Redis(*self.address, **(defaults | options))
         else:
             client = wait_for_client(self.addresses, **options)
         self._clients.append(client)
         return client
+
+    def admin_client(self, host: str, port: int, db: int = 0, **options: Any) -> Any:
+        """Return a redis-py client for one node, with all permissions and without retries. The caller must
+        close it."""
+        security = self._security(self.username and WRITER)
+        return redis.Redis(host, port, db, retry=Retry(NoBackoff(), 0), **security, **options)
+
+    def _security(self, username: str | None) -> dict[str, Any]:
+        """Return redis-py's options for TLS and for the login."""
+        tls = {"ssl": True, "ssl_ca_certs": self.ca_file} if self.ca_file else {}
+        return {**tls, **({"username": username, "password": PASSWORD} if username else {})}
 
     @property
     def primaries(self) -> dict[str, str]:
@@ -309,7 +376,7 @@ class AzimuthCluster:
 
     def _flush_shard(self, shard: str) -> bool:
         spec = self._launcher.node(NodeId(self.primary(ShardId(shard))))
-        with redis.Redis(host=spec.host, port=spec.port, socket_timeout=FLUSH_TIMEOUT_S) as node:
+        with self.admin_client(spec.host, spec.port, socket_timeout=FLUSH_TIMEOUT_S) as node:
             try:
                 return bool(node.flushall())
             except REDIS_ERRORS:
@@ -338,20 +405,6 @@ def placed(topology: Topology, hosts: Mapping[str, str]) -> Topology:
         for shard in topology.shards
     )
     return replace(topology, shards=shards)
-
-
-def knows_all_slots(host: str, port: int) -> bool:
-    """Return whether the node's CLUSTER SLOTS reply covers every slot.
-
-    A node that has just started does not yet know the other shards' primaries. A cluster client that connects
-    during that time fails.
-    """
-    try:
-        with redis.Redis(host=host, port=port, socket_timeout=5) as client:
-            rows: Any = client.execute_command("CLUSTER", "SLOTS")
-    except REDIS_ERRORS:
-        return False
-    return bool(sum(row[1] - row[0] + 1 for row in rows) == SLOT_COUNT)
 
 
 def wait_until(true: Callable[[], bool], what: str, timeout_s: float = HEAL_TIMEOUT_S) -> None:

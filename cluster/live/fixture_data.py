@@ -10,8 +10,6 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 import redis
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import change_settings
@@ -105,8 +103,9 @@ class SavedData:
 
         def attempt(shard: str) -> bool:
             node = launcher.node(NodeId(self._cluster.primary(shard)))
-            options: dict[str, Any] = {"socket_timeout": FLUSH_TIMEOUT_S, "retry": Retry(NoBackoff(), 0)}
-            connect = partial(redis.Redis, node.host, node.port, **options)
+            connect = partial(
+                self._cluster.admin_client, node.host, node.port, socket_timeout=FLUSH_TIMEOUT_S
+            )
             try:
                 found = admin.scripts_and_indexes(node.id)
                 if not found.error:

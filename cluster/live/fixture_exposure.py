@@ -1,22 +1,24 @@
 """Decides whether a pytest test has met the faults that it injected.
 
 A test meets a fault if the fault hits the primary of a shard, and the test uses that shard before the fault
-ends. The test's connections do not pass a proxy, so the evidence is the nodes' own command statistics.
+ends. The test's connections do not pass a proxy, so the evidence is the nodes' own command statistics. A test
+meets the death of the router if it has a connection to that router.
 """
 
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+import psutil
 import redis
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.live.app.commands import NOT_DATA
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
+from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.scenario.schema import ROUTER
 
 INFO_TIMEOUT_S: Final = 1.0
 # A node sends these to its own engine, when it becomes primary and in its consistency check.
@@ -46,6 +48,13 @@ def counts_of(info: dict[str, Any]) -> Counts:
     return Counts(executed, attempts)
 
 
+def has_clients(router: TemporaryRouter) -> bool:
+    with suppress(psutil.NoSuchProcess):
+        sockets = psutil.Process(router.program.pid).net_connections("tcp")
+        return any(it.laddr == router.address and it.status == psutil.CONN_ESTABLISHED for it in sockets)
+    return False
+
+
 class FaultWatch:
     """The state of a cluster just before a fault."""
 
@@ -54,6 +63,7 @@ class FaultWatch:
         self._launcher = Launcher(cluster.directory)
         self._primaries = cluster.primaries
         self._before = self._counts()
+        self._uses_router = cluster.router is not None and has_clients(cluster.router)
 
     def _counts(self) -> dict[NodeSpec, Counts]:
         """Return the counts of the nodes that answer."""
@@ -62,9 +72,7 @@ class FaultWatch:
         timeout_s = INFO_TIMEOUT_S * slowness()
         for node in launcher.topology.nodes:
             if node.id in awake and not node.journal_only:
-                client = redis.Redis(
-                    node.host, node.port, socket_timeout=timeout_s, retry=Retry(NoBackoff(), 0)
-                )
+                client = self._cluster.admin_client(node.host, node.port, socket_timeout=timeout_s)
                 with suppress(redis.RedisError), client:
                     info: Any = client.info("commandstats", "errorstats")
                     found[node] = counts_of(info)
@@ -73,6 +81,8 @@ class FaultWatch:
     def why_not_met(self, target: Collection[str]) -> str:
         """Return why the test has not met the fault, or "" if it has. `target` has the ids of its nodes, or
         the name of its zone. Call this before the fault ends."""
+        if ROUTER in target:
+            return "" if self._uses_router else "no client was connected to it; connect before the block"
         nodes = {node.id for node in self._launcher.topology.nodes if node.id in target or node.az in target}
         hit = {shard for shard, primary in self._primaries.items() if primary in nodes}
         if not hit:

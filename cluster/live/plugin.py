@@ -1,7 +1,7 @@
 """A pytest plugin: an application's own tests run against a real cluster and inject faults in the middle.
 
     pytest --azimuth
-    pytest --azimuth-plain      for programs without cluster support
+    pytest --azimuth-router --azimuth-tls --azimuth-access='~app:* +@all'     in the shape of production
 
 `azimuth_cluster` is a cluster of real nodes for the whole session, `az_failure` kills one of its AZs
 temporarily, and `azimuth_fault` injects any fault of scenario files. See docs/use/testing-your-app.md.
@@ -78,7 +78,24 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--azimuth-plain",
         action="store_true",
-        help="like --azimuth, but the cluster acts as a single Redis, for clients without cluster support",
+        help="like --azimuth, but a plain cluster with one shard, if production has one",
+    )
+    group.addoption(
+        "--azimuth-router",
+        action="store_true",
+        help="like --azimuth, but connect through a router, so that clients need no cluster support",
+    )
+    group.addoption("--azimuth-tls", action="store_true", help="like --azimuth, but with TLS")
+    group.addoption(
+        "--azimuth-access",
+        metavar="RULES",
+        help="like --azimuth, but clients log in as a user with this access string",
+    )
+    group.addoption(
+        "--azimuth-users",
+        action="store_const",
+        const="~* &* +@all",
+        help="like --azimuth-access, with all permissions",
     )
     group.addoption(
         "--azimuth-module",
@@ -100,7 +117,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def is_enabled(config: pytest.Config) -> bool:
-    return bool(config.getoption("azimuth") or config.getoption("azimuth_plain"))
+    flags = ("azimuth", "azimuth_plain", "azimuth_router", "azimuth_tls")
+    return any(map(config.getoption, flags)) or access_of(config) is not None
+
+
+def access_of(config: pytest.Config) -> str | None:
+    """Return the access string of the tests' user, or None if the cluster requires no login."""
+    access: str | None = config.getoption("azimuth_access")
+    return config.getoption("azimuth_users") if access is None else access
 
 
 def shards_of(config: pytest.Config) -> int:
@@ -150,6 +174,9 @@ def azimuth_cluster(request: pytest.FixtureRequest) -> Iterator[AzimuthCluster]:
             shards_of(request.config),
             plain=request.config.getoption("azimuth_plain"),
             modules=modules_of(request.config),
+            router=request.config.getoption("azimuth_router"),
+            tls=request.config.getoption("azimuth_tls"),
+            access=access_of(request.config),
         )
     except AzimuthError as error:
         pytest.fail(f"the cluster does not start: {error}", pytrace=False)

@@ -35,20 +35,45 @@ class TemporaryRouter:
         `launcher` must belong to `TemporaryClusters`. `arguments` are added to the command line. If the
         cluster has TLS, the router `requires_tls` too, with a node's certificate. `azimuth` is the command.
         """
-        words = [*azimuth, "router", "--port", "0", "--json", *arguments]
+        words = [*azimuth, "router", "--json", *arguments]
         if launcher.config.tls and requires_tls:
             stem = launcher.config.tls_in(launcher.directory) / launcher.topology.nodes[0].id
             words += ["--certificate", f"{stem}.crt", "--key", f"{stem}.key"]
         marker = launcher.directory.parent / APP_DIRECTORY / "router" / f"{id(self)}" / "done"
         marker.parent.mkdir(parents=True, exist_ok=True)
-        variables = {MARKER: str(marker), "AZIMUTH_DIR": str(launcher.directory)}
-        self.program = Program(f"exec {shlex.join(words)}", variables)
+        self._words = words
+        self._variables = {MARKER: str(marker), "AZIMUTH_DIR": str(launcher.directory)}
+        self._earlier_output = ""  # of the processes that `kill` has ended
+        self._earlier_exits: list[str] = []
+        self._is_killed = False
+        self._launch(port=0)
+        self.address: tuple[str, int] = self.listening["host"], self.listening["port"]
+
+    def _launch(self, port: int) -> None:
+        words = [*self._words, *(() if "--port" in self._words else ("--port", str(port)))]
+        self.program = Program(f"exec {shlex.join(words)}", self._variables)
         try:
             self.listening = self._wait_until_listening()  # the output of --json
         except BaseException:
             self.close()
             raise
-        self.address: tuple[str, int] = self.listening["host"], self.listening["port"]
+
+    def kill(self) -> None:
+        """Send SIGKILL to the router, as a fault. It stays down until `start` is called."""
+        self._earlier_exits, self._is_killed = self._exits(), True
+        self.program.kill()
+
+    def start(self) -> None:
+        """Start the router again at its address, if `kill` has ended it. Raises AzimuthError on failure."""
+        if self._is_killed:
+            self._earlier_output = f"{self.output}\n"
+            self._launch(self.address[1])
+            self._is_killed = False
+
+    @property
+    def output(self) -> str:
+        """The output of all its processes so far."""
+        return self._earlier_output + self.program.output
 
     def _wait_until_listening(self) -> dict[str, Any]:
         for _ in Waiter(START_TIMEOUT_S * slowness(), poll_s=0.02, clock=time).polls():
@@ -60,10 +85,13 @@ class TemporaryRouter:
         raise AzimuthError(f"the router has not started: {self.program.output.strip()[-500:]}")
 
     def bugs(self) -> list[str]:
-        """Describe each bug that the router has logged, and its exit if it no longer runs."""
-        output = self.program.output
-        last_line = output.strip().rpartition("\n")[2]
-        return [*logged_bugs(output), *([] if self.program.is_running else [f"exited: {last_line}"])]
+        """Describe each bug that the router has logged, and each exit that `kill` has not caused."""
+        return [*logged_bugs(self.output), *self._exits()]
+
+    def _exits(self) -> list[str]:
+        last_line = self.program.output.strip().rpartition("\n")[2]
+        is_expected = self.program.is_running or self._is_killed
+        return [*self._earlier_exits, *([] if is_expected else [f"exited: {last_line}"])]
 
     def close(self) -> None:
         self.program.kill()

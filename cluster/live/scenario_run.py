@@ -22,14 +22,14 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
@@ -47,13 +47,14 @@ from azimuth.cluster.operations.cluster_status import (
     primaries_by_shard,
     primary_of,
 )
+from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.scenario.checkers import check_digests, check_history
 from azimuth.cluster.scenario.effects import NEEDS_ENGINE, Applied, NodeState
 from azimuth.cluster.scenario.operations import StepOperations
 from azimuth.cluster.scenario.result.evaluate import preload_check
-from azimuth.cluster.scenario.schema import OPERATOR_ACTIONS, Scenario, Step
+from azimuth.cluster.scenario.schema import APP_ZONE, OPERATOR_ACTIONS, Scenario, Step
 from azimuth.cluster.scenario.steps import StepRunner
 from azimuth.cluster.scenario.workloads.history import DIVERGED, LIVENESS, Violation
 from azimuth.cluster.sim.kernel.environment import BUG
@@ -70,6 +71,7 @@ RESTART_PAUSE_S = 1.0  # minimum time between two restarts of a node that keeps 
 GOALS_US_MAX = 2_000_000  # commit offsets from a poll older than this are ignored
 LATE_US_MAX = 60_000_000  # how long the run waits for late steps on a busy machine
 INTERRUPT_TIMEOUT_S = 10.0  # how long an interrupted run waits for the actions in progress
+REDIRECT_S = 3.0  # how long a step waits for the program to find a primary that was moved for it
 RETRY_US = 1_000_000  # for a client to find the new primary after its timeout
 
 
@@ -100,6 +102,9 @@ class Application(Protocol):
 
     def busiest_shard(self) -> ShardId | None:
         """Return the shard that the program has used most, or None if it has used none."""
+
+    def answering_shards(self, since_us: int) -> set[ShardId]:
+        """Return the shards that have answered the program since the time `since_us`."""
 
     def finish(self, cluster: LiveCluster, record: Record, on_phase: Callable[[str], None]) -> None:
         """Wait for the program's exit on the healed cluster, and add its checks and JSON to `record`.
@@ -177,6 +182,11 @@ class LiveScene:
         self.timers.run_until(end_us)
 
     # -- cluster state -------------------------------------------------------------------------------------
+
+    @property
+    def polled_us(self) -> int:
+        """When the latest poll of the nodes began."""
+        return self._watch.poll[0]
 
     def serving(self) -> bool:
         return all(self.primaries_of(shard.id) for shard in self.topology.shards)
@@ -346,6 +356,14 @@ class LiveRun:
         """Prepare a run of `scenario`. If `keep` is given, the nodes' logs and the clients' operation logs
         are copied to that directory at the end. `ports` are the candidates for the cluster's first client
         port."""
+        self._gathers = application is not None and any(APP_ZONE in step.targets for step in scenario.steps)
+        if (
+            self._gathers
+            and scenario.cluster.primaries_return_after_s is None
+            and not scenario.cluster.regions
+        ):
+            # The nodes would spread the primaries over the zones again.
+            scenario = replace(scenario, cluster=replace(scenario.cluster, primaries_return_after_s=0))
         self.scenario = scenario
         self.seed = seed
         self.durability = durability
@@ -428,7 +446,7 @@ class LiveRun:
         for node, text in cluster.node_logs.items():
             (self._keep / f"{node}.log").write_bytes(text)
         if workers.router is not None:
-            (self._keep / "router.log").write_text(workers.router.program.output, encoding="utf-8")
+            (self._keep / "router.log").write_text(workers.router.output, encoding="utf-8")
 
     # -- the phases ------------------------------------------------------------------------------------
 
@@ -441,6 +459,9 @@ class LiveRun:
             )
             self._preloaded.load()
             self._add_event(f"{scenario.preload_keys:,} keys are loaded")
+        if self._gathers:
+            engines = [node for node in cluster.topology.nodes if not node.journal_only]
+            self._promote(cluster, [node for node in engines if node.az == engines[0].az])
         if self._application is not None:
             self._application.start(cluster, self._set_phase)
             if self._preloaded is not None and self._application.has_deleted_keys():
@@ -497,7 +518,8 @@ class LiveRun:
     def _run_steps(self, scene: LiveScene, cluster: LiveCluster, record: Record, end_us: int) -> None:
         """Run the scenario's steps until `end_us`, and longer if they are not over by then."""
         app_shard = (lambda: None) if self._application is None else self._application.busiest_shard
-        self._steps = steps = StepRunner(scene, self.scenario.steps, self.scenario.cluster, app_shard)
+        gather = partial(self._gather_primaries, scene, cluster, record)
+        self._steps = steps = StepRunner(scene, self.scenario.steps, self.scenario.cluster, app_shard, gather)
         record.steps = steps.done
         scene.after(0, lambda: self._poll_recovery(scene, steps, record))
         steps.start()
@@ -506,6 +528,38 @@ class LiveRun:
         while (not steps.is_over() or cluster.works) and now_us() < end_us + LATE_US_MAX * slowness():
             self._set_phase("waiting for the last steps")
             scene.run_until(now_us() + int(POLL_S * 1e6))
+
+    def _promote(self, cluster: LiveCluster, nodes: Sequence[NodeSpec]) -> None:
+        """Make `nodes` primaries. A shard that cannot move keeps its primary, and the result shows that."""
+        with cluster.launcher.admin() as admin:
+            admin.learn(cluster.topology.nodes)
+            for node in {node.shard: node for node in reversed(nodes)}.values():
+                with suppress(LaunchError, ConfigError):
+                    fail_over(cluster.launcher.reloaded(), admin, node.shard, lambda text: None, to=node.id)
+
+    def _gather_primaries(self, scene: LiveScene, cluster: LiveCluster, record: Record) -> None:
+        """Move the primaries that have left the zone of the program's busiest shard back into it, and let the
+        program find them. Later steps wait meanwhile, so that they keep their order."""
+        app, topology = self._application, cluster.topology
+        if app is None:
+            return
+        home = topology.find(scene.primary_of(APP_ZONE.shard_in(topology, app.busiest_shard())))
+        faulty = {node for it in record.faults if it.lasts and it.until_us is None for node in it.nodes}
+        usable = [it for it in topology.nodes if home and it.az == home.az and it.id not in faulty]
+        current = {
+            it.shard: topology.find(scene.primary_of(it.shard)) for it in usable if not it.journal_only
+        }
+        moving = [
+            it for it in usable if not it.journal_only and (now := current[it.shard]) and now.az != it.az
+        ]
+        if not moving:
+            return
+        self._add_event(f"moving the primaries of {', '.join(it.shard for it in moving)} to {moving[0].az}")
+        self._promote(cluster, moving)
+        moved_us, used = now_us(), app.answering_shards(0) & {it.shard for it in moving}
+        for _ in Waiter(REDIRECT_S * slowness(), poll_s=POLL_S, clock=time).polls():
+            if scene.polled_us > moved_us and used <= app.answering_shards(moved_us):
+                break
 
     def _compare_keys(self) -> str:
         """Describe the preloaded keys that have changed or cannot be read. Returns "" if there are none."""

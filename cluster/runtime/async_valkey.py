@@ -37,6 +37,7 @@ NODE_TIMEOUT_MS: Final = 1_000
 SOCKET_NAME: Final = "engine.sock"
 NODES_NAME: Final = "nodes.conf"
 LOG_NAME: Final = "engine.log"
+PID_NAME: Final = "valkey.pid"
 # A replica that died during a full sync leaves an RDB, which it would wrongly load at its next start.
 STALE_FILES: Final = (SOCKET_NAME, "*.rdb")
 
@@ -161,6 +162,7 @@ def command_line(binary: Path, directory: Path, node: NodeSpec, at: Addresses, m
         ("unixsocketperm", "700"),
         ("dir", str(directory)),
         ("daemonize", "no"),
+        ("pidfile", PID_NAME),  # for a proxy, which may identify the engine by its process
         ("logfile", ""),
         ("always-show-logo", "no"),
         ("save", ""),

@@ -8,9 +8,10 @@ The tables in schema.py define the values of each key. This module checks the ru
 I/O: the caller reads the file.
 """
 
+import re
 from collections.abc import Sequence
 from dataclasses import fields, replace
-from typing import get_args
+from typing import Final, get_args
 
 from azimuth.cluster.az.regions import default_replicas, read_regions
 from azimuth.cluster.az.topology import (
@@ -79,6 +80,12 @@ from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.strict_toml import Table, read_toml
 from azimuth.cluster.types import Az
 
+_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\ufffe\uffff]")  # terminals obey these, or XML forbids them
+_REORDERING: Final = re.compile(
+    r"[\u202a-\u202e\u2066-\u2069]"
+)  # would reverse the text that follows a title
+_SEPARATORS: Final = str.maketrans("\t\x85\u2028\u2029", " \n\n\n")
+
 
 def parse_scenario(text: str, file: str, size: SizeOverride = NO_OVERRIDE) -> Scenario:
     """Parse the text of a scenario file. `file` appears in errors, and its base name names the scenario.
@@ -109,6 +116,8 @@ def parse_scenario(text: str, file: str, size: SizeOverride = NO_OVERRIDE) -> Sc
             table.fail(
                 "the session workload cannot be checked with clock_drift: remove one of them", "action"
             )
+    if router is None and any(step.is_on_router for step in steps):
+        router = RouterPart()
     expect = _read_expect(root.table("expect"), subjects, steps)
     name = file.replace("\\", "/").rpartition("/")[2].removesuffix(".toml")
     scenario = Scenario(
@@ -121,13 +130,14 @@ def parse_scenario(text: str, file: str, size: SizeOverride = NO_OVERRIDE) -> Sc
 
 
 def _prose(root: Table, key: str) -> str:
-    text = root.take(key, str).strip()
-    if not text:
+    """Return a title or story. It may be pasted text, with special spaces and invisible formatting."""
+    text = _REORDERING.sub("", root.take(key, str)).translate(_SEPARATORS).strip()
+    if not any(char.isprintable() and not char.isspace() for char in text):
         root.fail("must not be empty", key)
     if key == "title" and "\n" in text:
         root.fail("must be one line", key)
-    if not all(char.isprintable() or char in "\n\u200d" for char in text):  # U+200D joins emoji
-        root.fail("must be plain text, without tabs and control characters", key)
+    if found := _CONTROL.search(text.replace("\n", "")):
+        root.fail(f"must be plain text, without the control character U+{ord(found[0]):04X}", key)
     return text
 
 
@@ -350,6 +360,8 @@ class _StepReader:
         self._check_same(table, step)
         self._check_drift(table, step)
         self._check_operation(table, step)
+        if step.is_on_router and step.options.lose_unsynced:
+            table.fail("a router has no disk", "lose_unsynced")
         self._remember(step)
         return step
 
@@ -501,7 +513,7 @@ class _StepReader:
                 table.fail(f"{shown(name)} is no shard; give its id, {KEY_PREFIX}KEY or {APP}", key)
             self._must_exist(table, key, "shard", name, [shard.id for shard in self._topology.shards])
             return Target(kind, name)
-        if name == KEY_PREFIX or not name.isprintable():
+        if name == KEY_PREFIX or _CONTROL.search(name):
             table.fail(f"{KEY_PREFIX} must be followed by a key without control characters", key)
         # For `primary_az:app` a run gathers all primaries in one zone, so the shard does not matter.
         if not self._actions.isdisjoint(MOVES_SLOTS) and (kind, name) != ("primary_az", APP):

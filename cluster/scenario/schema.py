@@ -35,7 +35,7 @@ from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX, RaftConfig
 from azimuth.cluster.router.host import PRIMARY_WAIT_US, CrossSlotMode, PipelineOrder, ReadFrom
 from azimuth.cluster.scenario.workloads.base import Setup
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.types import Az, ShardId
+from azimuth.cluster.types import Az, NodeId, ShardId
 
 ReadMode = Literal["lease", "quorum"]
 WorkloadKind = Literal[
@@ -87,6 +87,7 @@ TargetKind = Literal[
     "random_node",
     "each_az",
     "shard",
+    "router",
     "same",
 ]
 Action = Literal[
@@ -143,6 +144,7 @@ _BASE_PORT: Final = 7001
 # A target can select its shard with these instead of an id.
 APP: Final = "app"  # the shard that the user's program uses most
 KEY_PREFIX: Final = "key="  # the shard that owns the key that follows
+ROUTER: Final = NodeId("router")  # stands for the router among the nodes of a step
 
 
 # -- the contents of a file --
@@ -309,6 +311,10 @@ class Step:
         return [it for it in (self.target, self.options.link_from, self.options.link_to) if it is not None]
 
     @property
+    def is_on_router(self) -> bool:
+        return self.target == Target("router")
+
+    @property
     def lasts_ms(self) -> int:
         """The duration of one repetition, or 0 if it does not end by itself."""
         return self.options.down_ms or self.options.stall_ms or self.for_ms or 0
@@ -431,9 +437,12 @@ TARGETS: Final[Mapping[TargetKind, TargetSpec]] = {
     "random_node": TargetSpec("random_node", "one node, drawn", found=True),
     "each_az": TargetSpec("each_az", "one AZ after another, in the cluster's order, `every_ms` apart"),
     "shard": TargetSpec("shard:0001", "this shard as a whole"),
+    "router": TargetSpec("router", "the router; it implies a `[router]` table"),
     "same": TargetSpec("same", "the last target that was chosen at run time"),
 }
-NODES: Final[frozenset[TargetKind]] = frozenset(TARGETS) - {"shard"}
+NODES: Final[frozenset[TargetKind]] = frozenset(TARGETS) - {"shard", "router"}
+PROCESSES: Final[frozenset[TargetKind]] = NODES | {"router"}
+APP_ZONE: Final = Target("primary_az", selector=APP)  # a fault there must reach all shards of the program
 REGION_TARGETS: Final[frozenset[TargetKind]] = frozenset({"region", "primary_region"})
 ENDS: Final = NODES - {"all", "each_az"}  # valid ends of a one-way cut
 
@@ -512,7 +521,7 @@ _SILENT: Final = OptionSpec(bool, "the user's program gets neither replies nor r
 ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     "kill": ActionSpec(
         "SIGKILL nodes with their engines, all at once",
-        NODES,
+        PROCESSES,
         undo="start",
         options={
             "lose_unsynced": OptionSpec(bool, "bytes not yet fsynced are lost, too", False),
@@ -531,10 +540,10 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         repaired_by="start",
         disturbs_primary=True,
     ),
-    "start": ActionSpec("start dead nodes on their old disks", NODES),
+    "start": ActionSpec("start dead nodes on their old disks", PROCESSES),
     "restart": ActionSpec(
         "`kill`, and `start` after `down_ms`",
-        NODES,
+        PROCESSES,
         options={"down_ms": _ms("how long the nodes stay down", 500)},
         impact="dead",
         disturbs_primary=True,

@@ -28,7 +28,9 @@ from azimuth.cluster.scenario.effects import (
 from azimuth.cluster.scenario.result.verdict import StepOutcome
 from azimuth.cluster.scenario.schema import (
     ACTIONS,
+    APP_ZONE,
     MOVES_SLOTS,
+    ROUTER,
     TARGETS,
     WHILE_RUNNING,
     Action,
@@ -125,8 +127,11 @@ class StepRunner:
     def __init__(
         self, scene: Scene, steps: Sequence[Step], cluster: ClusterPart,
         app_shard: Callable[[], ShardId | None] = lambda: None,
+        gather_primaries: Callable[[], None] = lambda: None,
     ) -> None:  # fmt: skip
-        """`app_shard` returns the shard that the user's program has used most, or None."""
+        """`app_shard` returns the shard that the user's program has used most, or None. `gather_primaries` is
+        called before a step with the target APP_ZONE."""
+        self._gather_primaries = gather_primaries
         self._app_shard = app_shard
         self._scene = scene
         self._steps = steps
@@ -227,6 +232,8 @@ class StepRunner:
         scene, step = self._scene, self._steps[number]
         if not scene.is_open:
             return
+        if APP_ZONE in step.targets:
+            self._gather_primaries()
         when = step.trigger.when
         is_late = when in WHILE_RUNNING and not repetition and not self._holds(when, number)
         done, undo = self.apply(step, repetition)
@@ -309,12 +316,17 @@ class StepRunner:
                 if primary is not None and primary in nodes:
                     self._lost_primaries[shard.id] = primary
                     hit.append(shard.id)
-        reason = why_no_effect(step, nodes, scene.node_states(), self.done)
+        states = {ROUTER: self._router_state()} if step.is_on_router else scene.node_states()
+        reason = why_no_effect(step, nodes, states, self.done)
         # A `heal` without a target applies to all links, so it lists no nodes.
         named = tuple(nodes) if step.target is not None or step.action in ("cut", "rebalance") else ()
         self.done.append(StepDone(scene.now_us(), None, step, named, tuple(hit), why_no_effect=reason))
         scene.note(step, nodes)
         return self.done[-1]
+
+    def _router_state(self) -> NodeState:
+        is_down = any(it.step.is_on_router and it.is_fault and it.until_us is None for it in self.done)
+        return "stopped" if is_down else "running"
 
     def _transfer(self, step: Step, shard: ShardId) -> tuple[StepDone, Applied]:
         scene = self._scene
@@ -419,6 +431,8 @@ class StepRunner:
                 return [node for node in scene.node_states() if node == target.name]
             case "all":
                 return self._all()
+            case "router":
+                return [ROUTER]
             case "primary":
                 return [self._primary(target)]
             case "primary_az":

@@ -27,9 +27,10 @@ from azimuth.cluster.scenario.steps import StepRunner, is_minority
 from azimuth.cluster.scenario.workloads.history import Op
 from azimuth.cluster.scenario.workloads.values import ValueSizes
 from azimuth.cluster.shard.snapshot.transfer import CHUNK_BYTES
+from azimuth.cluster.sim.faults.router_process import close_links
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.kernel.trace import Sink
-from azimuth.cluster.sim.machine.process import Machine, Subject
+from azimuth.cluster.sim.machine.process import Ending, Machine, Subject
 from azimuth.cluster.sim.model.engine import NEWER_VERSION
 from azimuth.cluster.sim.observe import observe
 from azimuth.cluster.sim.outcome import Outcome
@@ -140,6 +141,8 @@ class ScenarioSimulation(Simulation):
         self._probes.start()
         super()._safety_phase()
         self._step_outcomes = self._steps.outcomes()  # before healing lets an operation go on
+        if self.router is not None:
+            self.faults.start([self.router])  # for the final reads
 
     def _await_late_steps(self) -> None:
         """If an operation is under way, continue as a live run does, until the steps are over or a command
@@ -232,6 +235,8 @@ class SimScene:
         """Do nothing, because a simulated action takes no time."""
 
     def act(self, step: files.Step, nodes: Sequence[NodeId]) -> Applied:
+        if step.is_on_router:
+            return Applied(_act_on_router(self._sim, step))
         machines = self._machines(nodes)
         if refusal := _refusal(self._sim, machines, step):
             return Applied(refusal=refusal)
@@ -274,6 +279,16 @@ def _refusal(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> 
         case _ if step.action in NEEDS_ENGINE and all(one.spec.journal_only for one in machines):
             return "its nodes have no engine"
     return ""
+
+
+def _act_on_router(sim: Simulation, step: files.Step) -> Undo:
+    assert sim.router is not None, "such a step implies a router"
+    router, process = sim.router, sim.router.process
+    if step.action != "start":
+        router.wanted = False
+        router.end(Ending.STOPPED)  # unlike a node's clients, those on its own host always get a reset
+        close_links(sim, process)
+    return ACTIONS[step.action](sim, [router], step)
 
 
 def _disk_stall(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> Undo:

@@ -594,3 +594,50 @@ def test_quoted_values_in_messages_are_short_and_printable() -> None:
     assert one_line("a\x1b[2J\n b\ud800") == "a [2J b "
     with pytest.raises(ConfigError, match="is unknown here"):
         read_toml('"\\u001b" = 1', "a.toml").only("b")
+
+
+PASTED = """
+title = "{title}"
+story = "{title}"
+duration_ms = 1000
+[[workloads]]
+kind = "set"
+clients = 1
+ops_per_second = 1
+keys = 1
+"""
+
+
+@pytest.mark.parametrize("char", "\u00a0\u202f\u2009\u3000\u00ad\u200b\u200c\u200e\ufeff\uf8ff\U000e0067")
+def test_pasted_text_keeps_its_special_spaces_and_invisible_characters(char):
+    step = f'[[steps]]\nat_ms = 0\naction = "kill"\ntarget = "primary:key=a{char}b"'
+    scenario = parse_scenario(PASTED.format(title=f"Zone{char}A") + step, "pasted.toml")
+    assert scenario.title == scenario.story == f"Zone{char}A"
+    assert scenario.steps[0].target.selector == f"key=a{char}b"
+
+
+def test_pasted_text_loses_its_tabs_and_changes_of_direction():
+    assert parse_scenario(PASTED.format(title="\u202eZone\tA\u202c"), "pasted.toml").title == "Zone A"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        ("story = ", "story\u00a0= ", r":3: not TOML: .*U\+00A0 NO-BREAK SPACE"),
+        ('"set"', "\u201cset\u201d", r":6: not TOML: .*U\+201C LEFT DOUBLE QUOTATION MARK"),
+        ('"A"', '"\u200b\u00a0"', "title: must not be empty"),
+        ('"A"', '"A\u2028B"', "title: must be one line"),
+    ],
+)
+def test_error_names_the_pasted_character_that_cannot_be_used(old, new, error):
+    with pytest.raises(ConfigError, match=error):
+        parse_scenario(PASTED.format(title="A").replace(old, new), "pasted.toml")
+
+
+def test_step_on_the_router_implies_a_router_and_only_kills_or_starts_it():
+    text = PASTED.format(title="A") + '[[steps]]\nat_ms = 0\naction = "kill"\ntarget = "router"\n'
+    assert parse_scenario(text, "router.toml").router is not None
+    with pytest.raises(ConfigError, match="does not go here"):
+        parse_scenario(text.replace("kill", "isolate"), "router.toml")
+    with pytest.raises(ConfigError, match="has no disk"):
+        parse_scenario(text + "lose_unsynced = true", "router.toml")

@@ -65,6 +65,7 @@ def targets_text(spec: ActionSpec) -> str:
     else:
         missing = [f"`{TARGETS[kind].form}`" for kind in TARGETS if kind in NODES - spec.targets]
         text = f"nodes, not {', '.join(missing)}" if missing else "nodes"
+        text += ", `router`" if "router" in spec.targets else ""
     return text if spec.target_required else f"{text}, or none"
 
 

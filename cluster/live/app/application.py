@@ -9,7 +9,7 @@ the only proxy, and it leads to the router. The proxies also drop the bytes of a
 import ssl
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -19,7 +19,7 @@ import redis
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.errors import AzimuthError, LaunchError
+from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.live.app.commands import CommandKind, classify
 from azimuth.cluster.live.app.program import APP_DIRECTORY, MARKER, Program, ProgramExit
@@ -35,13 +35,12 @@ from azimuth.cluster.live.app.traffic import ConnectionObserver, Place, TrafficM
 from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.live.harness.result import STEP_MS, Record
+from azimuth.cluster.live.harness.setup import PROGRAM_USER, create_program_user
 from azimuth.cluster.live.load_balancer import Address, LoadBalancer, Tls
 from azimuth.cluster.live.router import TemporaryRouter
-from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.scenario.result.verdict import Check, Verdict
-from azimuth.cluster.scenario.schema import APP, Target
 from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.sim.kernel.environment import BUG
@@ -70,7 +69,7 @@ class NodeObservers:
         return self.meter.observe(self._place(backend), self.cluster.silence)
 
     def is_silent(self, backend: Address) -> bool:
-        return self.cluster.silence.covers(self._place(backend).node)
+        return self.cluster.silence.covers(self._place(backend).process)
 
     def on_refused(self, backends: Sequence[Address]) -> None:
         self.meter.add_refusal([self._place(backend).node for backend in backends])
@@ -80,11 +79,19 @@ class UserApplication:
     """The user's program and its check, in one live run. It implements the runner's `Application`."""
 
     def __init__(
-        self, command: str, check: str | None = None, timeout_s: float | None = None, *, router: bool = False
+        self,
+        command: str,
+        check: str | None = None,
+        timeout_s: float | None = None,
+        *,
+        router: bool = False,
+        access: str | None = None,
     ) -> None:
         """Prepare to run the shell commands `command` and `check`. `timeout_s` limits each of three waits:
         for the program's first command, for its exit, and for the check. With `router`, both connect through
-        `azimuth router`, as they do if the scenario has a router."""
+        `azimuth router`, as they do if the scenario has a router. With `access`, they log in as a user with
+        that access string."""
+        self._access = access
         self._has_router = router
         self._command = command
         self._check = check
@@ -132,15 +139,18 @@ class UserApplication:
         """Start the program, and wait until one of its data commands is answered, or until it exits. After
         the timeout it is ended."""
         self._classify = partial(classify, command_table_of(cluster), cluster.topology)
-        if any(Target("primary_az", selector=APP) in step.targets for step in cluster.scenario.steps):
-            gather_primaries(cluster, on_phase)
+        if self._access is not None:
+            create_program_user(cluster.launcher, self._access)
+        user = WRITER if self._access is None else PROGRAM_USER
         if self._has_router:
             arguments = [] if cluster.timeouts.router is None else cluster.timeouts.router.arguments()
             router = self._router = self._cleanup.enter_context(TemporaryRouter(cluster.launcher, *arguments))
+            cluster.routers.append(router)
             address = self._listen(lambda: [router.address])
-            self._variables = variables_of(cluster, address) | {"AZIMUTH_NODES": "{}:{}".format(*address)}
+            self._variables = variables_of(cluster, address, user)
+            self._variables["AZIMUTH_NODES"] = "{}:{}".format(*address)
         else:
-            self._variables = variables_of(cluster, self._listen(primaries_first(cluster)))
+            self._variables = variables_of(cluster, self._listen(primaries_first(cluster)), user)
         Path(self._variables[MARKER]).parent.mkdir(exist_ok=True)
         self._program = program = self._launch(self._command)
         on_phase("waiting for the program's first command")
@@ -156,6 +166,9 @@ class UserApplication:
 
     def busiest_shard(self) -> ShardId | None:
         return self._meter.busiest_shard()
+
+    def answering_shards(self, since_us: int) -> set[ShardId]:
+        return self._meter.answering_shards(since_us)
 
     def _run_of(self, end: ProgramExit) -> ProgramRun:
         """Return a program that has ended, with its traffic."""
@@ -211,16 +224,6 @@ class UserApplication:
         self._cleanup.close()
 
 
-def gather_primaries(cluster: LiveCluster, on_phase: Progress) -> None:
-    """Move all primaries into the zone of the first node, so that the loss of that zone reaches a program
-    whichever shards it uses. A shard that cannot move keeps its primary, and the result accounts for that."""
-    topology = cluster.topology
-    for node in topology.nodes:
-        if node.az == topology.nodes[0].az and not node.journal_only:
-            with suppress(LaunchError):
-                fail_over(cluster.launcher, cluster.admin, node.shard, on_phase, to=node.id)
-
-
 def primaries_first(cluster: LiveCluster) -> Callable[[], list[Address]]:
     """Return a function that lists the nodes' addresses, beginning with those that are primaries now.
 
@@ -260,10 +263,10 @@ def tls_of(cluster: LiveCluster) -> Tls:
     return Tls(identity.client_port(), ssl.create_default_context(cafile=identity.authority))
 
 
-def variables_of(cluster: LiveCluster, address: Address) -> dict[str, str]:
-    """Return the environment variables for a program that connects to the cluster at `address`."""
+def variables_of(cluster: LiveCluster, address: Address, user: str) -> dict[str, str]:
+    """Return the environment variables for a program that connects to the cluster at `address` as `user`."""
     setup, (host, port) = cluster.scenario.setup, address
-    login = f"{WRITER}:{PASSWORD}@" if setup.users else ""
+    login = f"{user}:{PASSWORD}@" if setup.users else ""
     nodes = [node.client_address for node in cluster.topology.nodes if not node.journal_only]
     return {
         "AZIMUTH_URL": f"{'rediss' if setup.tls else 'redis'}://{login}{host}:{port}",
@@ -271,6 +274,6 @@ def variables_of(cluster: LiveCluster, address: Address) -> dict[str, str]:
         "AZIMUTH_PORT": str(port),
         "AZIMUTH_NODES": ",".join(f"{host}:{port}" for host, port in nodes),
         MARKER: str(cluster.launcher.directory.parent / APP_DIRECTORY / "done"),
-        **({"AZIMUTH_USER": WRITER, "AZIMUTH_PASSWORD": PASSWORD} if setup.users else {}),
+        **({"AZIMUTH_USER": user, "AZIMUTH_PASSWORD": PASSWORD} if setup.users else {}),
         **({"AZIMUTH_CA_FILE": str(identity_of(cluster).authority)} if setup.tls else {}),
     }

@@ -30,8 +30,8 @@ def programs_of(run: Result) -> Iterator[tuple[str, str, Result]]:
             yield "Check", "application.check", app["check"]
 
 
-def error_codes_text(program: Result) -> str:
-    return ", ".join(f"{count:,} {code}" for code, count in program["error_codes"].items())
+def error_codes_text(program: Result, key: str = "error_codes") -> str:
+    return ", ".join(f"{count:,} {code}" for code, count in program.get(key, {}).items())
 
 
 def program_lines(run: Result) -> list[Text]:
@@ -43,6 +43,8 @@ def program_lines(run: Result) -> list[Text]:
             f"commands: {program['answered']:,} answered, {program['errors']:,} errors{codes}, "
             f"{program['unanswered']:,} without a reply"
         )
+        if handled := error_codes_text(program, "handled_error_codes"):
+            traffic += f"; not counted, because libraries handle them: {handled}"
         lines.append(Text.assemble((title, "bold"), f" {program['ending']}; {traffic}"))
         if "failovers" in program:  # the check runs after the faults
             pause = f"longest pause {program['longest_pause_ms']:,} ms"

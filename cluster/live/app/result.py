@@ -5,7 +5,7 @@ node that the program used, the program must have tried to use that shard meanwh
 answered it again. If any fault hit a primary, only such faults count, and the answer must follow the failover
 or the fault's end. A program that has only waited for the repair, although the shard had a new primary, has
 not worked through the fault. A silent fault must also have dropped the reply to the program's riskiest kind
-of write.
+of write. A fault that is aimed at the program's zone must have reached the primaries of all its shards.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -14,12 +14,13 @@ from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.live.app.commands import Risk
 from azimuth.cluster.live.app.program import ProgramExit
-from azimuth.cluster.live.app.traffic import BUCKET_US, Event, Traffic, Wait
+from azimuth.cluster.live.app.traffic import BUCKET_US, Event, Place, Traffic, Wait
 from azimuth.cluster.live.faults.silence import RECENT_S
 from azimuth.cluster.scenario.checkers import check_history
 from azimuth.cluster.scenario.effects import REPAIRS, StepDone
 from azimuth.cluster.scenario.result.observations import AppFigures, Observations
 from azimuth.cluster.scenario.result.verdict import Check, Verdict
+from azimuth.cluster.scenario.schema import APP_ZONE, ROUTER
 from azimuth.cluster.types import NodeId, ShardId
 
 FAULT_US_LEAST: Final = 1_000_000  # a shorter fault, such as a planned failover, still has effects this long
@@ -85,6 +86,7 @@ class ProgramRun:
             "longest_pause_ms": traffic.longest_pause_us // 1000,
             "answered_by_shard": dict(sorted(traffic.shards("answered").items())),
             "error_codes": dict(traffic.error_codes.most_common()),
+            "handled_error_codes": dict(traffic.handled_codes.most_common()),
         }
 
 
@@ -103,6 +105,7 @@ def exposure_check(app: ProgramRun, run: Observations, done_us: int | None = Non
     each_met = list(_faults_met(app.traffic, run))
     met = dict(each_met)  # the last fault of each shard
     reason = reason or _why_not_exposed(app.traffic, run, met)
+    reason = reason or _why_missed(app.traffic, run)
     reason = reason or _why_hanging(app.traffic, met)
     for shard, fault in each_met:
         reason = reason or _why_waited_for_repair(app.traffic, run, fault, shard)
@@ -130,10 +133,10 @@ def _why_unused(app: ProgramRun, faults: Sequence[Period]) -> str:
     if not traffic.connections:
         return "it never connected; the cluster's address is in $AZIMUTH_URL"
     if not traffic.count("answered"):
-        if codes := ", ".join(traffic.error_codes):
+        if codes := ", ".join(traffic.error_codes + traffic.handled_codes):
             return f"it received only errors ({codes})"
         if traffic.count("sent"):
-            return "none of its commands was executed; a client that does not follow MOVED needs --plain"
+            return "none of its commands was executed; a client that does not follow MOVED needs --router"
         return "it connected, but sent no command that reads or writes data"
     if not faults:
         return "no fault was injected"
@@ -168,6 +171,29 @@ def _why_not_exposed(traffic: Traffic, run: Observations, met: Mapping[ShardId, 
             "until the file $AZIMUTH_DONE_FILE exists"
         )
     return ""
+
+
+def _why_missed(traffic: Traffic, run: Observations) -> str:
+    """Return a reason if a fault with the target APP_ZONE missed a shard of the program, or else ""."""
+    for fault in run.faults:
+        if APP_ZONE in fault.step.targets and not fault.step.optional:
+            primaries = _primaries_at(run, fault.began_us)
+            missed = [
+                shard
+                for shard in traffic.shards("answered").keys() - set(fault.hit)
+                if primaries.get(shard) not in (*fault.nodes, *run.removed_us)
+            ]
+            if missed:
+                return (
+                    f"the {fault.step.action} of line {fault.step.line} missed {_shards_text(missed)}, whose "
+                    "primary could not be moved into that zone; give each shard a healthy replica in every "
+                    'zone, or aim at one shard with "primary_az:key=KEY"'
+                )
+    return ""
+
+
+def _primaries_at(run: Observations, at_us: int) -> dict[ShardId, NodeId]:
+    return {seen.shard: seen.node for seen in run.primaries if seen.at_us <= at_us}
 
 
 def _why_hanging(traffic: Traffic, met: Mapping[ShardId, StepDone]) -> str:
@@ -248,16 +274,19 @@ def _why_retry_untested(traffic: Traffic, run: Observations, done_us: int | None
     """Return a reason if the silent faults missed a write that may not be idempotent, or "" if they did not.
 
     Writes that only prepare the work or follow the scenario do not count, and neither do those through a
-    router, which no fault makes silent.
+    router, unless the router itself is silent.
     """
+
+    def is_silenced(place: Place, fault: StepDone) -> bool:
+        return fault.step.is_on_router if place.node is None else place.shard in fault.hit
+
     silent = [fault for fault in run.faults if fault.step.options.silent]
     missed = [
         write
         for write in traffic.writes
         if write.risk >= Risk.SCRIPT
-        and write.place.node is not None
         and (done_us is None or write.at_us < done_us)
-        and any(write.place.shard in fault.hit and write.at_us >= fault.began_us for fault in silent)
+        and any(is_silenced(write.place, fault) and write.at_us >= fault.began_us for fault in silent)
     ]
     tested = max((write.risk for write in traffic.writes if write.is_reply_dropped), default=Risk.NONE)
     if not (names := sorted({write.name for write in missed if write.risk > tested})):
@@ -269,9 +298,12 @@ def _why_retry_untested(traffic: Traffic, run: Observations, done_us: int | None
 
 
 def _dropped_replies_text(traffic: Traffic) -> str:
-    if any(place.node is None for place in traffic.places("answered")):
-        return "no reply is dropped through a router, so the program's timeouts and retries are untested"
     names = sorted({write.name for write in traffic.writes if write.is_reply_dropped})
+    if not names and any(place.node is None for place in traffic.places("answered")):
+        return (
+            "no reply is dropped through a router, so the program's timeouts and retries are untested; a "
+            'silent kill with target = "router" tests them, as in the scenario router_restart'
+        )
     return f"the reply to {' and '.join(names)} was dropped" if names else "no reply to a write was dropped"
 
 
@@ -299,7 +331,7 @@ def _decisive_faults(run: Observations) -> list[StepDone]:
 
 def _shards_reached(traffic: Traffic, run: Observations, fault: StepDone) -> set[ShardId]:
     """Return the shards in which `fault` affects a node that the program uses at that time. Through a router,
-    it uses the primaries."""
+    it uses that router and the primaries."""
     until_us = _effects_end_us(fault)
     last_us: dict[ShardId, int] = {}  # the last answer of each shard before the fault
     answers = [(at_us, place) for at_us, place in traffic.buckets["answered"] if at_us < until_us]
@@ -308,8 +340,8 @@ def _shards_reached(traffic: Traffic, run: Observations, fault: StepDone) -> set
             last_us[place.shard] = max(at_us, last_us.get(place.shard, 0))
     used = {place for at_us, place in answers if at_us >= last_us.get(place.shard, 0) - IN_USE_US}
     used |= traffic.places("unanswered", fault.began_us - BUCKET_US, until_us).keys()
-    primaries = {seen.shard: seen.node for seen in run.primaries if seen.at_us <= fault.began_us}
-    return {place.shard for place in used if (place.node or primaries.get(place.shard)) in fault.nodes}
+    primaries, nodes = _primaries_at(run, fault.began_us), fault.nodes
+    return {it.shard for it in used if ROUTER in nodes or (it.node or primaries.get(it.shard)) in nodes}
 
 
 def _effects_end_us(fault: StepDone) -> int:

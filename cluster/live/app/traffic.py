@@ -8,6 +8,7 @@ A **pause** begins when the program sends a command or loses one, and ends with 
 So it includes the program's timeouts and retries, but neither idle time nor the wait of a blocking command.
 """
 
+import re
 import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Sequence
@@ -17,6 +18,7 @@ from typing import Final, Literal, NamedTuple
 from azimuth.cluster.front.protocol.resp import CommandParser, CommandTooLarge, ProtocolError, ReplySplitter
 from azimuth.cluster.live.app.commands import SCRIPTS, CommandKind, Interference, Risk
 from azimuth.cluster.live.faults.silence import Silence
+from azimuth.cluster.scenario.schema import ROUTER
 from azimuth.cluster.types import NodeId, ShardId
 
 BUCKET_US: Final = 10_000
@@ -27,6 +29,12 @@ ERROR_CODE_BYTES_MAX: Final = 24
 # After these, a connection does not get exactly one reply for each command.
 UNMATCHED: Final = frozenset({b"subscribe", b"psubscribe", b"ssubscribe", b"monitor", b"psync", b"sync"})
 NOT_EXECUTED: Final = (b"-MOVED ", b"-ASK ")
+# Libraries provoke these errors by design: they load a script or function only if it is missing, and create a
+# consumer group, library or index without asking whether it exists.
+HANDLED: Final = re.compile(
+    rb"-(NOSCRIPT|BUSYGROUP) |-ERR Function not found"
+    rb"|-(ERR |SEARCH_INDEX_EXISTS )?(Library|Index) .*already exists"
+)
 # These errors do not end a pause.
 UNAVAILABLE: Final = frozenset(
     {"BUSY", "CLUSTERDOWN", "INDOUBT", "LOADING", "READONLY", "REFUSED", "TRYAGAIN"}
@@ -34,7 +42,8 @@ UNAVAILABLE: Final = frozenset(
 QUEUED: Final = b"+QUEUED\r\n"
 NULLS: Final = (b"$-1\r\n", b"*-1\r\n", b"_\r\n", b"*0\r\n", b"~0\r\n")
 
-# sent: data commands. answered, errors, unanswered: what became of them; redirects are in none of the three.
+# sent: data commands. answered, errors, unanswered: what became of them; redirects and HANDLED errors
+# are in none of the three.
 # refused: connections that no node accepted. disconnects: idle connections that a node closed.
 Event = Literal["sent", "answered", "errors", "unanswered", "refused", "disconnects"] | Interference
 
@@ -44,6 +53,11 @@ class Place(NamedTuple):
 
     shard: ShardId  # of its keys; for a command without keys, of the node
     node: NodeId | None  # None for a router
+
+    @property
+    def process(self) -> NodeId:
+        """The node or router, as the steps of a scenario name it."""
+        return self.node or ROUTER
 
 
 class Write(NamedTuple):
@@ -74,6 +88,7 @@ class Traffic:
         default_factory=lambda: defaultdict(Counter)
     )
     error_codes: Counter[str] = field(default_factory=Counter)
+    handled_codes: Counter[str] = field(default_factory=Counter)
     connections: int = 0
     longest_pause_us: int = 0
     # The shards for which a command still waited on a silent connection when they last answered.
@@ -161,6 +176,11 @@ class TrafficMeter:
             codes[code if code in codes or len(codes) < ERROR_KINDS_MAX else "other"] += 1
             self._extend_pause(command, ends=code not in UNAVAILABLE)
 
+    def add_handled_error(self, command: Pending, code: str) -> None:
+        with self._lock:
+            self._traffic.handled_codes[code] += 1
+            self._extend_pause(command, ends=True)
+
     def add_unanswered(self, command: Pending) -> None:
         self.add("unanswered", command.place)
         with self._lock:
@@ -211,6 +231,10 @@ class TrafficMeter:
             answered = self._traffic.shards("answered")
         return max(sorted(answered), key=answered.__getitem__, default=None)
 
+    def answering_shards(self, since_us: int) -> set[ShardId]:
+        with self._lock:
+            return set(self._traffic.shards("answered", since_us))
+
     def take(self) -> Traffic:
         """Return the traffic so far, and start counting from zero."""
         with self._lock:
@@ -235,11 +259,12 @@ class ConnectionObserver:
         self._matches_replies = True
         self._in_use: Place | None = None  # of its last data command, until the program ends the connection
         self._queued_risk = Risk.NONE  # of the open transaction
+        self._is_redirected = False  # the open transaction has had a redirect
         self._is_silent = False
 
     def is_silent(self) -> bool:
         """Return whether the connection drops all bytes."""
-        return self._is_silent or self._silence.covers(self._place.node)
+        return self._is_silent or self._silence.covers(self._place.process)
 
     def on_request_bytes(self, data: bytes) -> bool:
         if self._commands is not None:
@@ -292,7 +317,7 @@ class ConnectionObserver:
         replies = [] if self._is_silent else self._split(data)
         writes = self._writes_acknowledged_by(replies)
         risk = max((command.kind.risk for command in writes), default=Risk.NONE)
-        if self.is_silent() or (risk and self._silence.on_write(self._place.node, risk)):
+        if self.is_silent() or (risk and self._silence.on_write(self._place.process, risk)):
             self._become_silent()
         self._meter.add_writes(writes, is_reply_dropped=self._is_silent)
         for reply in replies:
@@ -323,7 +348,9 @@ class ConnectionObserver:
         kind, is_error = command.kind, reply[:1] == b"-"
         if not self._is_silent:
             self._meter.end_wait(command)
-        if reply.startswith(NOT_EXECUTED):
+        is_redirect = reply.startswith(NOT_EXECUTED)
+        self._is_redirected = kind.name != b"multi" and (self._is_redirected or is_redirect)
+        if is_redirect or (self._is_redirected and reply.startswith(b"-EXECABORT ")):
             return
         # A script that fails keeps its earlier writes.
         may_have_run = not is_error or kind.name in SCRIPTS or reply.startswith((b"-INDOUBT", b"-EXECUTED"))
@@ -331,7 +358,8 @@ class ConnectionObserver:
             self._meter.add(kind.interference, command.place)
         if kind.is_data and is_error:
             code = (reply[1 : 1 + ERROR_CODE_BYTES_MAX].split() or [b"ERR"])[0]
-            self._meter.add_error(command, code.decode("ascii", "backslashreplace"))
+            add = self._meter.add_handled_error if HANDLED.match(reply) else self._meter.add_error
+            add(command, code.decode("ascii", "backslashreplace"))
         elif kind.is_data and reply != QUEUED:
             self._meter.add_answer(command)
 

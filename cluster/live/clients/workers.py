@@ -54,6 +54,7 @@ class Workers(ClientProcesses):
         self._shards, self._addresses = shard_ranges(self._cluster.topology), self._cluster.addresses()
         if (options := self._cluster.timeouts.router) is not None:
             self.router = TemporaryRouter(self._cluster.launcher, *options.arguments())
+            self._cluster.routers.append(self.router)
         for number, clients in enumerate(share_out(self._cluster.scenario, self._shards)):
             if clients:
                 self._begin(number, clients, "work")

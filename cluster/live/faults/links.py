@@ -39,7 +39,7 @@ from typing import IO, Any, Protocol
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.faults.proxy import Address, Listener
-from azimuth.cluster.system.config import ClusterConfig, save
+from azimuth.cluster.system.config import ClusterConfig, bus_port, save
 from azimuth.cluster.types import NodeId
 
 PROXY_COMMAND = (sys.executable, "-P", "-m", "azimuth.cluster.live.faults.proxy")
@@ -214,7 +214,9 @@ class ProxyLinks:
 
     def start(self) -> None:
         """Start the proxy and wait until it listens. Raises LinksError, after cleaning up, on failure."""
-        avoid = {port for node in self._topology.nodes for port in (node.port, node.peer_port)}
+        avoid = {
+            port for node in self._topology.nodes for port in (node.port, node.peer_port, bus_port(node))
+        }
         addresses = self._process.start([*self._listeners, *self._further_listeners], avoid, self._seed)
         count = len(self._listeners)
         self.listening, self.further_addresses = addresses[:count], addresses[count:]

@@ -20,7 +20,8 @@ works again when all its cuts are undone. The proxy exits when stdin closes, so 
 **Identifying peers.** Each listener has one destination. The dialing peer is either configured (`from_node`)
 or looked up by the connection's source address (`from_by_source`). There "*" matches all unlisted addresses;
 without "*" their connections are reset. The lookup is for systems in which all peers reach a member at the
-same address.
+same address. Where loopback has only one address, `from_by_pid_file` identifies the process that owns the
+connecting socket instead.
 
 **Listeners on request.** With `"on_request": true`, the reply also has a `"lookup_port"`. A node sends the
 line `[its id, the peer's id, host, port]` there, and receives the port of a listener for that link. So nodes
@@ -41,8 +42,10 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
 from typing import Any, TextIO
 
+import psutil
 import uvloop
 
 from azimuth.cluster.live.faults.node_wrapper import PROXY_HOST
@@ -73,6 +76,7 @@ class Listener:
     to_node: str
     from_node: str | None = None  # None: see from_by_source
     from_by_source: Mapping[str, str] = field(default_factory=dict)  # source address, or "*", to name
+    from_by_pid_file: Mapping[str, str] = field(default_factory=dict)  # the same for all listeners
 
     def dialer(self, source: str) -> str | None:
         """Return the name of the connecting node, given its IP address `source`. Returns None if the node is
@@ -82,8 +86,8 @@ class Listener:
         return self.from_by_source.get(source, self.from_by_source.get(ANY_SOURCE))
 
     def names(self) -> set[str]:
-        dialers = {*self.from_by_source.values()} if self.from_node is None else {self.from_node}
-        return {self.to_node} | dialers
+        dialers = {*self.from_by_source.values(), *self.from_by_pid_file.values()}
+        return {self.to_node} | (dialers if self.from_node is None else {self.from_node})
 
     def as_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -92,6 +96,18 @@ class Listener:
     def from_json(cls, raw: dict[str, Any]) -> Listener:
         listen, to = raw.pop("listen"), raw.pop("to")
         return cls(listen=(str(listen[0]), int(listen[1])), to=(str(to[0]), int(to[1])), **raw)
+
+
+def socket_owners(pid_files: Mapping[str, str]) -> dict[tuple[Address, int], str]:
+    """Return the name of the process that owns each TCP connection, by its local address and remote port."""
+    owners: dict[tuple[Address, int], str] = {}
+    for path, name in pid_files.items():
+        with suppress(OSError, ValueError, psutil.Error):  # that process does not run
+            sockets = psutil.Process(int(Path(path).read_bytes())).net_connections("tcp4")
+            owners |= {
+                ((it.laddr[0], it.laddr[1]), it.raddr[1]): name for it in sockets if it.laddr and it.raddr
+            }
+    return owners
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +131,8 @@ class Proxy:
         self._takes_requests = False
         self._requested: dict[tuple[str, str, Address], int] = {}  # the ports of listeners on request
         self._tasks = tasks
+        self._listing, self._listings_begun = asyncio.Lock(), 0
+        self._owners: dict[tuple[Address, int], str] = {}
         self._faults: dict[int, Fault] = {}
         self._distance_ms: dict[Pair, float] = {}
         self._changed = asyncio.Event()  # set and replaced whenever the faults change
@@ -171,13 +189,31 @@ class Proxy:
         return Side(lambda dialer: self._on_dialed(listener, dialer))
 
     def _on_dialed(self, listener: Listener, dialer: Side) -> None:
-        name = listener.dialer(dialer.address())
+        if listener.from_by_pid_file:
+            self._tasks.create_task(self._identify(listener, dialer, dialer.address()))
+        else:
+            self._forward(listener, dialer, listener.dialer(dialer.address()[0]))
+
+    async def _identify(self, listener: Listener, dialer: Side, source: Address) -> None:
+        """Forward a connection once its process is known. Listing sockets is slow, so one listing serves all
+        connections that were accepted before it began."""
+        listings = self._listings_begun
+        async with self._listing:
+            if self._listings_begun == listings:
+                self._listings_begun += 1
+                self._owners = await asyncio.to_thread(socket_owners, listener.from_by_pid_file)
+            name = self._owners.get((source, dialer.listening_port))
+        self._forward(listener, dialer, None if dialer.is_gone else name)
+
+    def _forward(self, listener: Listener, dialer: Side, name: str | None) -> None:
         if name is None:
             dialer.abort()
             return
         target = Side()
         dialer.out = target.inbound = Flow(self.links[name, listener.to_node], dialer, target)
         target.out = dialer.inbound = Flow(self.links[listener.to_node, name], target, dialer)
+        if dialer.early:
+            dialer.out.push(dialer.early)
         self._tasks.create_task(self._establish(listener.to, dialer.out, dialer.inbound))
 
     async def _establish(self, to: Address, forth: Flow, back: Flow) -> None:

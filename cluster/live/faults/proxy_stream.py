@@ -214,6 +214,8 @@ class Side(asyncio.Protocol):
         self._reads = True
         self.out: Flow | None = None
         self.inbound: Flow | None = None
+        self.early = b""  # what it has read before it had the queue `out`
+        self.listening_port = 0
         self.writable = False
         self.is_gone = False  # the remote end has sent EOF or a reset
         self.on_gone: Callable[[], object] | None = None
@@ -223,17 +225,20 @@ class Side(asyncio.Protocol):
         transport.set_write_buffer_limits(high=0)  # data that the kernel does not accept stays in the flow
         self.writable = True
         if self._on_made is not None:
+            self.listening_port = transport.get_extra_info("sockname")[1]
             self._on_made(self)
 
-    def address(self) -> str:
-        """Return the IP address of the remote end, or "" if it has already disconnected."""
+    def address(self) -> tuple[str, int]:
+        """Return the IP address and port of the remote end, or ("", 0) if it has already disconnected."""
         assert self._transport is not None
         peer = self._transport.get_extra_info("peername")
-        return str(peer[0]) if peer else ""
+        return (str(peer[0]), int(peer[1])) if peer else ("", 0)
 
     def data_received(self, data: bytes) -> None:
         if self.out is not None:
             self.out.push(data)
+        else:
+            self.early += data
 
     def eof_received(self) -> bool:
         self._end("end")

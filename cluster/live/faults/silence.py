@@ -32,15 +32,15 @@ class Silence:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._faults: list[_Fault] = []
-        self._written_s: dict[tuple[NodeId | None, int], float] = {}  # by node and risk
-        self._risk_least: dict[NodeId | None, int] = {}  # the nodes whose next such reply is dropped
+        self._written_s: dict[tuple[NodeId, int], float] = {}  # by node and risk
+        self._risk_least: dict[NodeId, int] = {}  # the nodes whose next such reply is dropped
         self._has_dropped = threading.Event()
 
-    def covers(self, node: NodeId | None) -> bool:
+    def covers(self, node: NodeId) -> bool:
         with self._lock:
             return any(node in fault.nodes for fault in self._faults)
 
-    def on_write(self, node: NodeId | None, risk: int) -> bool:
+    def on_write(self, node: NodeId, risk: int) -> bool:
         """Record that `node` has acknowledged a write, and return whether the reply must be dropped."""
         with self._lock:
             self._written_s[node, risk] = time.monotonic()

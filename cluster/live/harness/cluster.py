@@ -2,7 +2,7 @@
 
 | fault | mechanism |
 |---|---|
-| kill, pause, resume, restart, start, engine_kill, engine_hang | signals, through the launcher |
+| kill, pause, resume, restart, start, engine_kill, engine_hang | signals, to nodes or routers |
 | isolate, cut, slow, lossy | a proxy between the nodes (`faults/links.py`), or `faults/netns.py` |
 | power_cut, disk_full, disk_stall, disk_slow, clock faults | a shim in the node (`faults/shim.py`) |
 | disk_full, if mounting is allowed | also a small file system that is filled (`faults/tmpfs.py`) |
@@ -24,6 +24,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -38,12 +39,12 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.clients.raw_client import Address, Security
+from azimuth.cluster.live.faults.async_links import async_links, async_listeners
 from azimuth.cluster.live.faults.engine_clock import compile_library
 from azimuth.cluster.live.faults.links import Links, ProxyLinks
 from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, remove_leftovers
 from azimuth.cluster.live.faults.power_cut import NothingSurvives
 from azimuth.cluster.live.faults.power_cut import lose_unsynced as lose_unsynced_of
-from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.faults.shim_control import ShimControl
 from azimuth.cluster.live.faults.silence import Silence
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
@@ -52,6 +53,7 @@ from azimuth.cluster.live.harness.crashes import logged_bugs, unreported_crash
 from azimuth.cluster.live.harness.launcher import LiveLauncher
 from azimuth.cluster.live.harness.setup import configured, create_users, with_announced_ports
 from azimuth.cluster.live.harness.timeouts import Timeouts, timeouts_for
+from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.modules import await_modules
@@ -59,7 +61,7 @@ from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.scenario.effects import REPAIRS
-from azimuth.cluster.scenario.schema import ACTIONS, CHANGES_NODES, Action, Scenario, Step
+from azimuth.cluster.scenario.schema import ACTIONS, CHANGES_NODES, ROUTER, Action, Scenario, Step
 from azimuth.cluster.scenario.snapshots import needs_frequent_snapshots
 from azimuth.cluster.shard.routing.slots import parse_slot_range, slots_in
 from azimuth.cluster.system.config import (
@@ -68,7 +70,6 @@ from azimuth.cluster.system.config import (
     TLS_NAME,
     ClusterConfig,
     Durability,
-    bus_port,
     load,
 )
 from azimuth.cluster.system.security.tls import AUTHORITY
@@ -215,6 +216,9 @@ class LiveCluster:
         self.node_logs: dict[NodeId, bytes] = {}  # read at shutdown, before the directories are unmounted
         self.down: set[NodeId] = set()  # nodes that a step has stopped on purpose
         self.silence = Silence()
+        self.routers: list[
+            TemporaryRouter
+        ] = []  # a step on the router acts on all; their creators close them
         self._directory = directory
         self._network: NetnsNetwork | None = None
         self._links: Links | None = None
@@ -349,7 +353,7 @@ class LiveCluster:
             self._links = NetnsLinks(self._network, self.topology)
             self._links.start()
         elif self.tools.proxy:
-            listeners = [] if self.durability == "journal" else async_listeners(self.topology)
+            listeners = [] if self.durability == "journal" else async_listeners(self.launcher)
             self._links = proxy = ProxyLinks(self.topology, listeners, seed=self.seed)
             proxy.start()
             if self.tools.round_trip_ms:
@@ -359,7 +363,7 @@ class LiveCluster:
                 self._extra += ["--link-proxy", str(proxy.lookup_port)]
             else:
                 path = self.launcher.directory / "nodes" / "links.json"
-                path.write_text(json.dumps(async_links(self.topology)))
+                path.write_text(json.dumps(async_links(listeners, proxy.listening)))
                 self._extra = ["--links", str(path)]
 
     @property
@@ -482,6 +486,10 @@ class LiveCluster:
             return node in supervisor.state().nodes and bool(supervisor.start([node]))
 
     def kill(self, nodes: Sequence[NodeId], *, lose_unsynced: bool) -> Undo:
+        if ROUTER in nodes:
+            for router in self.routers:
+                router.kill()
+            return lambda: self.start(nodes)
         self.down.update(nodes)
         self.launcher.strike(nodes)
         if lose_unsynced:
@@ -493,9 +501,13 @@ class LiveCluster:
         return lambda: self.start(nodes)
 
     def start(self, nodes: Sequence[NodeId]) -> None:
-        self.record_exits()
-        self.down.difference_update(nodes)
-        self.launcher.start_concurrently(nodes)
+        if ROUTER in nodes:
+            with ThreadPoolExecutor() as threads:
+                list(threads.map(TemporaryRouter.start, self.routers))
+        else:
+            self.record_exits()
+            self.down.difference_update(nodes)
+            self.launcher.start_concurrently(nodes)
         self.silence.repair("start", nodes)
 
     def pause(self, nodes: Sequence[NodeId]) -> Undo:
@@ -664,6 +676,7 @@ class LiveCluster:
             control.clock_drift(0)
         self.resume(all_nodes)
         self.start(all_nodes)
+        self.start([ROUTER])
 
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Undo:
         """Apply a scenario step's action, such as a kill or a partition, to `nodes`. Return the function that
@@ -721,53 +734,6 @@ class LiveCluster:
             case _:
                 raise AssertionError(f"{step.action} is done elsewhere")
         return nothing
-
-
-def async_links(topology: Topology) -> dict[str, object]:
-    """Return the contents of the `--links` file, which routes Valkey's own replication through the fault
-    proxy.
-
-    This is for test clusters that use asynchronous replication instead of Raft. Each node advertises a proxy
-    address, so that other nodes connect to it through the proxy. Each node also gets its own source IP
-    address, so that the proxy can tell which node is connecting. The addresses are loopback addresses, which
-    need no setup on Linux.
-    """
-    nodes = {
-        node.id: {
-            "announce_host": proxy_address(number),
-            "bind_source": source_address(number),
-            "announce_client_host": node.host,
-        }
-        for number, node in enumerate(topology.nodes, 1)
-    }
-    return {"nodes": nodes}
-
-
-def async_listeners(topology: Topology) -> list[Listener]:
-    """Return the proxy listeners for a cluster with stock asynchronous replication.
-
-    Each Valkey server gets two: one for its client port, which also carries replication, and one for its
-    cluster bus port.
-    """
-    sources = {source_address(number): str(node.id) for number, node in enumerate(topology.nodes, 1)}
-    return [
-        Listener(
-            listen=(proxy_address(number), port),
-            to=(node.host, port),
-            to_node=node.id,
-            from_by_source=sources,
-        )
-        for number, node in enumerate(topology.nodes, 1)
-        for port in (node.port, bus_port(node))
-    ]
-
-
-def proxy_address(number: int) -> str:
-    return f"127.2.{number // 250}.{number % 250 + 1}"
-
-
-def source_address(number: int) -> str:
-    return f"127.1.{number // 250}.{number % 250 + 1}"
 
 
 def shard_ranges(topology: Topology) -> dict[ShardId, list[list[int]]]:

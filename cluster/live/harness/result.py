@@ -90,9 +90,9 @@ class Record(Observations):
         raft = self.scenario.raft if self.timeouts is None else self.timeouts.raft
         lease_us = raft.lease_ms * 1000 + LEASE_SLACK_US
         count = 0
-        for done in self.steps:
+        for done in (each for each in self.steps if each.step.action == "isolate"):
             azs = {self.spec(node).az for node in done.nodes}
-            if done.step.action == "isolate" and is_minority(self.topology, done.nodes, azs):
+            if is_minority(self.topology, done.nodes, azs):
                 first, last = done.began_us + lease_us, done.until_us or self.ended_us
                 count += sum(
                     op.result is Result.OK

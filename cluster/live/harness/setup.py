@@ -8,11 +8,12 @@ from azimuth.cluster.access.operations import change_access
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.scenario.workloads.base import Setup
-from azimuth.cluster.scenario.workloads.users import ACCESS
+from azimuth.cluster.scenario.workloads.users import ACCESS, WRITER
 from azimuth.cluster.system.config import TLS_NAME, ClusterConfig
 
 # Commands then time out before most faults end, so nodes recover in the middle of pipelines.
 SHORT_WAIT_MS = 100
+PROGRAM_USER = "app"  # has the access string that a user gives for a program or for tests
 
 
 def configured(config: ClusterConfig, setup: Setup, directory: Path) -> ClusterConfig:
@@ -46,3 +47,10 @@ def create_users(launcher: Launcher) -> None:
     for user in ACCESS.users.values():
         fields = {"name": user.name, "rules": user.access, "passwords": list(user.passwords)}
         change_access(launcher, "user create", fields)
+
+
+def create_program_user(launcher: Launcher, access: str) -> None:
+    """Create PROGRAM_USER with the access string `access`, and with the password of the other test users.
+    Raises ConfigError if the engine refuses the rules."""
+    fields = {"name": PROGRAM_USER, "rules": access, "passwords": list(ACCESS.users[WRITER].passwords)}
+    change_access(launcher, "user create", fields)

@@ -41,8 +41,14 @@ def restart(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -
     """
     killed, loses_power = machines[0].process, fault.amount < 0.5
     sim.world.after(fault.duration_us, sim.faults.kill(machines, lose_unsynced=loses_power))
-    for node in () if loses_power else sim.machines.values():
+    if not loses_power:
+        close_links(sim, killed)
+    return nothing
+
+
+def close_links(sim: SimCluster, killed: object) -> None:
+    """Let the nodes see the connections of the router's process `killed` end."""
+    for node in sim.machines.values():
         for link in [] if node.process is None else links_to(node.process):
             if link.process is killed:
                 link.close()
-    return nothing

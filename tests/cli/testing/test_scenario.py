@@ -192,7 +192,8 @@ def test_show_does_not_interpret_markup_or_escape_sequences(here: Path) -> None:
     result = scenario("show", "mine.toml")
     assert isinstance(result.exception, ConfigError)
     assert (
-        str(result.exception) == "mine.toml:1: title: must be plain text, without tabs and control characters"
+        str(result.exception)
+        == "mine.toml:1: title: must be plain text, without the control character U+001B"
     )
 
 

@@ -19,7 +19,7 @@ from azimuth.cluster.live.faults.silence import Silence
 from azimuth.cluster.scenario.effects import StepDone
 from azimuth.cluster.scenario.result.observations import AppFigures, Observations, PrimarySeen
 from azimuth.cluster.scenario.result.verdict import Verdict
-from azimuth.cluster.scenario.schema import Scenario, Step, Trigger
+from azimuth.cluster.scenario.schema import APP_ZONE, ROUTER, Scenario, Step, Target, Trigger
 from tests.live.app.meters import PRIMARY, TOPOLOGY, Meter, commands
 
 SECOND = 1_000_000
@@ -318,3 +318,25 @@ def test_only_changes_before_the_end_make_the_history_unverifiable():
     assert "changed the scenario's own keys" in interference(run_of(changes=[2]).traffic, FAULTS, 10 * SECOND)
     assert not interference(run_of(changes=[11]).traffic, FAULTS, 10 * SECOND)
     assert not interference(run_of(searches=[2]).traffic, FAULTS, 10 * SECOND), "nothing was found to differ"
+
+
+@pytest.mark.parametrize(
+    ("target", "nodes", "verdict"),
+    [
+        (APP_ZONE, ("0001-001", "0002-003"), Verdict.NOT_VERIFIED),
+        (APP_ZONE, ("0001-001", "0002-001"), Verdict.HELD),
+        (Target("primary_az", "0001"), ("0001-001", "0002-003"), Verdict.HELD),
+    ],
+)
+def test_fault_at_the_zone_of_the_program_must_reach_all_its_shards(target, nodes, verdict):
+    fault = replace(kill(3, 5, nodes), step=Step(1, Trigger(at_ms=0), "kill", target))
+    app = run_of([1, 4.5, 8], traffic=run_of([1, 4.5, 8], place=OTHER).traffic)
+    check = exposure_check(app, observed(fault))
+    assert check.verdict is verdict and ("missed shard 0002" in check.found) == (verdict is not Verdict.HELD)
+
+
+@pytest.mark.parametrize(("answered", "verdict"), [([1, 6], Verdict.HELD), ([1], Verdict.NOT_VERIFIED)])
+def test_program_must_work_again_after_the_restart_of_its_router(answered, verdict):
+    fault = replace(kill(3, 5, (ROUTER,), hit=()), step=Step(1, Trigger(at_ms=0), "kill", Target("router")))
+    app = run_of(answered, place=Place("0002", None), refused=[4])
+    assert exposure_check(app, observed(fault)).verdict is verdict

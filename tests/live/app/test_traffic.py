@@ -29,6 +29,20 @@ CASES = {
         b"+PONG\r\n+OK\r\n$5\r\n-ERR \r\n-INDOUBT lost\r\n-MOVED 1 h:1\r\n",
         {"sent": 5, "answered": 2, "errors": 1, "unanswered": 1},
     ),
+    "errors that libraries handle": (
+        commands(
+            "EVALSHA 0 0", "XGROUP CREATE s g $", "FCALL f 0", "FUNCTION LOAD x", "FT.CREATE i", "GET a"
+        ),
+        b"-NOSCRIPT No matching script.\r\n-BUSYGROUP Consumer Group name already exists\r\n"
+        b"-ERR Function not found\r\n-ERR Library 'x' already exists\r\n-Index already exists\r\n"
+        b"-NOPERM NOSCRIPT \r\n",
+        {"sent": 6, "errors": 1},
+    ),
+    "a redirected transaction, and a refused one": (
+        commands("MULTI", "SET a 1", "EXEC", "MULTI", "SET a 1", "EXEC"),
+        b"+OK\r\n-MOVED 1 h:1\r\n-EXECABORT x\r\n+OK\r\n-NOPERM no\r\n-EXECABORT x\r\n",
+        {"sent": 4, "errors": 2},
+    ),
     "an inline command": (b"set a 1\r\n", b"+OK\r\n", {"sent": 1, "answered": 1}),
     "a discarded transaction": (
         commands("MULTI", "SET a 1", "DISCARD"),

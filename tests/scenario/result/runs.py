@@ -15,9 +15,11 @@ def _table(head, values):
     return head + "\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in values.items())
 
 
-def scenario(*steps, ms=1500, kinds=("list",), rate=40, cluster=None, **expect):
+def scenario(
+    *steps, ms=1500, kinds=("list",), rate=40, cluster=None, subjects=("azimuth", "async"), **expect
+):
     """Return a scenario on one shard, with `expect` as its `[expect]` table."""
-    text = f'title = "t"\nstory = "s"\nduration_ms = {ms}\nsubjects = ["azimuth", "async"]\n'
+    text = f'title = "t"\nstory = "s"\nduration_ms = {ms}\nsubjects = {json.dumps(subjects)}\n'
     text += _table("[cluster]", {"shards": 1, **(cluster or {})})
     for kind in kinds:
         text += _table("[[workloads]]", {"kind": kind, "clients": 3, "ops_per_second": rate, "keys": 2})

@@ -8,6 +8,7 @@ from tests.scenario.result.runs import scenario, simulate, step, unmet
 
 pytestmark = pytest.mark.nightly
 
+ONLY_AZIMUTH = ("azimuth",)  # no other subject has a router
 KILL_B = step(100, "kill", "az-b")
 
 
@@ -154,3 +155,29 @@ def test_node_detects_its_corrupted_log_and_recovers():
     outcome = simulate(step(800, "corrupt", "primary:0001", for_ms=200), ms=3000)  # longer than a timeout
     assert outcome.result.held
     assert outcome.marks["log_set_aside"] == 1
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [step(300, "restart", "router", down_ms=400)],
+        [step(300, "kill", "router", for_ms=400)],
+        [step(300, "kill", "router"), step(700, "start", "router")],
+    ],
+)
+def test_killed_router_serves_nothing_until_it_is_started(steps):
+    outcome = simulate(*steps, ms=2000, subjects=ONLY_AZIMUTH)
+    assert outcome.verdict == "ok" and outcome.result.failovers == 0
+    assert outcome.result.ops_per_second_during_faults == 0 < outcome.result.acked_since_first_fault
+
+
+def test_router_that_stays_dead_is_started_for_the_final_reads():
+    assert simulate(step(500, "kill", "router"), ms=1000, subjects=ONLY_AZIMUTH, acked_min=0).verdict == "ok"
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [[step(100, "kill", "router"), step(500, "kill", "router")], [KILL_B, step(500, "start", "router")]],
+)
+def test_step_that_does_not_change_the_router_has_no_effect(steps):
+    assert simulate(*steps, ms=1000, subjects=ONLY_AZIMUTH).result.steps[-1].status == "no_effect"
