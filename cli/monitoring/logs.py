@@ -32,7 +32,7 @@ RETRY_S = 5.0
     required=False,
     shell_complete=complete(lambda topology: (node.id for node in topology.nodes)),
 )
-@click.option("--slow", is_flag=True, help="The slow commands of all nodes.")
+@click.option("--slow", is_flag=True, help="The slow commands of all nodes, with their keys.")
 @click.option("--engine", is_flag=True, help="The engine logs of all nodes.")
 @click.option("--audit", is_flag=True, help="Administrative commands and refused logins, of all nodes.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines, until Ctrl-C.")
@@ -69,7 +69,8 @@ def logs(
     """Print a log, one JSON object a line.
 
     With only NODE, it prints that node's own log. --slow, --engine and --audit cover the whole cluster, or
-    NODE, and may be combined. --to sends all lines that it has not yet sent to that destination.
+    NODE, and may be combined. --to sends all lines that it has not yet sent to that destination, without
+    the keys of slow commands.
 
     \b
     Examples:

@@ -11,13 +11,14 @@ import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, closing
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.front.session.slow_log import OWN_GET, SLOW
 from azimuth.cluster.node.admin import CHANGE_POLL_S, NodeAdmin
 from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
@@ -309,11 +310,13 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         if engine is None or not engine.pid:
             return b"", after
         try:
-            entries = await _answer(engine.ask_slow_log, INFO_S)
+            (entries,) = await _answer(partial(engine.ask, [("SLOWLOG", OWN_GET.decode(), "-1")]), INFO_S)
         except TimeoutError:
             return b"", after
-        clients = node.clients.lanes.slow_clients
-        return slow_lines(entries, clients, engine.pid or 0, after, labels_of(self._process.spec))
+        commands = node.clients.lanes.slow_clients.attributed(
+            SLOW, entries if isinstance(entries, list) else []
+        )
+        return slow_lines(commands, node.clients.table, engine.pid or 0, after, labels_of(self._process.spec))
 
     async def Keys(self, request: admin_pb2.KeysRequest, context: Context) -> admin_pb2.KeysReply:
         await self._admit(context)

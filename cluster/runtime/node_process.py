@@ -71,6 +71,7 @@ from azimuth.cluster.runtime.health import (
 from azimuth.cluster.runtime.info_fields import process_facts
 from azimuth.cluster.runtime.logs.background_writer import flush_writers
 from azimuth.cluster.runtime.logs.events import History
+from azimuth.cluster.runtime.logs.slow_log_watcher import SlowLogWatcher
 from azimuth.cluster.runtime.memory.clients import (
     SESSION_WORK_BYTES,
     default_node_budget,
@@ -407,6 +408,7 @@ class NodeProcess:
             disk_totals=self.wal.totals,
         )
         self.node.modules.install(versions_of(self.modules), self.engine)
+        self.slow_log = None if self.engine is None else SlowLogWatcher(self.node, self.engine, self)
         native_path = self.node.clients.native_path
         if native_path is not None and isinstance(native_path.io, ThreadIo):
             assert self.engine is not None
@@ -585,6 +587,8 @@ class NodeProcess:
             self.log.warning("tick_late", late_ms=late_us // 1000)
         self._last_tick_us = now
         self.node.on_tick(quiesced_us)
+        if self.slow_log is not None:
+            self.slow_log.check_for_stall()
         if not self._serving_after_us and self.node.replica.serving in SERVES:
             self._note_serving(now)
         if now >= self._next_sync_marker_us:

@@ -74,6 +74,7 @@ def test_audit_and_slow_logs_record_users_and_commands_and_can_be_exported(
     # The slow log
     (slow,) = [line for line in log_lines(cluster, "--slow") if "EVAL" in line["command"]]
     assert (slow["command"], slow["client_name"]) == ("EVAL ... (3 more arguments)", "reports")
+    assert slow["keys"] == ["key"]
     assert log_lines(cluster, "--engine", "-n", "5")[-1]["log"] == "engine"
 
     # Export, with each line exactly once
@@ -82,6 +83,7 @@ def test_audit_and_slow_logs_record_users_and_commands_and_can_be_exported(
     text = (tmp_path / "out.jsonl").read_text(encoding="utf-8")
     assert text.count("login_refused") == 1
     assert SECRET not in text
+    assert '"client_name"' in text and '"keys"' not in text
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as syslog:
         syslog.bind(("127.0.0.1", 0))
         syslog.settimeout(20)

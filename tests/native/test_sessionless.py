@@ -371,7 +371,9 @@ def test_slow_command_is_attributed_to_its_client_without_a_session():
     clients.native_path.core.set_policy(clients.native_path.policy._replace(slow_us=0))
     run(client, "SET k v")
     world.run(1_000)
-    assert clients.lanes.slow_clients.client_of([b"SET", b"k", b"v"]) == (b"test:7", b"app")
+    entry = [0, member.node.wall_ms() // 1000, 9, [b"SET", b"k", b"v"]]
+    (command,) = clients.lanes.slow_clients.attributed(b"slow", [entry])
+    assert (command.address, command.name) == (b"test:7", b"app")
     assert client.connection.session is None
 
 

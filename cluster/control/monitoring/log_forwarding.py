@@ -77,6 +77,10 @@ class Forwarder:
     def _forward_once(self, *, retry: bool) -> None:
         checkpoint = self._checkpoint
         new = self._reader.read({(line["log"], line.get("node", HERE)) for line in checkpoint.backlog})
+        for line in new:
+            line.pop(
+                "keys", None
+            )  # of a slow command; the destination's readers may not be allowed to see them
         lines, waiting = (checkpoint.backlog + new, []) if retry else (new, checkpoint.backlog)
         unsent = lines
         try:

@@ -499,7 +499,7 @@ class Clients(Part):
 
     @property
     def logs_all(self) -> bool:
-        return self.is_primary and not self.lanes.slow_clients.slow_us()
+        return self.is_primary and not self.lanes.slow_clients.logged_us
 
     @property
     def engine_version(self) -> str:

@@ -7,19 +7,20 @@
 | `audit` | administrative requests and refused logins | `audit.jsonl`, `refused.jsonl` |
 
 Each line has `log`, `timestamp`, `node`, `shard` and `az`. The caller keeps the read position, so the node
-keeps no state. Slow commands are reported without their arguments, so that keys and values stay in the
-cluster wherever its logs are sent.
+keeps no state. Slow commands are reported with their keys, but without their other arguments, so that values
+stay in the cluster.
 """
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.front.session.slow_log import SlowClients, is_from_check
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.front.session.slow_log import LoggedCommand, omitted_count
 from azimuth.cluster.runtime.logs.events import AUDIT_NAME, REFUSED_NAME
 from azimuth.cluster.runtime.logs.rotating_file import read_after
 
@@ -72,9 +73,9 @@ def engine_lines(data: bytes) -> Iterator[dict[str, object]]:
 
 
 def slow_lines(
-    entries: Iterable[list[Any]], clients: SlowClients, pid: int, after: str, labels: Labels
+    commands: Sequence[LoggedCommand], table: CommandTable | None, pid: int, after: str, labels: Labels
 ) -> tuple[bytes, str]:
-    """Format the new `entries` of a SLOWLOG GET reply as JSON lines. Returns the lines and a cursor for the
+    """Format the new `commands` of the slow log as JSON lines. Returns the lines and a cursor for the
     next call.
 
     `after` is the previous cursor. A cursor includes the engine's `pid`, because entry ids restart with each
@@ -83,11 +84,10 @@ def slow_lines(
     known_pid, _, last = after.partition(":")
     newest = int(last) if known_pid == str(pid) else -1
     lines = []
-    for entry in sorted(entries):
-        number, at, took_us, args = entry[:4]
-        if number > newest and not is_from_check(entry):
+    for command in sorted(commands):
+        number, at, took_us, args, address, name, _ = command
+        if number > newest:
             newest = number
-            address, name = clients.client_of(args)
             line = {
                 "log": "slow",
                 **labels,
@@ -95,6 +95,7 @@ def slow_lines(
                 "id": number,
                 "duration_us": took_us,
                 "command": _shown(args),
+                "keys": [key.decode(errors="backslashreplace") for key in command.keys(table)],
                 "client_address": address.decode(errors="replace"),
                 "client_name": name.decode(errors="replace"),
             }
@@ -103,9 +104,7 @@ def slow_lines(
 
 
 def _shown(args: list[bytes]) -> str:
-    more = len(args) - 1
-    if args[1:] and (hidden := re.fullmatch(rb"\.\.\. \((\d+) more arguments\)", args[-1])):
-        more += int(hidden[1]) - 1
+    more = len(args) - 1 + max(omitted_count(args) - 1, 0)
     command = args[0].decode(errors="replace")
     return f"{command} ... ({more} more arguments)" if more else command
 

@@ -25,7 +25,7 @@ detected.
 """
 
 import socket
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -199,9 +199,9 @@ class ValkeyEngine(EngineState):
         if self._incarnation is not None:
             self._incarnation.ask_info(on_info)
 
-    def ask_slow_log(self, on_entries: Callable[[list[Any]], None]) -> None:
+    def ask(self, commands: Sequence[tuple[str, ...]], on_replies: Callable[[list[Any]], None]) -> None:
         if self._incarnation is not None:
-            self._incarnation.ask_slow_log(on_entries)
+            self._incarnation.ask(commands, on_replies)
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
         if self._incarnation is not None:

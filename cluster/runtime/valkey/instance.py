@@ -17,7 +17,7 @@ import re
 import secrets
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import closing, suppress
 from enum import Enum
 from itertools import chain
@@ -779,12 +779,10 @@ class EngineInstance:
         if self._admin is not None:
             self._admin.call(on_reply, "INFO", "all")
 
-    def ask_slow_log(self, on_entries: Callable[[list[Any]], None]) -> None:
-        """Pass all slow log entries to `on_entries`, or [] while a script keeps the engine busy."""
+    def ask(self, commands: Sequence[tuple[str, ...]], on_replies: Callable[[list[Any]], None]) -> None:
+        """Run `commands`, which must change nothing. `on_replies` is not called if the engine stops first."""
         if self._admin is not None:
-            self._admin.call(
-                lambda reply: on_entries(reply if isinstance(reply, list) else []), "SLOWLOG", "GET", -1
-            )
+            self._admin.pipeline(on_replies, *commands)
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
         """Compute a digest of the engine's data, and call `on_digest(offset, digest)`.

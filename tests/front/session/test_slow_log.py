@@ -3,17 +3,57 @@
 from types import SimpleNamespace
 
 import hiredis
+import pytest
 
+from azimuth.cluster.front.native.core import SlowCommand
 from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_integer, parse_all
-from azimuth.cluster.front.session.slow_log import SlowClients, _fits, for_engine
+from azimuth.cluster.front.session.slow_log import SlowClients, for_engine
+
+
+def named(entries: list[list[object]], clients: SlowClients, log: bytes = b"slow") -> list[bytes]:
+    return [command.name for command in clients.attributed(log, entries)]
+
+
+def record(name: bytes, *words: bytes) -> SlowCommand:
+    return SlowCommand(hiredis.pack_command(words), b"10.0.0.1:5", name)
 
 
 def test_commands_match_although_the_engine_truncates_them() -> None:
-    long, many = b"x" * 200, [b"%d" % number for number in range(40)]
-    assert _fits([b"SET", b"k", long[:128] + b"... (72 more bytes)"], [b"SET", b"k", long])
-    assert _fits([*many[:31], b"... (9 more arguments)"], many)
-    assert not _fits([b"SET", b"k", b"other"], [b"SET", b"k", long])
-    assert not _fits([b"GET"], [b"GET", b"k"])
+    long, many, clients = b"x" * 200, [b"%d" % number for number in range(40)], SlowClients()
+    clients.add([record(b"long", b"SET", b"k", long), record(b"many", *many), record(b"get", b"GET", b"k")])
+    logged = (
+        [b"SET", b"k", b"other"],
+        [b"SET", b"k", long[:128] + b"... (72 more bytes)"],
+        [*many[:31], b"... (9 more arguments)"],
+        [b"GET"],
+    )
+    entries = [[number, 0, 9, args] for number, args in enumerate(logged)]
+    assert named(entries, clients) == [b"", b"long", b"many", b""]
+
+
+def test_equal_commands_of_several_clients_get_their_own_client_or_none() -> None:
+    clients, words = SlowClients(), [b"HVALS", b"big"]
+    entries = [[number, 0, 9, words] for number in (2, 1, 0)]
+    clients.add([record(b"first", *words), record(b"second", *words)])
+    assert named(entries[1:], clients) == [b"second", b"first"]
+    clients.add([record(b"third", *words), record(b"fourth", *words)])
+    assert named(entries, clients) == [b"", b"second", b"first"], "only one of the two was slow"
+
+
+@pytest.mark.parametrize(("delay_ms", "names"), [(100, [b"", b"app"]), (1_000, [b"app", b""])])
+def test_entry_that_lacks_its_record_takes_only_a_record_that_follows_at_once(delay_ms, names) -> None:
+    clock = SimpleNamespace(ms=0)
+    clients, words = SlowClients(wall_ms=lambda: clock.ms), [b"HVALS", b"big"]
+    clients.end_read({b"slow": [[0, 0, 9, words]]})
+    clock.ms = delay_ms
+    clients.add([record(b"app", *words)])
+    assert named([[1, 0, 9, words], [0, 0, 9, words]], clients) == names
+
+
+def test_old_large_reply_does_not_get_the_client_of_a_later_command() -> None:
+    clients, words = SlowClients(wall_ms=lambda: 60_000), [b"GET", b"big"]
+    clients.add([record(b"app", *words)])
+    assert named([[1, 60, 9, words], [0, 30, 9, words]], clients, b"large-reply") == [b"app", b""]
 
 
 def test_large_commands_keep_their_client_and_an_unknown_client_has_an_address() -> None:
@@ -21,8 +61,8 @@ def test_large_commands_keep_their_client_and_an_unknown_client_has_an_address()
     client, clients = SimpleNamespace(address="10.0.0.1:5", name=b"app"), SlowClients()
     clients.note([(client, hiredis.pack_command(one)) for one in (("SET", "k", value), ("SADD", *members))])
     logged = [b"SET", b"k", value[:128] + b"..."], [b"SADD", *members[:30], b"..."], [b"GET", b"other"]
-    reader = hiredis.Reader()
-    reader.feed(clients.rewrite(_encode([[0, 0, 9, it, b"", b""] for it in logged]), [b"SLOWLOG", b"GET"]))
+    entries, reader = [[number, 0, 9, it, b"", b""] for number, it in enumerate(logged)], hiredis.Reader()
+    reader.feed(clients.rewrite(_encode(entries), [b"SLOWLOG", b"GET"]))
     assert [entry[4] for entry in reader.gets()] == [b"10.0.0.1:5", b"10.0.0.1:5", b"?:0"]
 
 

@@ -16,6 +16,7 @@ from azimuth.cluster.runtime.logs.reader import engine_lines, read_files, slow_l
 from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of, read_after
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.process_setup import JsonLog
+from tests.native.scripted_front import real_table
 
 LABELS = {"node": "0001-001"}
 
@@ -72,14 +73,21 @@ def test_engine_lines_without_a_prefix_get_the_previous_timestamp() -> None:
     assert (stack["message"], stack["timestamp"]) == ("stack:", bug["timestamp"])
 
 
-def test_slow_log_omits_command_arguments() -> None:
-    entries = [[8, 1_700_000_001, 20_000, [b"PING"]], [7, 1_700_000_000, 10_000, [b"SET", b"k", b"secret"]]]
-    data, after = slow_lines(entries, SlowClients(), 42, "", LABELS)
+def test_slow_log_has_the_keys_of_commands_but_no_other_arguments() -> None:
+    many = [b"MSET", *[b"k", b"secret"] * 15, b"... (10 more arguments)"]
+    logged = [[b"SET", b"k\xff", b"secret"], [b"ping"], [b"ROLE"], many]
+    entries = [[number, 1_700_000_000, 10_000, args] for number, args in enumerate(logged)]
+    commands, table = SlowClients().attributed(b"slow", entries[::-1]), real_table()
+    data, after = slow_lines(commands, table, 42, "", LABELS)
     lines = [json.loads(line) for line in data.splitlines()]
-    assert [line["command"] for line in lines] == ["SET ... (2 more arguments)", "PING"]
-    assert lines[0]["duration_us"] == 10_000
-    assert slow_lines(entries, SlowClients(), 42, after, LABELS) == (b"", after)
-    assert slow_lines(entries, SlowClients(), 43, after, LABELS)[0] == data, "a new engine restarts its ids"
+    assert [(line["command"], line["keys"]) for line in lines] == [
+        ("SET ... (2 more arguments)", ["k\\xff"]),
+        ("ping", []),
+        ("MSET ... (40 more arguments)", ["k"] * 15),
+    ]
+    assert lines[0]["duration_us"] == 10_000 and b"secret" not in data
+    assert slow_lines(commands, table, 42, after, LABELS) == (b"", after)
+    assert slow_lines(commands, table, 43, after, LABELS)[0] == data, "a new engine restarts its ids"
 
 
 @pytest.mark.parametrize(
