@@ -15,7 +15,8 @@ from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
 from azimuth.cluster.front.protocol.resp import strict_integer
-from azimuth.cluster.router import merged_replies
+from azimuth.cluster.router import merged_info, merged_replies
+from azimuth.cluster.router.merged_diagnostics import DIAGNOSTICS
 
 HOLDS_SHARED_STATE = False
 
@@ -32,13 +33,18 @@ ON_ALL_SHARDS: Final[dict[str, Callable[[Sequence[bytes]], bytes]]] = {
     "client|pause": merged_replies.first,
     "client|unblock": merged_replies.total,
     "client|unpause": merged_replies.first,
+    "commandlog|len": merged_replies.total,
+    "commandlog|reset": merged_replies.first,
     "config|resetstat": merged_replies.first,
     "dbsize": merged_replies.total,
     "flushall": merged_replies.first,
     "flushdb": merged_replies.first,
     "function|kill": merged_replies.first,
-    "info": merged_replies.info,
+    "info": merged_info.info,
+    "lastsave": merged_replies.minimum,
+    "latency|reset": merged_replies.maximum,
     "memory|purge": merged_replies.first,
+    "pubsub|numpat": merged_replies.total,
     "pubsub|numsub": merged_replies.total,
     "pubsub|shardnumsub": merged_replies.total,
     "randomkey": merged_replies.any_key,
@@ -48,6 +54,7 @@ ON_ALL_SHARDS: Final[dict[str, Callable[[Sequence[bytes]], bytes]]] = {
     "script|flush": merged_replies.first,
     "script|kill": merged_replies.first,
     "script|load": merged_replies.first,
+    "script|show": merged_replies.first,
     "slowlog|len": merged_replies.total,
     "slowlog|reset": merged_replies.first,
     "wait": merged_replies.minimum,
@@ -80,7 +87,7 @@ def _refusal(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> s
         return "it declares no key, so it would see only one shard"
     if not spec.is_keyless or _runs_on_any_shard(spec):
         return ""
-    if name in ON_ALL_SHARDS or name in SETTINGS or name in LISTING_ALL_SHARDS:
+    if name in ON_ALL_SHARDS or name in SETTINGS or name in LISTING_ALL_SHARDS or name in DIAGNOSTICS:
         return "a transaction runs on one shard, so send it outside MULTI" if in_transaction else ""
     return "it would describe only one of them, so send it to a node"
 

@@ -1,17 +1,14 @@
 """Merges the replies to the parts of one command, in RESP2 or RESP3, into the reply of a single server."""
 
-import re
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from hashlib import blake2b
 from typing import Final
 
 from azimuth.cluster.errors import InDoubt
 from azimuth.cluster.front.clients.memory_meter import MemoryMeter
 from azimuth.cluster.front.clients.work_budget import Turns
-from azimuth.cluster.front.commands.info import FORWARDER_PREFIX
 from azimuth.cluster.front.lanes.reply_rewriting import change_text
 from azimuth.cluster.front.protocol.resp import encode_integer, reply_end
 from azimuth.cluster.shard.ledger import REPLY_LOST
@@ -21,19 +18,9 @@ HOLDS_SHARED_STATE = False
 ELEMENTS_PER_TURN_MAX: Final = 2_000
 ELEMENT_WORK: Final = 2  # see front/clients/work_budget.py
 DIGEST_BYTES: Final = 14  # two of a billion elements have the same digest with a probability below 2^-50
-_NOTHING_TO_KILL: Final = (b"-NOTBUSY ", b"-ERR No such client")
+# The errors of a shard that lacks the script, client or event, which another shard may have.
+_NOT_HERE: Final = (b"-NOTBUSY ", b"-ERR No such client", b"-NOSCRIPT ", b"-ERR No samples available")
 _IN_DOUBT: Final = b"-%b " % InDoubt.code.encode()
-# The fields of INFO that are added up. The others are shown only if all shards agree.
-_ADDITIVE: Final = re.compile(
-    rb"used_memory(_rss|_peak|_dataset|_overhead|_lua|_scripts)?|maxmemory|total_(?!system).*"
-    rb"|(connected|blocked|tracking|pubsub|watching)_clients|instantaneous_ops_per_sec|rejected_connections"
-    rb"|(expired|evicted)_(keys|fields|clients)|keyspace_(hits|misses)|db\d+|errorstat_.*|cmdstat_.*"
-)
-_SMALLEST: Final = frozenset({b"uptime_in_seconds", b"uptime_in_days", b"connected_slaves"})
-# Clients expect these even if the shards differ. The session replaces the port with the router's.
-_OF_FIRST_SHARD: Final = frozenset({b"redis_version", b"valkey_version", b"tcp_port"})
-_REPLACED: Final = {b"cluster_enabled": b"0", b"redis_mode": b"standalone", b"server_mode": b"standalone"}
-_AVERAGES: Final = frozenset({b"avg_ttl", b"usec_per_call"})
 
 
 def merge(
@@ -44,7 +31,7 @@ def merge(
     `if_partial` is empty for a command without effects. Any other command gets a part's own error only if no
     part has run, because that error means "not executed". Otherwise it gets INDOUBT with this text.
     """
-    replies = [reply for reply in replies if not reply.startswith(_NOTHING_TO_KILL)] or replies
+    replies = [reply for reply in replies if not reply.startswith(_NOT_HERE)] or replies
     errors = [reply for reply in replies if reply[:1] == b"-" and reply != REPLY_LOST]
     if not errors:
         return REPLY_LOST if REPLY_LOST in replies else merge_successes(replies)
@@ -63,6 +50,10 @@ def total(replies: Sequence[bytes]) -> bytes:
 
 def minimum(replies: Sequence[bytes]) -> bytes:
     return _combine_integers(replies, min)
+
+
+def maximum(replies: Sequence[bytes]) -> bytes:
+    return _combine_integers(replies, max)
 
 
 def _combine_integers(replies: Sequence[bytes], combine: Callable[[Iterable[int]], int]) -> bytes:
@@ -157,72 +148,9 @@ def role(replies: Sequence[bytes]) -> bytes:
 
 
 def joined_texts(replies: Sequence[bytes]) -> bytes:
-    return change_text(replies[0], lambda text: b"".join(map(_text, replies)))
+    return change_text(replies[0], lambda text: b"".join(map(text_of, replies)))
 
 
-def _text(reply: bytes) -> bytes:
+def text_of(reply: bytes) -> bytes:
+    """Return the text of a bulk or verbatim string."""
     return reply.partition(b"\r\n")[2][len(b"txt:") if reply[:1] == b"=" else 0 : -2]
-
-
-def info(replies: Sequence[bytes]) -> bytes:
-    return change_text(replies[0], lambda text: _merged_info([_text(reply) for reply in replies]))
-
-
-def as_standalone(reply: bytes) -> bytes:
-    """Make the INFO of a cluster's only shard describe a server without cluster mode."""
-    pattern = re.compile(rb"^(%b):[^\r]*" % b"|".join(_REPLACED), re.MULTILINE)
-    return change_text(reply, partial(pattern.sub, lambda found: found[1] + b":" + _REPLACED[found[1]]))
-
-
-def _merged_info(texts: Sequence[bytes]) -> bytes:
-    sections: dict[bytes, dict[bytes, list[bytes]]] = {}
-    for text in texts:
-        fields: dict[bytes, list[bytes]] = {}
-        for line in filter(None, text.split(b"\r\n")):
-            if line[:1] == b"#":
-                fields = sections.setdefault(line, {})
-            else:
-                name, _, value = line.partition(b":")
-                fields.setdefault(name, []).append(value)
-    parts = []
-    for title, fields in sections.items():
-        lines = [title]
-        for name, values in fields.items():
-            if name.startswith(FORWARDER_PREFIX.encode()):  # the session needs each shard's line
-                lines += [name + b":" + value for value in values]
-            elif (merged := _merged_field(name, fields, len(texts))) is not None:
-                lines.append(name + b":" + merged)
-        parts.append(b"".join(line + b"\r\n" for line in lines))
-    return b"\r\n".join(parts)
-
-
-def _merged_field(name: bytes, fields: dict[bytes, list[bytes]], shard_count: int) -> bytes | None:
-    """Return the value of an INFO field for the whole cluster, or None if it has none."""
-    values, in_bytes = fields[name], name.removesuffix(b"_human")
-    if name in _REPLACED:
-        return _REPLACED[name]
-    if name != in_bytes and in_bytes in fields and _ADDITIVE.fullmatch(in_bytes):
-        return _human_size(sum(map(int, fields[in_bytes])))
-    if all(value.isdigit() for value in values) and (name in _SMALLEST or _ADDITIVE.fullmatch(name)):
-        return b"%d" % (min if name in _SMALLEST else sum)(map(int, values))
-    if _ADDITIVE.fullmatch(name) and all(b"=" in value for value in values):
-        return _merged_counters(values)
-    return values[0] if name in _OF_FIRST_SHARD or values.count(values[0]) == shard_count else None
-
-
-def _merged_counters(values: Sequence[bytes]) -> bytes:
-    """Merge values such as `keys=3,expires=1,avg_ttl=5`."""
-    counters: dict[bytes, list[float]] = {}
-    for value in values:
-        for name, number in re.findall(rb"(\w+)=(\d+(?:\.\d+)?)", value):
-            counters.setdefault(name, []).append(float(number))
-    return b",".join(
-        b"%b=%d" % (name, sum(numbers) / (len(numbers) if name in _AVERAGES else 1))
-        for name, numbers in counters.items()
-    )
-
-
-def _human_size(size: int) -> bytes:
-    """Format a number of bytes as INFO does."""
-    power = min(max(size.bit_length() - 1, 0) // 10, 5)
-    return b"%.2f%c" % (size / 1024**power, b"BKMGTP"[power]) if power else b"%dB" % size

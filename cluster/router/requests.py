@@ -16,7 +16,7 @@ from azimuth.cluster.front.protocol.command_sets import NEED_OWN_LANE
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, parse_all
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.router import merged_replies
+from azimuth.cluster.router import merged_diagnostics, merged_info, merged_replies
 from azimuth.cluster.router.host import CrossSlotMode
 from azimuth.cluster.router.keyless import LISTING_ALL_SHARDS, ON_ALL_SHARDS
 from azimuth.cluster.router.keyspace import ABOUT_ALL_KEYS, KeyspaceCommand, ScanStep
@@ -160,6 +160,10 @@ class RequestPlanner:
             self._plan_keyspace(request, args, spec)
         elif request.name in ON_ALL_SHARDS or request.name in LISTING_ALL_SHARDS:
             return self._for_all_shards(session, request, receiver, spec)
+        elif request.name in merged_diagnostics.DIAGNOSTICS and len(shards := self._routes.shards) > 1:
+            merge = partial(merged_diagnostics.merge, request.name, args, list(shards))
+            merger = _Merger(session, receiver, len(shards), merge)
+            return [replace(request, receiver=merger, shard=shard) for shard in shards]
         return [request]
 
     def _split_command(
@@ -260,7 +264,7 @@ class RequestPlanner:
             shards = self._serving_shards()
         elif len(shards) == 1:
             if spec.name == "info":
-                request.receiver = Rewritten(receiver, merged_replies.as_standalone)
+                request.receiver = Rewritten(receiver, merged_info.as_standalone)
             return [request]
         merger = self._merger(session, request, receiver, len(shards))
         return [replace(request, receiver=merger, shard=shard) for shard in shards]

@@ -138,7 +138,7 @@ def test_commands_of_a_real_engine_work_across_shards(cluster: RunningCluster) -
         assert [script(keys=[key]) for key in "abab"] == [1, 1, 2, 2]
         assert sorted(client.keys()) == [b"a", b"b"] and client.randomkey() in (b"a", b"b")
         assert client.wait(1, 0) >= 1
-        for command in ("EVAL return 0", "SLOWLOG GET", "MEMORY STATS", "LASTSAVE", "PSUBSCRIBE *"):
+        for command in ("EVAL return 0", "PSUBSCRIBE *"):
             with pytest.raises(redis.ResponseError, match="refused by a router with several shards"):
                 client.execute_command(*command.split())
 

@@ -2,14 +2,14 @@
 
 from azimuth.cluster.front.commands.client_counts import OWN_FIELD, with_each_client_once
 from azimuth.cluster.front.protocol.resp import encode_bulk
-from azimuth.cluster.router import merged_replies
+from azimuth.cluster.router import merged_info
 
 OWN = {OWN_FIELD: "forwarder_own", "connected_clients": 7, "tracking_clients": 1}
 
 
 def merged(*shards: str) -> list[bytes]:
     replies = [encode_bulk("\r\n".join(["# Clients", *one.split(), ""]).encode()) for one in shards]
-    return with_each_client_once(OWN, merged_replies.info(replies)).split(b"\r\n")[2:-2]
+    return with_each_client_once(OWN, merged_info.info(replies)).split(b"\r\n")[2:-2]
 
 
 def test_own_clients_are_exact_and_those_of_other_routers_count_once():
