@@ -37,6 +37,7 @@ from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.state_commands import is_transient
+from azimuth.cluster.router.active_clients import ActiveClients
 from azimuth.cluster.router.host import RouterSettings, format_address, open_control_lane
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.router.running_clock import RunningClock
@@ -118,6 +119,7 @@ class Poller:
         self.silent_since_us: dict[NodeId, int] = {}  # of the nodes that were given up for their silence
         self.failure = ""  # why the router must be restarted, if it must
         self.login_checker = LoginChecker(host, settings.primary_wait_us, self._login_candidates)
+        self.active_clients = ActiveClients()
         self._host = host
         self._routes = routes
         self._logins = logins
@@ -277,7 +279,8 @@ class Poller:
 
     def _ask_for_report(self, poll: _Poll) -> None:
         layout = self._routes.reports[poll.target.node].layout if self._is_reporting(poll) else None
-        words = [ROUTES, layout.id.encode() if layout else b"-"]
+        active_ids = (b" %d" % number for number in self.active_clients.take_for(poll.target.node))
+        words = [ROUTES, b"".join([layout.id.encode() if layout else b"-", *active_ids])]
         self._ask(poll, words, partial(self._on_reply, poll), REPORT_GRACE_US)
 
     def _is_reporting(self, poll: _Poll) -> bool:

@@ -345,6 +345,8 @@ class Router:
         self.login_checker.on_tick(now_us)
         self.tickets.on_tick()
         self.zone_reads.on_tick()
+        primaries = (primary.node for primary in self.routes.primaries.values())
+        self.poller.active_clients.on_tick(self.now_us(), self.zone_reads.readers, primaries)
         if self.routes.primaries or self.table is None:
             self._served_us = now_us
         self._update_native_path()

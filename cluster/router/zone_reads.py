@@ -111,6 +111,11 @@ class ZoneReads:
     def _is_on(self) -> bool:
         return self._mode is not ReadFrom.PRIMARY and self._native_path is not None
 
+    @property
+    def readers(self) -> Iterable[Session]:
+        """The clients that have had a connection to a replica."""
+        return self._links
+
     def attach(self, native_path: NativePath | None) -> None:
         """Use `native_path` from now on, which must have no connection yet."""
         self._native_path = native_path

@@ -641,3 +641,18 @@ def test_changes_do_not_wait_if_no_router_has_asked_for_a_read_lease(sharded):
     leases = sharded.primary().node.router_leases
     set_rules(sharded, default="~* +@all")
     assert not leases.is_waiting and leases.maybe_end_for_move()
+
+
+@pytest.mark.parametrize("asked", ["primary", "other router", "own router"])
+def test_client_kill_idle_spares_a_client_that_reads_only_in_its_zone(world, asked):
+    router = ZoneRouter(world)
+    busy, idle = router.reader("k"), router.reader("k")
+    other = MultiplexingRouter(world) if asked == "other router" else router
+    other.router._last_id += 1_000_000  # all routers of a test draw the same random numbers
+    for _ in range(16):
+        assert router.run(busy, ("GET", "k")) == ([b"old"], {"zone": 1})
+        world.run(SECOND // 4)
+    asker = world.client(world.primary()) if asked == "primary" else other.client()
+    assert asker.call("CLIENT", "KILL", "IDLE", 1) >= 1
+    world.run(SECOND)
+    assert (busy.closed, idle.closed) == (False, True)

@@ -1,7 +1,8 @@
 """The commands with which a router (cluster/router/) learns where to send its clients' commands.
 
 * `AZIMUTH.ROUTES layout-id` returns a `NodeReport` as JSON. A router sends it to every node several times a
-  second, so the report has the cluster's layout only if that differs from `layout-id`.
+  second, so the report has the cluster's layout only if that differs from `layout-id`. The same argument
+  may continue with client IDs, each after a space (cluster/router/active_clients.py).
 * `AZIMUTH.COMMANDS` returns the engine's reply to COMMAND, from which the router builds its command table.
 
 Both need a login but no permission, like SENTINEL: they show only addresses and the names of commands.
@@ -9,12 +10,14 @@ Both need a login but no permission, like SENTINEL: they show only addresses and
 
 import hashlib
 import json
+from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.protocol.command_table import CommandTable
-from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_integer
+from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_integer, strict_integer
 from azimuth.cluster.previous_release import REPORT_FLAGS, version_of_report
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.types import NodeId, ShardId
@@ -22,7 +25,24 @@ from azimuth.cluster.version import OLDEST_VERSION, VERSION, too_old
 
 ROUTES: Final = b"AZIMUTH.ROUTES"
 COMMANDS: Final = b"AZIMUTH.COMMANDS"
+ACTIVE_IDS_MAX: Final = 500  # in one poll, which must stay within the limits before a login
+ACTIVE_IDS_KEPT: Final = 20_000
 Address = tuple[str, int]
+
+
+class ReportedActivity:
+    """The times at which routers have last reported their clients as active."""
+
+    def __init__(self) -> None:
+        self.last_us = OrderedDict[int, int]()  # by client ID, the oldest first
+
+    def add(self, ids: Sequence[bytes], now_us: int) -> None:
+        for number in map(strict_integer, ids[:ACTIVE_IDS_MAX]):
+            if number is not None and number in ROUTER_CLIENT_IDS:
+                self.last_us[number] = now_us
+                self.last_us.move_to_end(number)
+        while len(self.last_us) > ACTIVE_IDS_KEPT:
+            self.last_us.popitem(last=False)
 
 
 class Layout(NamedTuple):

@@ -15,6 +15,7 @@ from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.protocol.command_table import as_error_text
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.front.session.client_links import links_by_client
+from azimuth.cluster.front.session.host import SharedServerState
 from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.front.session.recorded_client import RecordedClient, recorded_clients
 from azimuth.cluster.front.session.session import Session
@@ -39,6 +40,7 @@ class ClientsView(Protocol):
 
     sessions: dict[int, Session]
     turns: Turns
+    server_state: SharedServerState
 
     @property
     def address(self) -> str:
@@ -99,7 +101,7 @@ def describe(session: Listed, view: ClientsView, asker: Session | None = None) -
         "fd": -1,
         "name": session.name.decode(),
         "age": (now_us - session.since_us) // 1_000_000,
-        "idle": record.seconds_idle(now_us),
+        "idle": _seconds_idle(session, view),
         "flags": session.flags,
         "capa": session.capabilities,
         "db": session.database,
@@ -130,6 +132,13 @@ def describe(session: Listed, view: ClientsView, asker: Session | None = None) -
         "tot-cmds": session.commands_run - (session is asker),  # a command counts when it has ended
     }
     return " ".join(f"{name}={value}" for name, value in fields.items()).encode()
+
+
+def _seconds_idle(client: Listed, view: ClientsView) -> int:
+    """Return for how long a client has sent nothing, either here or, as its router reports, to a replica."""
+    now_us = view.now_us()
+    elsewhere_us = now_us - view.server_state.active_at_routers.last_us.get(client.client_id, -(1 << 62))
+    return min(client.connection_record.seconds_idle(now_us), elsewhere_us // 1_000_000)
 
 
 def _library(session: Listed, field: bytes) -> str:
@@ -310,25 +319,25 @@ class Selection:
             and (b"ID" not in ids or number in ids[b"ID"])
             and number not in ids.get(b"NOT-ID", ())
             and all(matches(links[0]) for matches in filters)
-            and (not self._activity_filters or self._admits(_activity_of(links, view.now_us())))
+            and (not self._activity_filters or self._admits(_activity_of(links, view)))
         }
 
     def admits_line(self, line: bytes) -> bool:
         """Return whether a client's line passes the filters that are not in `link_words`."""
         if not self._activity_filters:
             return True
-        fields = _fields(line)
+        fields = fields_in(line)
         return self._admits(_Activity(fields[b"flags"].decode(), int(fields[b"age"]), int(fields[b"idle"])))
 
     def _admits(self, activity: _Activity) -> bool:
         return all(matches(activity) for matches in self._activity_filters.values())
 
 
-def _activity_of(links: Sequence[Listed], now_us: int) -> _Activity:
+def _activity_of(links: Sequence[Listed], view: ClientsView) -> _Activity:
     return _Activity(
         _all_flags("".join(link.flags for link in links)),
-        (now_us - min(link.since_us for link in links)) // 1_000_000,
-        min(link.connection_record.seconds_idle(now_us) for link in links),
+        (view.now_us() - min(link.since_us for link in links)) // 1_000_000,
+        min(_seconds_idle(link, view) for link in links),
     )
 
 
@@ -367,7 +376,7 @@ def _as_one_line(lines: Sequence[bytes]) -> bytes:
     """Combine the lines of one client's connections."""
     if len(lines) == 1:
         return lines[0]
-    links = [_fields(line) for line in lines]
+    links = [fields_in(line) for line in lines]
     merged = links[0] | {
         b"flags": _all_flags("".join(link[b"flags"].decode() for link in links)).encode(),
         b"cmd": min(links, key=lambda link: (b"b" not in link[b"flags"], int(link[b"idle"])))[b"cmd"],
@@ -376,7 +385,8 @@ def _as_one_line(lines: Sequence[bytes]) -> bytes:
     return b" ".join(b"%b=%b" % field for field in merged.items())
 
 
-def _fields(line: bytes) -> dict[bytes, bytes]:
+def fields_in(line: bytes) -> dict[bytes, bytes]:
+    """Return the fields of a client's line."""
     return {name: value for name, _, value in (field.partition(b"=") for field in line.split(b" "))}
 
 

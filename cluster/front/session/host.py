@@ -21,6 +21,7 @@ from azimuth.cluster.front.commands.config import Parameters
 from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.front.commands.info import Answered, Replication
 from azimuth.cluster.front.commands.monitor import Monitors
+from azimuth.cluster.front.commands.routes import ReportedActivity
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.commands.sentinel import SentinelView
 from azimuth.cluster.front.commands.tracking_redirect import Listener
@@ -479,6 +480,7 @@ class SharedServerState:
 
     scripts: Scripts = field(default_factory=lambda: Scripts(dict))
     answered: Answered = field(default_factory=Answered)
+    active_at_routers: ReportedActivity = field(default_factory=ReportedActivity)
     disk_refusal: Callable[[], DiskRefusal] = DiskRefusal
     script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts
     # Runs an encoded command in a database of the primary, with the node's own rights.

@@ -14,7 +14,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err, Loading, NoAuth, ReplyError
 from azimuth.cluster.front.commands.cluster import answer as answer_cluster
 from azimuth.cluster.front.commands.replica_read import UNAVAILABLE
-from azimuth.cluster.front.commands.routes import NodeReport, encode_commands, encode_report
+from azimuth.cluster.front.commands.routes import ACTIVE_IDS_MAX, NodeReport, encode_commands, encode_report
 from azimuth.cluster.front.commands.sentinel import answer as answer_sentinel
 from azimuth.cluster.front.commands.wait import replica_error
 from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
@@ -214,7 +214,9 @@ def bind(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 
 def routes(session: Session, args: list[bytes], view: NodeView) -> bytes:
-    return encode_report(view.report_to_router(args[1]))
+    layout_id, *active_ids = args[1].split(b" ", ACTIVE_IDS_MAX)
+    view.server_state.active_at_routers.add(active_ids, view.now_us())
+    return encode_report(view.report_to_router(layout_id))
 
 
 def replica_read(session: Session, args: list[bytes], view: NodeView) -> bytes:

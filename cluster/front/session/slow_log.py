@@ -43,7 +43,7 @@ DEFAULT_COUNT: Final = b"10"  # the default count of SLOWLOG GET
 SLOW: Final = b"slow"  # the name of SLOWLOG among the logs of COMMANDLOG
 OWN_GET: Final = b"gET"  # this spelling marks the node's own reads of the logs
 ALL_NOTED_BYTES_MAX: Final = 1 << 20  # no client is charged for the records
-RECORD_BYTES: Final = 200  # in addition to the command and the client's name
+OVERHEAD_PER_RECORD_BYTES: Final = 200  # beyond the command and the client's name
 RECORD_DELAYS_S: Final = range(-1, 4)  # from the time of an entry to that of its record
 WHOLE_BYTES_MAX: Final = 2 << 10  # of a longer command, only what the engine logs is recorded
 NOTED_BYTES: Final = 64 << 10  # of a client's name, and of a transaction whose commands are all recorded
@@ -184,7 +184,7 @@ class SlowClients:
             if command.size > WHOLE_BYTES_MAX:
                 record = SlowCommand(_shortened(command.raw), command.address, command.name[:NOTED_BYTES])
             batch.commands.append(record)
-            batch.size += record.size + RECORD_BYTES
+            batch.size += record.size + OVERHEAD_PER_RECORD_BYTES
             if batch.size > ALL_NOTED_BYTES_MAX:
                 break
         if commands:

@@ -56,6 +56,7 @@ class Facts:
         self.errors = Counter[str]()  # the front's error replies, by prefix
         self.answered = Answered(self._take_cached_calls)
         self.fallbacks = Fallbacks()
+        self.last_close_us = self._closed = 0  # when a closed connection was last noticed; their number
         self._process_facts = process_facts
         self._sessions = sessions
         self._sessionless = sessionless
@@ -81,6 +82,11 @@ class Facts:
         of_open = sum(one.connection_record.commands for one in self._sessions.values())
         return self.totals.commands_of_closed + of_open + self._sessionless.totals().commands
 
+    def data_commands(self) -> int:
+        """Return about how many data commands have arrived since startup, without visiting the clients."""
+        totals = self._native_totals()
+        return sum(totals.values()) - totals["fallbacks_control"]
+
     def connections_open(self) -> int:
         """Return the number of client connections, with or without a session."""
         return len(self._sessions) + len(self._sessionless)
@@ -89,6 +95,11 @@ class Facts:
         """Return the number of client connections since startup, with or without a session."""
         in_c = self._sessionless.totals()
         return self.totals.sessions_opened + in_c.open + in_c.closed
+
+    def note_closes(self) -> None:
+        """Update `last_close_us`. C closes a client without a session by itself, and only counts it."""
+        if (closed := self.connections_received() - self.connections_open()) != self._closed:
+            self._closed, self.last_close_us = closed, self._context.host.now_us()
 
     def _native_commands(self) -> int:
         native_path = self._lanes.native_path

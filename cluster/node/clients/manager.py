@@ -49,6 +49,7 @@ from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.rules.effect_guards import effect_bytes_max
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
 from azimuth.cluster.front.session.client_links import is_control_connection
+from azimuth.cluster.front.session.denied_clients import with_real_clients
 from azimuth.cluster.front.session.host import (
     Authority,
     EngineHost,
@@ -727,6 +728,7 @@ class Clients(Part):
         self.update_native_path()
 
     def on_slow_tick(self, now_us: int) -> None:
+        self.info.note_closes()
         if self.forwarder is not None and now_us >= self._next_unbound_check_us:
             self._next_unbound_check_us = now_us + UNBOUND_US
             self.forwarder.replace_unbound_links(lambda node: True)
@@ -1040,6 +1042,8 @@ class Clients(Part):
         self._context.log.info("administered", what=what, by=user, address=address, **{"with": given})
 
     def rewrite_acl_log(self, reply: bytes, args: list[bytes], protocol: int) -> bytes:
+        self.info.note_closes()
+        reply = with_real_clients(reply, self, self._context.wall_ms(), self.info.last_close_us)
         return self._refused_logins.rewrite(reply, args, self.now_us(), protocol)
 
     @property
