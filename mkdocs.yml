@@ -60,6 +60,7 @@ nav:
       - operate/access.md
       - operate/security.md
       - operate/metrics.md
+      - operate/top.md
       - operate/logs.md
   - Reference:
       - reference/cli.md

@@ -48,6 +48,7 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "slots": "cluster.slots:slots_group",
     "snapshot": "snapshot.commands:snapshot_group",
     "status": "cluster.lifecycle:status",
+    "top": "monitoring.top:top",
     "up": "cluster.lifecycle:up",
     "upgrade": "cluster.operations:upgrade",
     "user": "security.users:user_group",
@@ -101,6 +102,7 @@ SECTIONS: Final = {
         "keys": "Encrypt the data on disk, and rotate the master key.",
     },
     "Monitor": {
+        "top": "Show the hottest and biggest keys, the busiest and slowest clients, and the slow commands.",
         "events": "Show the cluster's history, oldest first: failovers, lost and recovered nodes and zones,"
         " changed members, moved slots, snapshots.",
         "logs": "Print a log, one JSON object a line.",

@@ -167,6 +167,7 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "snapshot schedule": Policy(WORKS),
     "snapshot verify": Policy(OFFLINE, is_audited=False),
     "status": Policy(WORKS, is_audited=False),
+    "top": Policy(WORKS, is_audited=False),
     "up": Policy(REFUSES, in_pod=_KUBERNETES_RUNS_NODES),
     "upgrade": Policy(
         WORKS,

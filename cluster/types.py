@@ -59,6 +59,9 @@ class Subscribers[**P]:
     def add(self, callback: Callable[P, object]) -> None:
         self._callbacks.append(callback)
 
+    def remove(self, callback: Callable[P, object]) -> None:
+        self._callbacks.remove(callback)
+
     def notify(self, *args: P.args, **kwargs: P.kwargs) -> None:
         """Call the callbacks in the order in which they were added."""
         for callback in self._callbacks:

@@ -30,6 +30,7 @@ from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.refresh import refresh_in_handler
 from azimuth.cluster.runtime.settings.request import answer_settings
+from azimuth.cluster.runtime.top.request import answer_top
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slot_ownership import decode_record
@@ -317,6 +318,13 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             SLOW, entries if isinstance(entries, list) else []
         )
         return slow_lines(commands, node.clients.table, engine.pid or 0, after, labels_of(self._process.spec))
+
+    async def Top(self, request: admin_pb2.TopRequest, context: Context) -> admin_pb2.TopReply:
+        await self._admit(context)
+        process = self._process
+        if process.engine is None or process.slow_log is None:
+            return admin_pb2.TopReply(problem="it has no engine")
+        return await answer_top(process.node, process.engine, process.slow_log, request)
 
     async def Keys(self, request: admin_pb2.KeysRequest, context: Context) -> admin_pb2.KeysReply:
         await self._admit(context)

@@ -198,6 +198,7 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
         assert "snapshot create" in run("logs", "--audit")
         run("logs", "0001-001", error="ssh root@127.0.0.2 journalctl -u azimuth-0001-001.service")
         run("cost", "--seconds 1")
+        run("top", "--once --seconds 1")
         run("failover", "0001")
         for name in ("az isolate", "az heal", "az drain", "az undrain"):
             run(name, "az-c")

@@ -38,6 +38,7 @@ READS: Final = frozenset(
         "Layout",
         "Events",
         "Logs",
+        "Top",
         "Check",
         "ReadAtOffset",
         "ScriptsAndIndexes",

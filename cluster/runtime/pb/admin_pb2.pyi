@@ -623,6 +623,107 @@ class LogsReply(_message.Message):
     position: str
     def __init__(self, lines: _Optional[bytes] = ..., position: _Optional[str] = ...) -> None: ...
 
+class TopRequest(_message.Message):
+    __slots__ = ("duration_ms", "count", "user", "database", "cursor")
+    DURATION_MS_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    DATABASE_FIELD_NUMBER: _ClassVar[int]
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    duration_ms: int
+    count: int
+    user: str
+    database: int
+    cursor: bytes
+    def __init__(self, duration_ms: _Optional[int] = ..., count: _Optional[int] = ..., user: _Optional[str] = ..., database: _Optional[int] = ..., cursor: _Optional[bytes] = ...) -> None: ...
+
+class TopKey(_message.Message):
+    __slots__ = ("key", "is_hidden", "amount", "type")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    IS_HIDDEN_FIELD_NUMBER: _ClassVar[int]
+    AMOUNT_FIELD_NUMBER: _ClassVar[int]
+    TYPE_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    is_hidden: bool
+    amount: float
+    type: str
+    def __init__(self, key: _Optional[bytes] = ..., is_hidden: _Optional[bool] = ..., amount: _Optional[float] = ..., type: _Optional[str] = ...) -> None: ...
+
+class TopClient(_message.Message):
+    __slots__ = ("address", "name", "calls", "unread_bytes")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CALLS_FIELD_NUMBER: _ClassVar[int]
+    UNREAD_BYTES_FIELD_NUMBER: _ClassVar[int]
+    address: bytes
+    name: bytes
+    calls: float
+    unread_bytes: int
+    def __init__(self, address: _Optional[bytes] = ..., name: _Optional[bytes] = ..., calls: _Optional[float] = ..., unread_bytes: _Optional[int] = ...) -> None: ...
+
+class TopSlowCommand(_message.Message):
+    __slots__ = ("command", "key", "duration_us", "address", "name")
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    DURATION_US_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    command: str
+    key: TopKey
+    duration_us: int
+    address: bytes
+    name: bytes
+    def __init__(self, command: _Optional[str] = ..., key: _Optional[_Union[TopKey, _Mapping]] = ..., duration_us: _Optional[int] = ..., address: _Optional[bytes] = ..., name: _Optional[bytes] = ...) -> None: ...
+
+class TopScan(_message.Message):
+    __slots__ = ("cursor", "keys", "biggest")
+    CURSOR_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    BIGGEST_FIELD_NUMBER: _ClassVar[int]
+    cursor: bytes
+    keys: int
+    biggest: _containers.RepeatedCompositeFieldContainer[TopKey]
+    def __init__(self, cursor: _Optional[bytes] = ..., keys: _Optional[int] = ..., biggest: _Optional[_Iterable[_Union[TopKey, _Mapping]]] = ...) -> None: ...
+
+class TopReply(_message.Message):
+    __slots__ = ("problem", "lacks_user", "is_primary", "engine_pid", "used_bytes", "maxmemory", "keys_by_database", "seconds", "sampled", "calls", "hot_keys", "clients", "slow", "scan")
+    class KeysByDatabaseEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    LACKS_USER_FIELD_NUMBER: _ClassVar[int]
+    IS_PRIMARY_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_PID_FIELD_NUMBER: _ClassVar[int]
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MAXMEMORY_FIELD_NUMBER: _ClassVar[int]
+    KEYS_BY_DATABASE_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLED_FIELD_NUMBER: _ClassVar[int]
+    CALLS_FIELD_NUMBER: _ClassVar[int]
+    HOT_KEYS_FIELD_NUMBER: _ClassVar[int]
+    CLIENTS_FIELD_NUMBER: _ClassVar[int]
+    SLOW_FIELD_NUMBER: _ClassVar[int]
+    SCAN_FIELD_NUMBER: _ClassVar[int]
+    problem: str
+    lacks_user: bool
+    is_primary: bool
+    engine_pid: int
+    used_bytes: int
+    maxmemory: int
+    keys_by_database: _containers.ScalarMap[int, int]
+    seconds: float
+    sampled: int
+    calls: float
+    hot_keys: _containers.RepeatedCompositeFieldContainer[TopKey]
+    clients: _containers.RepeatedCompositeFieldContainer[TopClient]
+    slow: _containers.RepeatedCompositeFieldContainer[TopSlowCommand]
+    scan: TopScan
+    def __init__(self, problem: _Optional[str] = ..., lacks_user: _Optional[bool] = ..., is_primary: _Optional[bool] = ..., engine_pid: _Optional[int] = ..., used_bytes: _Optional[int] = ..., maxmemory: _Optional[int] = ..., keys_by_database: _Optional[_Mapping[int, int]] = ..., seconds: _Optional[float] = ..., sampled: _Optional[int] = ..., calls: _Optional[float] = ..., hot_keys: _Optional[_Iterable[_Union[TopKey, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[TopClient, _Mapping]]] = ..., slow: _Optional[_Iterable[_Union[TopSlowCommand, _Mapping]]] = ..., scan: _Optional[_Union[TopScan, _Mapping]] = ...) -> None: ...
+
 class KeysRequest(_message.Message):
     __slots__ = ("provider",)
     PROVIDER_FIELD_NUMBER: _ClassVar[int]

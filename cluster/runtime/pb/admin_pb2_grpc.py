@@ -164,6 +164,11 @@ class AdminStub:
                 request_serializer=admin__pb2.LogsRequest.SerializeToString,
                 response_deserializer=admin__pb2.LogsReply.FromString,
                 _registered_method=True)
+        self.Top = channel.unary_unary(
+                '/azimuth.admin.Admin/Top',
+                request_serializer=admin__pb2.TopRequest.SerializeToString,
+                response_deserializer=admin__pb2.TopReply.FromString,
+                _registered_method=True)
         self.Keys = channel.unary_unary(
                 '/azimuth.admin.Admin/Keys',
                 request_serializer=admin__pb2.KeysRequest.SerializeToString,
@@ -340,6 +345,12 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Top(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Keys(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -490,6 +501,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Logs,
                     request_deserializer=admin__pb2.LogsRequest.FromString,
                     response_serializer=admin__pb2.LogsReply.SerializeToString,
+            ),
+            'Top': grpc.unary_unary_rpc_method_handler(
+                    servicer.Top,
+                    request_deserializer=admin__pb2.TopRequest.FromString,
+                    response_serializer=admin__pb2.TopReply.SerializeToString,
             ),
             'Keys': grpc.unary_unary_rpc_method_handler(
                     servicer.Keys,
