@@ -113,10 +113,11 @@ def _parse_mode(context: click.Context, param: click.Parameter, text: str) -> in
 @click.option(
     "--cross-slot",
     type=click.Choice([mode.value for mode in CrossSlotMode]),
-    default=CrossSlotMode.SPLIT.value,
+    default=CrossSlotMode.AUTO.value,
     show_default=True,
     help="With shards, split MGET, MSET, DEL, UNLINK, EXISTS and TOUCH by slot (split), also transactions "
-    "without WATCH (split-transactions), or reply CROSSSLOT (refuse). What is split is not atomic.",
+    "without WATCH (split-transactions), or reply CROSSSLOT (refuse). What is split is not atomic. The "
+    "default (auto) is like split, but splits MSET only with --pipeline-order slot.",
 )
 @click.option(
     "--zone",
@@ -142,11 +143,11 @@ def _parse_mode(context: click.Context, param: click.Parameter, text: str) -> in
 )
 @click.option(
     "--in-doubt",
-    type=click.Choice(["close", "error"]),
-    default="close",
+    type=click.Choice(["error", "close"]),
+    default="error",
     show_default=True,
-    help="If the outcome of a write cannot be found, close the client's connection, after which many "
-    "libraries repeat the write (close), or reply with INDOUBT, which none retries (error).",
+    help="If the outcome of a write cannot be found, reply with INDOUBT, which no library retries (error), "
+    "or close the client's connection, after which many libraries repeat the write (close).",
 )
 @click.option(
     "--sessions-max",
@@ -238,7 +239,7 @@ def router(
         pipeline_order=PipelineOrder(pipeline_order),
         cross_slot=CrossSlotMode(cross_slot),
         lost_tracking=lost_tracking,
-        answers_indoubt=in_doubt == "error",
+        closes_in_doubt=in_doubt == "close",
         zone=zone or "",
         read_from=ReadFrom(read_from),
         sessions_max=sessions_max or limits.sessions_max,

@@ -8,6 +8,7 @@ connected when a primary changes:
    the new primary (front/settlement/).
 2. For any other command, the client waits for the former primary's reply, but not for long.
 3. Subscriptions move to the new primary.
+4. If no primary follows, a client gets its errors before its library would time out and repeat the commands.
 
 If a primary refuses a client, the commands that the client has sent for it so far get the error REFUSED, and
 all its other commands run.
@@ -90,6 +91,11 @@ class ClusterView(Protocol):
     @property
     def settlement_wait_us(self) -> int:
         """How long a command whose connection is lost waits for a primary that settles it."""
+        ...
+
+    @property
+    def reply_wait_us(self) -> int:
+        """How long a client waits for a reply in all, including the time in which an outage is unnoticed."""
         ...
 
     def commit_index(self, shard: ShardId) -> int:
@@ -304,7 +310,9 @@ class Forwarder:
             returns_blocking=True,
             scripts=self.scripts,
             outage_error=ClusterDown if session.routes_to_shards else Loading,
-            answers_indoubt=lambda: session.accepts_indoubt or len(self._shards_used.get(session, ())) > 1,
+            answers_indoubt=lambda: (
+                not session.closes_in_doubt or len(self._shards_used.get(session, ())) > 1
+            ),
             on_read=partial(self.reads.update, [primary.node]),
             maybe_delay=self.pause_detector.maybe_delay,
             key=None if opened is None else opened.key,
@@ -499,7 +507,20 @@ class Forwarder:
         for link in self.open_links(session):
             if not link.lane.closed and self._must_leave(link):
                 link.lane.leave()
+            if not link.lane.closed and self._is_reply_overdue(link):
+                link.lane.stop_waiting()
         self.review(session)
+
+    def _is_reply_overdue(self, link: Link) -> bool:
+        """Return whether the link's shard has no primary, and its client may soon time out. An election gets
+        at least half of the usual wait. A client that had waited longer before the outage has no timeout."""
+        view, wait = self._view, link.session.pipeline.outage_wait
+        if link.shard in view.primaries:
+            return False
+        outage_us, silence_us = wait.outage_us(link.shard), wait.silence_us
+        link.lane.is_client_patient = silence_us - outage_us >= view.reply_wait_us
+        has_waited = outage_us >= view.settlement_wait_us // 2 and silence_us >= view.reply_wait_us
+        return has_waited and not link.lane.is_client_patient
 
     def open_links(self, session: Session) -> list[Link]:
         return [link for link in self._links.get(session, ()) if not link.lane.closed]

@@ -56,8 +56,9 @@ class ScriptObserver(Protocol):
     def before_submit(self, lane: ForwardingLane, receiver: Receiver, raw: bytes, count: int) -> Receiver: ...
 
 
-class Cancellable(Protocol):
+class Settlement(Protocol):
     def cancel(self) -> None: ...
+    def finish(self, reason: CloseReason) -> None: ...
 
 
 class LaneSettler(Protocol):
@@ -65,7 +66,7 @@ class LaneSettler(Protocol):
 
     def new_key(self) -> bytes: ...
     def known_commit_index(self) -> int: ...
-    def settle(self, loss: Loss) -> Cancellable: ...
+    def settle(self, loss: Loss) -> Settlement: ...
 
 
 class ForwardingLane(PushingLane):
@@ -111,6 +112,7 @@ class ForwardingLane(PushingLane):
         self.scripts = scripts
         self.outage_error = outage_error
         self.answers_indoubt = answers_indoubt
+        self.is_client_patient = False  # it had long been waiting for its reply when the outage began
         self.connection = Connection(
             front,
             key or settler.new_key(),
@@ -123,7 +125,7 @@ class ForwardingLane(PushingLane):
         self._on_read = on_read
         self._maybe_delay = maybe_delay
         self._notify_owner = on_lost
-        self._settlement: Cancellable | None = None  # the one that is running
+        self._settlement: Settlement | None = None  # the one that is running
         super().__init__(
             engine=self.connection,
             protocol=2,
@@ -208,6 +210,13 @@ class ForwardingLane(PushingLane):
         """Give up the connection, because its node hangs or no longer leads, and settle the requests."""
         if not self.connection.has_ended:
             self._on_connection_lost()
+
+    def stop_waiting(self) -> None:
+        """Give up the connection, and answer its requests with errors because there is no primary."""
+        if self._settlement is None:
+            self.leave()  # the caller must call again, once the settlement has begun
+        else:
+            self._settlement.finish(CloseReason.NO_PRIMARY)
 
     def close(self) -> None:
         self.connection.on_event(Event.CLOSED)

@@ -5,8 +5,8 @@
 3. The others are sent again, but only if none of them may have had an effect. Otherwise they stay in doubt.
 4. If the primary refuses the client, or the client must go, they get errors instead: REFUSED, or INDOUBT for
    one that may have had an effect. So the replies to the client's other commands are not lost.
-5. For the same reason, a client is disconnected only if a write stays in doubt, and the client neither uses
-   another shard nor accepts INDOUBT. Its library would repeat the whole pipeline after a close.
+5. A write that stays in doubt gets INDOUBT, because a library would repeat the whole pipeline after a close.
+   A router with `--in-doubt close` disconnects the client instead, unless that client uses another shard.
 
 The temporary connection is a `ForwardingLane` too, so its own loss is settled in the same way.
 """
@@ -135,7 +135,7 @@ class Resumption:
     @property
     def _must_keep_client(self) -> bool:
         """Whether the client gets errors instead of a closed connection: if no request is in doubt, or if it
-        gets INDOUBT. A blocked worker is left to its session, because it usually expects a disconnect."""
+        gets INDOUBT. A blocked client is left to its session, which does not count its shards."""
         unanswered = self._unanswered
         if any(one.blocks for one in unanswered):
             return False

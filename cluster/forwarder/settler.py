@@ -116,9 +116,11 @@ class Settler:
                 resumption.began_us = self._host.now_us()
             elif resumption.lane is not None and (primary is not None or self._is_overdue(resumption)):
                 resumption.lane.leave()
-        wait_us = self._host.primary_wait_us if primary is None else answer_wait_us
-        for resumption in [one for one in self._waiting if self._has_waited(one, wait_us)]:
-            resumption.finish(CloseReason.NO_PRIMARY)
+        for resumption in list(self._waiting):
+            # An error would end many a worker that is blocked in a pop, and waiting does it no harm.
+            is_brief = primary is None and not resumption.loss.lane.is_client_patient
+            if self._has_waited(resumption, self._host.primary_wait_us if is_brief else answer_wait_us):
+                resumption.finish(CloseReason.NO_PRIMARY)
         self._connect_waiting()
         self._poll_later()
 

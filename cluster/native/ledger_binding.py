@@ -68,11 +68,13 @@ class LedgerBinding(Guarded):
         lib.ledger_wake(self._ledger)
 
     @locked
-    def finish(self, command: CommandId, outcome: bytes | Marker | None, end: Offset) -> None:
+    def finish(
+        self, command: CommandId, outcome: bytes | Marker | None, end: Offset, writes: bool = False
+    ) -> None:
         if isinstance(outcome, Marker):
             lib.ledger_add_lost(self._ledger, _as_id(command))
         elif outcome is not None:
-            lib.ledger_add_reply(self._ledger, _as_id(command), as_slice(b""), as_slice(outcome), end)
+            lib.ledger_add_reply(self._ledger, _as_id(command), as_slice(b""), as_slice(outcome), end, writes)
         lib.ledger_finish(self._ledger, end)
         lib.thread_wake(self._thread)
 

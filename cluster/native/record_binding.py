@@ -56,7 +56,7 @@ class NativeRecord(ConnectionRecord, Guarded):
     last_write_us = _record_field("last_write_us")
     waited_bytes = _record_field("waited_bytes")
     readonly = _client_flag("readonly")
-    accepts_indoubt = _client_flag("accepts_indoubt")
+    closes_in_doubt = _client_flag("closes_in_doubt")
     needs_login = _client_flag("needs_login")
     may_not_transact = _client_flag("may_not_transact")
     has_failed_watch = _client_flag("has_failed_watch")

@@ -50,7 +50,7 @@ class UpstreamBinding(Guarded):
         self._openings = ffi.addressof(self._front, "openings")
         self._targets: Mapping[int, OpeningTarget] = {}  # keeps alive what C's targets point to
         self._tls: dict[int, object] = {}  # keeps alive what the connections' wires point to
-        self._errors = lost_replies()  # keeps alive what `_lost` points to
+        self._errors = lost_replies(cluster_enabled=False)  # keeps alive what `_lost` points to
         in_doubt, try_again = map(as_slice, self._errors)
         self._lost = ffi.new(
             "LostReplies *", {"in_doubt": in_doubt, "try_again": try_again, "disconnects": True}

@@ -29,7 +29,7 @@ class RouterView:
         ticket_for: Callable[[Session, NodeId], bytes],
     ) -> None:
         """Draw the router's token from `rng`, which must be unpredictable."""
-        self.primary_wait_us = self.settlement_wait_us = primary_wait_us
+        self.primary_wait_us = self.settlement_wait_us = self.reply_wait_us = primary_wait_us
         self.commit_index = routes.commit_index
         self.identity_of = routes.identity_of
         self.ticket_for = ticket_for

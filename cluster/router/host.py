@@ -11,11 +11,11 @@ from azimuth.cluster.front.clients.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from azimuth.cluster.front.commands.routes import Address
 from azimuth.cluster.front.lanes.lane import ClientLane
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
+from azimuth.cluster.front.session.outage_wait import REPLY_WAIT_US
 
 HOLDS_SHARED_STATE = False
 
-# Below the 5 s after which redis-py gives up on a reply and sends its command again.
-PRIMARY_WAIT_US: Final = 4_000_000
+PRIMARY_WAIT_US: Final = REPLY_WAIT_US
 
 
 class RouterHost(Protocol):
@@ -43,6 +43,7 @@ class CrossSlotMode(StrEnum):
     """The requests with keys in several slots that a router splits into one part for each slot."""
 
     REFUSE = "refuse"  # none
+    AUTO = "auto"  # like SPLIT, but MSET only in `PipelineOrder.SLOT`
     SPLIT = "split"  # MGET, MSET, DEL, UNLINK, EXISTS and TOUCH
     SPLIT_TRANSACTIONS = "split-transactions"  # also transactions without WATCH
 
@@ -62,9 +63,9 @@ class RouterSettings:
     cluster_id: str = ""  # the only cluster to serve; empty for the first one that answers
     primary_wait_us: int = PRIMARY_WAIT_US  # how long a command waits for its shard to get a primary
     pipeline_order: PipelineOrder = PipelineOrder.TOTAL
-    cross_slot: CrossSlotMode = CrossSlotMode.SPLIT
+    cross_slot: CrossSlotMode = CrossSlotMode.AUTO
     lost_tracking: LostTracking = "invalidate"
-    answers_indoubt: bool = False  # as if every client had sent CLIENT CAPA indoubt
+    closes_in_doubt: bool = False  # instead of answering INDOUBT, unless the client sends CLIENT CAPA indoubt
     zone: str = ""  # in which the router runs; "" if that is unknown
     read_from: ReadFrom = ReadFrom.PRIMARY
     sessions_max: int = 10_000
@@ -75,6 +76,11 @@ class RouterSettings:
     adopted_memory_bytes_max: int = 1 << 60  # otherwise the router's own memory caps its budget
     needs_users: bool = False  # reachable from other machines, so a cluster without users is not served
     contains_client_errors: bool = False  # see front/clients/client_errors.py
+
+    @property
+    def keeps_mset_whole(self) -> bool:
+        """Whether an MSET is never split: it runs if one shard owns all its slots, or else is refused."""
+        return self.cross_slot is CrossSlotMode.AUTO and self.pipeline_order is PipelineOrder.TOTAL
 
     def memory_ceiling_bytes(self, at_nodes: int = 0) -> int:
         """Return the ceiling for the clients' memory, given that of the nodes, or 0 if that is unknown."""

@@ -6,6 +6,9 @@ or a slot move. The rules apply to the commands of routing_lane.py and to those 
    its slots may have run, it fails with TRYAGAIN instead. For a command without keys, any later write counts.
 2. A read that has succeeded runs again behind such a command for the same slot, whose effect it must see.
 3. Any other command keeps its reply. So a write whose reply is lost stays in doubt, and never runs again.
+
+A node refuses all commands behind one that it has redirected (front/settlement/binding.py), so they run again
+in their order.
 """
 
 from collections.abc import Sequence, Set

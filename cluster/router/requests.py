@@ -17,7 +17,7 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTab
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, parse_all
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.router import merged_diagnostics, merged_info, merged_replies
-from azimuth.cluster.router.host import CrossSlotMode
+from azimuth.cluster.router.host import CrossSlotMode, RouterSettings
 from azimuth.cluster.router.keyless import LISTING_ALL_SHARDS, ON_ALL_SHARDS
 from azimuth.cluster.router.keyspace import ABOUT_ALL_KEYS, KeyspaceCommand, ScanStep
 from azimuth.cluster.router.routing_table import RoutingTable
@@ -28,6 +28,7 @@ from azimuth.cluster.router.splitting import (
     SplitTransaction,
     can_split_transaction,
     first_slot,
+    slots_of,
 )
 from azimuth.cluster.types import ShardId, Slot
 
@@ -55,6 +56,7 @@ class Request:
     queued: Queued | None = None  # gets the first error among those
     name: str = ""  # of the last command
     slot: Slot | None = None
+    mset_slots: frozenset[Slot] = frozenset()  # of an MSET that is not split, including `slot`
     shard: ShardId | None = None  # set if the slot does not decide
     kind: RequestKind = RequestKind.UNSETTLED  # how it is settled if its connection is lost
     blocks: bool = False
@@ -68,6 +70,11 @@ class Request:
     position: int = 0  # among the client's requests
     received_us: int = 0
     losses: int = 0  # how many connections were lost while it was their oldest request
+
+    @property
+    def slots(self) -> frozenset[Slot | None]:
+        """The slots of the request's keys, or only None if it has no key."""
+        return self.mset_slots or frozenset([self.slot])
 
     @property
     def needs_total_order(self) -> bool:
@@ -124,12 +131,13 @@ class RequestPlanner:
     """The factory for requests."""
 
     def __init__(
-        self, routes: RoutingTable, table: Callable[[], CommandTable], cross_slot: CrossSlotMode, turns: Turns
+        self, routes: RoutingTable, table: Callable[[], CommandTable], settings: RouterSettings, turns: Turns
     ) -> None:
         self._routes = routes
         self._table = table
         self._turns = turns
-        self._splits_transactions = cross_slot is CrossSlotMode.SPLIT_TRANSACTIONS
+        self._splits_transactions = settings.cross_slot is CrossSlotMode.SPLIT_TRANSACTIONS
+        self._keeps_mset_whole = settings.keeps_mset_whole
 
     def plan(
         self, session: Session, receiver: Receiver, raw: bytes, skipped: int, queued: Queued | None
@@ -150,6 +158,8 @@ class RequestPlanner:
             request.is_watched, request.slot = True, session.watch.slot
         elif request.name == "exec" and self._splits_transactions:
             return self._split_transaction(session, request, receiver, calls)
+        elif request.name == "mset" and self._keeps_mset_whole:
+            request.mset_slots = slots_of(spec, args)
         elif request.name in SPLIT_COMMANDS and len(args) > 2:
             return self._split_command(session, request, receiver, calls)
         elif request.name in SETTINGS:

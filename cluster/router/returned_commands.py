@@ -88,7 +88,7 @@ def restore_state(session: Session, state: ClientState) -> None:
 
 def resume(session: Session, state: ClientState, table: CommandTable) -> None:
     """Let `session` dispatch the returned commands, ahead of the client's further input."""
-    in_doubt = lost_replies()[0] if session.accepts_indoubt else b""
+    in_doubt = b"" if session.closes_in_doubt else lost_replies()[0]
     if state.queued is None:
         restore_state(session, state)
         commands = to_dispatch(state.returned, table, in_doubt)

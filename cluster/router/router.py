@@ -108,7 +108,7 @@ class Router:
         )
         self.errors = Counter[str]()
         self.monitors = RelayedMonitors()
-        self.cross_slot = CrossSlotPolicy(settings.cross_slot, log)
+        self.cross_slot = CrossSlotPolicy(settings, self.routes, log)
         self.lanes = self
         view = RouterView(host, routes, settings.primary_wait_us, rng, self._ticket_for)
         self.forwarder = Forwarder(clock, view, self.sessions, self.turns, host)
@@ -152,7 +152,7 @@ class Router:
             clock,
             routes,
             self.forwarder,
-            RequestPlanner(routes, lambda: cast(CommandTable, self.table), settings.cross_slot, self.turns),
+            RequestPlanner(routes, lambda: cast(CommandTable, self.table), settings, self.turns),
             settings.primary_wait_us,
             self._poll_urgently,
             settings.pipeline_order,
@@ -292,7 +292,7 @@ class Router:
 
     def _add_session(self, session_id: int, transport: Transport, address: str) -> Session:
         session = Session(session_id, self, transport, address, self._command_bytes_max)
-        session.accepts_indoubt |= self._settings.answers_indoubt
+        session.closes_in_doubt = self._settings.closes_in_doubt
         session.pipeline.handler = CommandFilter(session, self)
         self.open_sessions.add(session)
         self.sessions_opened += 1

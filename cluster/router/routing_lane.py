@@ -28,7 +28,7 @@ from operator import attrgetter
 from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.errors import ClientRefused, ReplyError
+from azimuth.cluster.errors import ClientRefused, CrossSlot, ReplyError
 from azimuth.cluster.forwarder.forwarder import Forwarder, Link
 from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.clients.client_record import ClientRecord
@@ -41,6 +41,7 @@ from azimuth.cluster.front.native.admission import OpenedUpstream
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.session import READ_RETRIES_MAX, Session
 from azimuth.cluster.front.settlement.refusals import OUTAGE
+from azimuth.cluster.router.cross_slot import check_mset_has_one_shard
 from azimuth.cluster.router.host import PipelineOrder, RouterHost
 from azimuth.cluster.router.in_flight import InFlight
 from azimuth.cluster.router.keyspace import SLOTS_MOVING, KeyspaceCommand
@@ -276,7 +277,7 @@ class RoutingLane(ClientLane):
                     self._answer(request, refusal.resp())
                 elif not self._maybe_send(request):
                     return
-            except ClientRefused as error:  # by the request's shard; the other shards are not affected
+            except (ClientRefused, CrossSlot) as error:  # the other requests are not affected
                 self._answer(request, error.resp())
             self._unsent.popleft()
 
@@ -310,6 +311,8 @@ class RoutingLane(ClientLane):
         if request.split is not None and request.split.error:
             request.reply = request.split.error
             return True
+        if len(request.mset_slots) > 1:  # a slot may have moved since the request was received
+            check_mset_has_one_shard(request.mset_slots, self._services.routes)
         shard = request.shard or self._services.routes.owner(request.slot)
         if not self._in_flight.admits(request, shard):
             return False
@@ -415,9 +418,9 @@ class RoutingLane(ClientLane):
         request, refusal = attempt.request, b"" if attempt.queued is None else attempt.queued.refusal
         self._in_flight.remove_oldest(attempt.link.shard)
         self._runs_alone &= bool(self._in_flight)
-        is_returned = reply == attempt.link.lane.front.returned_reply
-        if is_returned or (reply[:1] == b"-" and is_redirect(refusal or reply, request.slot)):
-            self._on_refused(attempt, refusal or reply)
+        is_returned, error = reply == attempt.link.lane.front.returned_reply, refusal or reply
+        if is_returned or (reply[:1] == b"-" and any(is_redirect(error, one) for one in request.slots)):
+            self._on_refused(attempt, error)
         else:
             self._on_executed(request, attempt.link, reply, refusal)
         self._resend_refused()
@@ -471,7 +474,7 @@ class RoutingLane(ClientLane):
         for shard in sorted(set(refused.values())):
             if shard in self._links:
                 self._close_link(self._links[shard])
-        outcomes = [Outcome({one.slot}, one.kind not in _REPEATABLE, one in refused) for one in sent]
+        outcomes = [Outcome(one.slots, one.kind not in _REPEATABLE, one in refused) for one in sent]
         for request, decision in reversed(list(zip(sent, decide(outcomes), strict=True))):
             if decision is Decision.FAIL:
                 self._answer(request, OVERTAKEN)

@@ -117,10 +117,6 @@ class Excuse(Enum):
         "reference/exactly-once.md#client-side-caches",
         "With BCAST, only the changes that are still in the new primary's log are invalidated by name.",
     )
-    REDIRECTED_COMMAND_LATE = (
-        "reference/router.md#the-order-of-a-pipeline",
-        "A redirected command can run after a later command for another slot.",
-    )
     LATE_WRITE_IN_DOUBT = _IN_DOUBT, "A write that was answered INDOUBT may be committed after later ones."
     OVERTAKEN_IN_OUTAGE = (
         "internals/native-path.md#order-of-arrival",

@@ -181,7 +181,7 @@ class RouterPart:
     """The `[router]` table: the options of the router through which the clients connect."""
 
     pipeline_order: PipelineOrder = PipelineOrder.TOTAL
-    cross_slot: CrossSlotMode = CrossSlotMode.SPLIT
+    cross_slot: CrossSlotMode = CrossSlotMode.AUTO
     primary_wait_ms: int = PRIMARY_WAIT_US // 1000
     lost_tracking: LostTracking = "invalidate"
     zone: Az | None = None

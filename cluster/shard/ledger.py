@@ -33,8 +33,10 @@ from azimuth.cluster.types import Offset
 
 TAG: Final = "completions"  # of the RECORD entries
 SESSION_KEY_BYTES: Final = 16
-RECORDED_REPLY_BYTES_MAX: Final = 512 << 10  # a larger reply is not recorded in full
-UNLOGGED_BYTES_MAX: Final = 8 << 20  # neither is a reply while this much waits for the next entry
+RECORDED_REPLY_BYTES_MAX: Final = 512 << 10  # a larger reply to a read is not recorded, as it can run again
+UNLOGGED_BYTES_MAX: Final = 8 << 20  # neither is a reply to a read while this much waits for the next entry
+# The only limit for the replies to writes. A popped element is in no other place than its reply.
+UNLOGGED_WRITE_BYTES_MAX: Final = 16 << 20
 SHORT_REPLY_BYTES: Final = 256  # a reply of at most this size is always recorded
 REPLY_LOST: Final = Executed("The command ran, but its reply was too large to keep. Do not repeat it").resp()
 _HEAD: Final = struct.Struct("<16sQi")
@@ -62,9 +64,11 @@ class CommandId(NamedTuple):
     number: int
 
 
-def recordable_bytes(waiting_bytes: int) -> int:
-    """Return the size of the largest reply that is recorded while `waiting_bytes` of others wait."""
-    return max(SHORT_REPLY_BYTES, min(RECORDED_REPLY_BYTES_MAX, UNLOGGED_BYTES_MAX - waiting_bytes))
+def recordable_bytes(waiting_bytes: int, writes: bool) -> int:
+    """Return the size of the largest reply that is recorded while `waiting_bytes` of others wait. `writes` is
+    whether its command may write."""
+    for_read = min(RECORDED_REPLY_BYTES_MAX, UNLOGGED_BYTES_MAX - waiting_bytes)
+    return max(SHORT_REPLY_BYTES, UNLOGGED_WRITE_BYTES_MAX - waiting_bytes if writes else for_read)
 
 
 def shortened_reply(reply: bytes) -> bytes:
@@ -116,7 +120,9 @@ class Ledger(Protocol):
     def maybe_start(self, running: int, blocked: int, held_until: int, /) -> int: ...
     def start(self, running: int, blocked: int, /) -> None: ...
     def wake(self) -> None: ...
-    def finish(self, command: CommandId, outcome: bytes | Marker | None, end: Offset, /) -> None: ...
+    def finish(
+        self, command: CommandId, outcome: bytes | Marker | None, end: Offset, writes: bool, /
+    ) -> None: ...
     def add_marker(self, command: CommandId, marker: Marker, /) -> None: ...
     def maybe_begin_probe(self) -> bool: ...
     def end_probe(self, is_answered: bool, /) -> None: ...
@@ -206,14 +212,16 @@ class PythonLedger:
         self._running += 1
         self._probed = Offset(0)
 
-    def finish(self, command: CommandId, outcome: bytes | Marker | None, end: Offset) -> None:
+    def finish(
+        self, command: CommandId, outcome: bytes | Marker | None, end: Offset, writes: bool = False
+    ) -> None:
         """End a running command. `outcome` is its reply if it has ended at or before the offset `end`,
         None if it was not executed, and IN_DOUBT if its reply is lost."""
         if isinstance(outcome, Marker):
             self._lost.append(command)
             self._blocked += 1
         elif outcome is not None:
-            if len(outcome) > recordable_bytes(self.unlogged_bytes):
+            if len(outcome) > recordable_bytes(self.unlogged_bytes, writes):
                 outcome = shortened_reply(outcome)
             self._add(_Record(command, self.cut, end, encode_record(command, outcome)))
         self._running -= 1

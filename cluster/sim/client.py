@@ -36,6 +36,7 @@ from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.sim.cluster import UNEXPECTED_ERROR, SimCluster
 from azimuth.cluster.sim.faults.splitting import split_at_random
 from azimuth.cluster.sim.invariants.cluster_subscribers import check_messages
+from azimuth.cluster.sim.invariants.pending_requests import writes_at
 from azimuth.cluster.sim.invariants.pipeline_waits import PipelineWait
 from azimuth.cluster.sim.invariants.settlement import IN_TRANSIT_US_MAX, SettlementCheck
 from azimuth.cluster.sim.invariants.subscriber_disconnects import check_disconnect
@@ -311,7 +312,10 @@ class Connection:
     def close(self) -> None:
         """Close the connection from the node's side, after the replies already sent have arrived."""
         if self._settlement is not None and self.open and not self.dead:
-            self._settlement.on_disconnected(self.machine.id, self._address, self._oldest_op)
+            is_write = writes_at(*self._unanswered_commands())
+            self._settlement.on_disconnected(
+                self.machine.id, self._address, self._oldest_op, awaits_write=is_write
+            )
         self._settlement = None
         self._to_client_us = max(self._to_client_us + 1, self._sim.world.now + self._client.delay())
         self._sim.world.at(self._to_client_us, self._closed)

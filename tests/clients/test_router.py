@@ -95,7 +95,8 @@ def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zon
     with ExitStack() as cleanup:
         seed, routers, running = cleanup.enter_context(load_balancer(cluster.addresses)), [], []
         for order in ORDERS:
-            router = TemporaryRouter(cluster.launcher, seed, "--ca", authority, "--pipeline-order", order)
+            options = "--pipeline-order", order, "--cross-slot", "split"
+            router = TemporaryRouter(cluster.launcher, seed, "--ca", authority, *options)
             routers.append(cleanup.enter_context(router))
             url = "rediss://app:secret@{}:{}".format(*router.address)
             for library, program in programs.items():

@@ -246,7 +246,7 @@ def start_servers(directory: Path, *, is_plain: bool) -> Iterator[Servers]:
         with stack.enter_context(stock_engine(valkey_binary(), *options.split())).connect() as stock:
             assert stock.call(*_words("ACL SETUSER default off")) == b"OK"
         patient = ("--primary-wait-ms", f"{DEADLINE_S * 1000:.0f}")
-        router = stack.enter_context(TemporaryRouter(cluster.launcher, *patient))
+        router = stack.enter_context(TemporaryRouter(cluster.launcher, *patient, "--cross-slot", "split"))
         yield Servers(cluster, router, (HOST, port))
         assert router.bugs() == []
 

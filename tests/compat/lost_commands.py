@@ -102,7 +102,9 @@ class Servers:
         self._tls = ssl.create_default_context(cafile=authority)
         self.router = None
         if forwarder != "follower":
-            self.router = stack.enter_context(TemporaryRouter(launcher, "--primary-wait-ms", str(WAIT_MS)))
+            self.router = stack.enter_context(
+                TemporaryRouter(launcher, "--primary-wait-ms", str(WAIT_MS), "--cross-slot", "split")
+            )
         self.stock_address: Address = (HOST, free_ports(1)[0])
         arguments = ["--bind", HOST, "--port", str(self.stock_address[1])]
         arguments += [word for module in modules.ALL for word in ("--loadmodule", module)]
@@ -258,8 +260,8 @@ class Failover:
         found = []
         for client, call, theirs in zip(self._clients, self._calls, expected, strict=True):
             (ours,) = client.receive(1)
-            if theirs == CLOSED and not self._servers.is_plain and ours.startswith(b"-INDOUBT "):
-                continue  # a client that has used several shards stays connected
+            if theirs == CLOSED and ours.startswith(b"-INDOUBT "):
+                continue  # the outcome cannot be found
             if without_times(ours) != without_times(theirs):
                 found.append(f"{call}: got {ours!r} instead of {theirs!r}")
         return found + self._differences()

@@ -315,10 +315,10 @@ def a_pair(
         stack.enter_context(mock.patch.dict(os.environ, environment))
         cluster = stack.enter_context(closing(RunningCluster(Launcher(directory))))
         cluster.up(2 if has_router and not is_plain else 1, plain=is_plain, election_timeout_ms=(1500, 3000))
-        zone, arguments, topology = "", [], cluster.launcher.topology
+        zone, arguments, topology = "", ["--cross-slot", "split"], cluster.launcher.topology
         if reads_in_zone:
             busy = {cluster.az_of(cluster.primary(shard.id)) for shard in topology.shards}
             zone = next(node.az for node in topology.nodes if node.az not in busy)
-            arguments = ["--zone", zone, "--read-from", "zone", "--metrics-port", "0"]
+            arguments += ["--zone", zone, "--read-from", "zone", "--metrics-port", "0"]
         router = stack.enter_context(TemporaryRouter(cluster.launcher, *arguments)) if has_router else None
         yield Pair(cluster, _start_stocks(stack, is_plain=is_plain or has_router), router, zone)

@@ -45,6 +45,9 @@ def test_every_port_serves_all_keys_and_survives_the_loss_of_the_leader(
             pass  # not executed
         except redis.ConnectionError:
             doubtful += 1
+        except redis.ResponseError as error:
+            assert str(error).startswith("INDOUBT")
+            doubtful += 1
 
     for _ in range(50):
         write()

@@ -168,7 +168,7 @@ def test_split_write_that_the_engine_refuses_in_part_is_in_doubt(
         change_access(
             cluster.launcher, "user create", {"name": name, "rules": rules, "passwords": [password]}
         )
-    with TemporaryRouter(cluster.launcher, *PATIENT) as router:
+    with TemporaryRouter(cluster.launcher, *PATIENT, "--cross-slot", "split") as router:
         admin = plain_client(cluster, router.address, username="admin", password="secret")
         app = plain_client(cluster, router.address, username="app", password="secret", protocol=3)
         assert app.mset({"a": 1, "b": 1}) and app.touch("a", "b", "a") == 3
@@ -190,7 +190,7 @@ def test_pipeline_is_read_while_its_replies_are_not(cluster: RunningCluster, ord
     keys, value = [name * 4000 for name in "abcd"], b"x" * 4000
     with TemporaryRouter(cluster.launcher, *PATIENT, "--pipeline-order", order) as router:
         client = plain_client(cluster, router.address, socket_timeout=DEADLINE_S)
-        client.mset(dict.fromkeys(keys, value))
+        assert all(client.set(key, value) for key in keys)
         pipeline = client.pipeline(transaction=False)
         for key in keys:
             for _ in range(2000):

@@ -62,7 +62,7 @@ def test_replica_in_the_routers_zone_gives_the_primarys_replies(
             return caught.type
 
         writer, client, resp3 = connect(), connect(protocol=2), connect(protocol=3)
-        writer.mset({"a": 0, "b": "x" * 100_000})
+        assert writer.set("a", 0) and writer.set("b", "x" * 100_000)
         writer.hset("hash", "field", "value")
         writer.set("later", 1, ex=3600)
         check(lambda: client.mget("a", "b", "none", "later"), [b"0", b"x" * 100_000, None, b"1"])

@@ -316,11 +316,11 @@ MUTANTS = (
         + "test_script_that_writes_a_key_of_another_shard_is_not_acknowledged_and_the_key_is_deleted",
     ),
     Mutant(
-        why="a client of a plain cluster gets an INDOUBT that it would retry",
+        why="a client of a plain cluster is disconnected over a write in doubt, which it then repeats",
         file="cluster/native/c/delivery.c",
-        old="lost->disconnects && !client->accepts_indoubt",
-        new="false",
-        test=GUARANTEES + "test_plain_client_is_disconnected_instead_of_getting_indoubt",
+        old="lost->disconnects && may_repeat",
+        new="lost->disconnects",
+        test=GUARANTEES + "test_plain_client_gets_indoubt_unless_it_must_be_disconnected",
     ),
     Mutant(
         why="a write is reported as undone although it may have started earlier",

@@ -13,8 +13,23 @@ NEVER_SPLIT = SPLIT + "test_transaction_under_watch_or_with_a_command_without_ke
 NEIGHBOURS = ORDER + "test_parts_run_together_but_between_their_neighbours_in_total_order"
 KEYLESS = ORDER + "test_command_without_keys_keeps_its_place_in_slot_order"
 INVALIDATION = ORDER + "test_invalidation_does_not_overtake_a_reply_that_waits_for_another_shard"
+NO_REPEATS = "tests/router/test_no_repeated_writes.py::"
 
 MUTANTS = (
+    Mutant(
+        why="a write in doubt is answered only after the client's library has repeated it",
+        file="cluster/forwarder/forwarder.py",
+        old="return has_waited and not link.lane.is_client_patient",
+        new="return False",
+        test=NO_REPEATS + "test_write_in_doubt_is_answered_before_redis_py_repeats_it",
+    ),
+    Mutant(
+        why="the log lacks the large element that a pop has removed",
+        file="cluster/shard/ledger.py",
+        old="waiting_bytes if writes else for_read",
+        new="waiting_bytes if False else for_read",
+        test=NO_REPEATS + "test_pop_keeps_its_large_element_in_a_failover",
+    ),
     Mutant(
         why="MGET returns its values in the order of the parts",
         file=SPLITTING,
@@ -83,7 +98,7 @@ MUTANTS = (
         file=LANE,
         old="if any(one.kind not in _REPEATABLE for one in lost):",
         new="if False:",
-        test="tests/router/test_outage_wait.py::test_worker_whose_pop_is_in_doubt_is_disconnected",
+        test="tests/router/test_outage_wait.py::test_worker_whose_pop_is_in_doubt_is_disconnected_on_request",
     ),
     Mutant(
         why="more parts are in flight than one settlement covers",

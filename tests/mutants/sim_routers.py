@@ -9,6 +9,27 @@ ORDER = ROUTER_TESTS + "test_pipeline_is_committed_in_its_order"
 
 MUTANTS = (
     Mutant(
+        why="a router closes the connection over a write in doubt by default",
+        file="cluster/router/host.py",
+        old="closes_in_doubt: bool = False",
+        new="closes_in_doubt: bool = True",
+        test=ROUTER_TESTS + "test_write_in_doubt_is_answered_on_the_open_connection[plain]",
+    ),
+    Mutant(
+        why="a router splits MSET by default",
+        file="cluster/router/host.py",
+        old="return self.cross_slot is CrossSlotMode.AUTO and",
+        new="return False and",
+        test=ROUTER_TESTS + "test_mset_is_committed_whole_or_refused_by_default[sharded]",
+    ),
+    Mutant(
+        why="a node runs a router's command behind one that it has redirected",
+        file="cluster/front/session/dispatcher.py",
+        old="if binding is not None and binding.has_redirected:",
+        new="if False:",
+        test=ROUTER_TESTS + "test_redirected_command_is_not_overtaken[sharded]",
+    ),
+    Mutant(
         why="a node serves a router's connection that is meant for another node",
         file="cluster/front/forwarding/identity.py",
         old='OTHER_NODE if any(differs) else ""',

@@ -368,19 +368,20 @@ def test_read_does_not_show_an_uncommitted_flush():
     assert text_code(node.call_in_c(reader, "LLEN k")) == "TRYAGAIN"
 
 
-@pytest.mark.parametrize("accepts_indoubt", [False, True])
-def test_plain_client_is_disconnected_instead_of_getting_indoubt(accepts_indoubt):
+@pytest.mark.parametrize("closes_in_doubt", [False, True])
+def test_plain_client_gets_indoubt_unless_it_must_be_disconnected(closes_in_doubt):
     node = Node(PlainWorld(1))
     client = node.client()
-    node.call(client, "CLIENT CAPA indoubt" if accepts_indoubt else "PING")
+    node.call(client, "CLIENT CAPA other")
+    client.session.closes_in_doubt = closes_in_doubt
     node.world.isolate(node.member.id)
     before = node.native_commands()
     node.send(client, "RPUSH k v")
     node.world.run_until(lambda: client.closed or len(client.replies) > 1)
     assert node.native_commands() == before + 1
     assert (client.closed, [*map(text_code, client.replies[1:])]) == (
-        not accepts_indoubt,
-        ["INDOUBT"] * accepts_indoubt,
+        closes_in_doubt,
+        ["INDOUBT"] * (not closes_in_doubt),
     )
 
 

@@ -232,7 +232,7 @@ def test_write_stays_in_doubt_without_a_new_primary():
     world.crash(others[1].id)
     client.send("INCR", "n")
     world.run(5 * SECOND)
-    assert client.closed and not client.replies
+    assert list(map(text_code, client.replies)) == ["INDOUBT"] and not client.closed
 
 
 def test_settlement_waits_for_an_answer_at_least_as_long_as_for_a_primary(monkeypatch):
@@ -321,7 +321,7 @@ def test_write_beyond_the_reach_of_the_search_stays_in_doubt(monkeypatch):
         writer.call("INCR", "other")
     world.crash(primary.id)
     world.run(3 * SECOND)
-    assert client.closed and world.client(others[0]).call("GET", "n") == b"1"
+    assert list(map(text_code, client.replies)) == ["INDOUBT"] and client.call("GET", "n") == b"1"
 
 
 def test_records_of_writes_without_effects_do_not_pile_up(monkeypatch):
@@ -520,8 +520,8 @@ def test_write_stays_in_doubt_if_its_lane_is_lost_and_the_engine_has_run_it(monk
     monkeypatch.setattr(primary.engine, "role", lose_lanes_instead_of_role)
     client.send("INCR", "n")
     world.run(3 * SECOND)
-    assert client.closed and not client.replies
-    assert world.client(others[0]).call("INCR", "n") == 2
+    assert list(map(text_code, client.replies)) == ["INDOUBT"]
+    assert client.call("INCR", "n") == 2
 
 
 def test_replies_that_arrive_together_with_the_end_of_the_binding_are_delivered():

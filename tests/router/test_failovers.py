@@ -61,7 +61,7 @@ def test_blocked_client_waits_through_many_failovers(world):
 @pytest.mark.parametrize("accepts_indoubt", [False, True])
 @pytest.mark.parametrize("fault", ["crash", "pause"])
 def test_write_stays_in_doubt_if_no_primary_follows(world, fault, accepts_indoubt):
-    client = WorldRouter(world, primary_wait_us=SECOND).client()
+    client = WorldRouter(world, primary_wait_us=SECOND, closes_in_doubt=True).client()
     key = "a" if world.plain else key_of(world, FIRST)
     client.pipeline(("CLIENT", "CAPA", "indoubt" if accepts_indoubt else "other"), ("SET", key, 1))
     client.replies.clear()

@@ -277,7 +277,7 @@ def test_transaction_that_cannot_be_settled_is_never_sent_again(world, keys, acc
     a, b = keys
     router = WorldRouter(world, primary_wait_us=SECOND // 2)
     client = connected_client(router, keys)
-    client.session.accepts_indoubt = accepts_indoubt
+    client.session.closes_in_doubt = not accepts_indoubt
     world.pause(primary := world.primary(FIRST).id)
     client.send_all(*transaction(("GET", a), ("INCR", a)), ("INCR", b))
     world.run(MOMENT)
@@ -520,7 +520,7 @@ def test_write_that_cannot_be_settled_is_never_sent_again(world, keys, accepts_i
     a, b = keys
     router = WorldRouter(world, pipeline_order=SLOT, primary_wait_us=SECOND // 2)
     client = connected_client(router, keys)
-    client.session.accepts_indoubt = accepts_indoubt
+    client.session.closes_in_doubt = not accepts_indoubt
     world.pause(primary := world.primary(FIRST).id)
     client.send_all(("INCR", b), ("INCR", a), ("INCR", b))
     world.run(MOMENT)
@@ -618,7 +618,7 @@ def test_split_mget_is_one_command_for_each_shard(world):
     names = [f"key{number}" for number in range(40)]
     router = MultiplexingRouter(world)
     client = connected_client(router, names)
-    client.call("MSET", *(word for name in names for word in (name, name)))
+    client.pipeline(*(("SET", name, name) for name in names))
     cores = [world.primary(shard).node.clients.native_path.core for shard in (FIRST, SECOND_SHARD)]
     before = [core.counters()[0] for core in cores]
     assert client.call("MGET", *names) == [name.encode() for name in names]

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from azimuth.cluster.front.protocol.resp import ParserLimits
+from azimuth.cluster.front.session.outage_wait import REPLY_WAIT_US
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST
 from azimuth.cluster.shard.publications import COPY, publications_in
@@ -38,14 +39,26 @@ def lose_quorum(setup: Forwarding) -> None:
 
 
 @every_forwarder
-def test_write_with_a_lost_large_reply_is_reported_as_executed(kind, monkeypatch):
+@pytest.mark.parametrize("size", [len(LARGE), 7 << 20])
+def test_pop_keeps_its_large_element_in_a_failover(kind, size, monkeypatch):
     setup = Forwarding(kind, monkeypatch)
-    key, client = setup.key, setup.client()
-    setup.client().pipeline(("RPUSH", key, LARGE, "next"), ("SET", key + "large", LARGE))
+    key, client, value = setup.key, setup.client(), b"x" * size
+    setup.client().pipeline(("RPUSH", key, value, "next"), ("SET", key + "large", LARGE))
     commit_without_reply(setup, client, ("LPOP", key), ("INCR", key + "n"), ("GET", key + "large"))
     setup.crash_primary()
-    assert outcomes(client, 3) == ["EXECUTED", 1, LARGE]
+    assert [reply == value or reply for reply in outcomes(client, 3)[:2]] == [True, 1]
+    assert client.replies[2] == LARGE
     assert client.call("LRANGE", key, 0, -1) == [b"next"]
+
+
+@every_forwarder
+def test_read_whose_large_reply_is_lost_before_a_write_is_reported_as_executed(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    key, client = setup.key, setup.client()
+    setup.client().call("SET", key, LARGE)
+    commit_without_reply(setup, client, ("INCR", key + "n"), ("GET", key), ("INCR", key + "n"))
+    setup.crash_primary()
+    assert outcomes(client, 3) == [1, "EXECUTED", 2]
 
 
 def break_links_before_large_reply(monkeypatch, kind: str, edit=lambda reply: reply) -> Forwarding:
@@ -85,10 +98,10 @@ def test_large_reply_is_recorded_although_its_connection_has_ended(kind, size, i
     key, client, value = setup.key, setup.client(), b"x" * size
     setup.client().call("RPUSH", key, value, "short", "next")
     commands = [("LPOP", key)] * 2
-    expected = [value if size < len(LARGE) else "EXECUTED", b"short"]
+    expected = [value, b"short"]
     if is_transaction:
         commands = [("MULTI",), *commands, ("EXEC",)]
-        expected = [b"OK", b"QUEUED", b"QUEUED", expected if size < len(LARGE) else "EXECUTED"]
+        expected = [b"OK", b"QUEUED", b"QUEUED", expected]
     client.send_all(*commands)
     assert outcomes(client, len(commands)) == expected
     assert client.call("LRANGE", key, 0, -1) == [b"next"]
@@ -193,20 +206,79 @@ def test_primarys_own_loading_becomes_refused_behind_a_write(kind, monkeypatch):
     assert outcomes(client, 2) == [1, "REFUSED"]
 
 
-@every_router
+@every_forwarder
 @pytest.mark.parametrize("command", ["INCR {}", "BLPOP {} 0", "SCRIPT FLUSH"])
-def test_router_can_answer_indoubt_to_all_clients(kind, command, monkeypatch):
+def test_write_in_doubt_gets_indoubt_by_default(kind, command, monkeypatch):
     setup = Forwarding(kind, monkeypatch)
-    setup.acceptor = WorldRouter(setup.world, answers_indoubt=True, primary_wait_us=SECOND)
     client = setup.client()
     commit_without_reply(setup, client, tuple(command.format(setup.key).split()))
     lose_quorum(setup)
-    setup.world.run(50_000)
-    is_waiting = not client.replies
+    assert outcomes(client, 1) == ["INDOUBT"]
+
+
+@every_forwarder
+@pytest.mark.parametrize("is_primary_paused", [False, True])
+def test_write_in_doubt_is_answered_before_redis_py_repeats_it(kind, is_primary_paused, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, client = setup.world, setup.client()
+    others = [setup.successor, *[setup.follower] * (setup.acceptor is not setup.follower)]
+    for member in [world.primary(), *others] if is_primary_paused or len(others) == 1 else others:
+        world.pause(member.id)
     client.send("INCR", setup.key)
-    outage = "CLUSTERDOWN" if not setup.world.plain else "REFUSED" if is_waiting else "LOADING"
-    assert outcomes(client, 2) == ["INDOUBT", outage]
-    assert not (is_waiting and client.closed)
+    world.run(REPLY_WAIT_US + SECOND // 5)
+    assert list(map(text_code, client.replies)) == ["INDOUBT"]
+
+
+@every_router
+def test_worker_that_has_long_been_blocked_waits_through_a_long_outage(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    world, worker = setup.world, setup.client()
+    worker.send("BLPOP", setup.key, 0)
+    world.run(2 * REPLY_WAIT_US)
+    lost = world.primary().id, setup.successor.id
+    lose_quorum(setup)
+    world.run(3 * REPLY_WAIT_US)
+    for node in lost:
+        world.start(node)
+    world.primary()
+    setup.client().call("RPUSH", setup.key, "job")
+    assert outcomes(worker, 1) == [[setup.key.encode(), b"job"]]
+
+
+@every_forwarder
+def test_pipeline_behind_a_write_in_doubt_gets_no_error_that_repeats_it(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    client = setup.client()
+    commit_without_reply(setup, client, ("INCR", setup.key), ("GET", setup.key))
+    lose_quorum(setup)
+    setup.world.run(50_000)
+    client.send("INCR", setup.key)
+    assert outcomes(client, 3) == ["INDOUBT", *["REFUSED" if setup.world.plain else "CLUSTERDOWN"] * 2]
+    assert not client.closed
+
+
+@pytest.mark.parametrize("kind", FOLLOWERS)
+@pytest.mark.parametrize(
+    ("commands", "expected"),
+    [
+        ("INCR n", ["INDOUBT"]),
+        ("INCR m,GET m,INCR n", ["INDOUBT", "REFUSED", "INDOUBT"]),
+        ("GET m,INCR n", ["REFUSED", "INDOUBT"]),
+        ("GET m", []),
+    ],
+)
+def test_leader_that_steps_down_closes_only_a_connection_without_a_write(
+    kind, commands, expected, monkeypatch
+):
+    setup = Forwarding(kind, monkeypatch)
+    setup.acceptor = setup.world.primary()
+    client, other = setup.client(), setup.client()
+    for member in setup.successor, setup.follower:
+        setup.world.pause(member.id)
+    other.send("SET", "m", 1)  # a read of this key waits for its commit
+    setup.world.run(5_000)
+    client.send_all(*(tuple(command.split()) for command in commands.split(",")))
+    assert (outcomes(client, len(expected) or 1), client.closed) == (expected, not expected)
 
 
 @every_forwarder

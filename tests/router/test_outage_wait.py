@@ -102,8 +102,9 @@ def test_command_that_leaves_no_record_does_not_cost_the_replies_of_other_shards
     assert [text_code(reply) or reply for reply in client.replies] == [1, "INDOUBT", 2]
 
 
-def test_worker_whose_pop_is_in_doubt_is_disconnected(monkeypatch):
+def test_worker_whose_pop_is_in_doubt_is_disconnected_on_request(monkeypatch):
     setup = ThreeShards("python", monkeypatch)
+    setup.client.session.closes_in_doubt = True
     setup.client.send("BLPOP", setup.keys[0], 0)
     setup.world.run(SECOND // 10)
     setup.stop_all_but_last()

@@ -7,7 +7,7 @@ import pytest
 from azimuth.cluster.front.commands.tracking_redirect import INVALIDATE_ALL, invalidation_of
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.front.settlement.refusals import OUTAGE
-from azimuth.cluster.router.host import PipelineOrder
+from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder
 from azimuth.cluster.sim.model import connection_commands
 from azimuth.cluster.sim.model.replies import OK
 from azimuth.cluster.sim.model.scripts import SCRIPTS
@@ -46,7 +46,7 @@ def test_command_overtakes_one_for_a_slower_shard_only_in_slot_order(world, keys
 
 def test_parts_run_together_but_between_their_neighbours_in_total_order(world, keys):
     a, b = keys
-    router, later = WorldRouter(world), f"{{{b}}}later"
+    router, later = WorldRouter(world, cross_slot=CrossSlotMode.SPLIT), f"{{{b}}}later"
     client = connected_client(router, keys)
     observer = WorldRouter(world).client()  # at the same router, its reads would wait for the earlier writes
     with paused(world, FIRST):
@@ -145,8 +145,8 @@ def test_refused_commands_are_sent_again_in_their_order(world, keys, monkeypatch
     [
         ("INCR {}", "GET {}", [1, b"1"], b"1"),
         ("GET {}", "GET {}", [None, None], None),
-        ("SET {} 5", "INCR {}", ["REFUSED", 1], b"1"),
-        ("GET {}", "INCR {}", ["REFUSED", 1], b"1"),
+        ("SET {} 5", "INCR {}", [b"OK", 6], b"6"),
+        ("GET {}", "INCR {}", [None, 1], b"1"),
         ("FLUSHALL", "INCR {}", [b"OK", 1], b"1"),  # a flush runs alone
     ],
 )

@@ -71,7 +71,7 @@ def test_full_shard_fails_only_its_own_commands(sharded, monkeypatch):
         replies = client.pipeline(("INCR", first), ("INCR", second), ("INCR", first), ("GET", second))
         assert codes(replies) == [1, "REFUSED", 2, "REFUSED"]
         assert type(BaseParser.parse_error(str(replies[1]))) is redis.ResponseError
-        assert codes(client.pipeline(("MSET", first, 9, second, 9), ("GET", first))) == ["REFUSED", b"2"]
+        assert codes(client.pipeline(("DEL", first, second), ("GET", first))) == ["REFUSED", b"2"]
     assert client.call("INCR", second) == 1
 
 

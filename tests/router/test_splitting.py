@@ -5,6 +5,7 @@ import random
 import pytest
 
 from azimuth.cluster.errors import NoPermission
+from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.settlement.protocol import QUERY_NUMBERS_MAX
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder
@@ -55,6 +56,59 @@ def test_replies_are_those_of_a_single_server(world, order, protocol):
     assert outputs[0] == outputs[1]
 
 
+def test_mset_across_shards_is_refused_by_default_and_the_error_names_the_options(world, keys):
+    log = Refusals()
+    client = WorldRouter(world, log).client()
+    reply = client.call(*mset(keys, 1))
+    assert text_code(reply) == "CROSSSLOT"
+    for text_ in text(reply), log.logged[0][1]:
+        assert "--cross-slot split" in text_ and "--pipeline-order slot" in text_
+    assert client.pipeline(*((name, *keys) for name in ("MGET", "DEL", "UNLINK", "EXISTS", "TOUCH"))) == [
+        [None, None],
+        *[0] * 4,
+    ]
+
+
+@pytest.mark.parametrize(
+    "option", [{"pipeline_order": PipelineOrder.SLOT}, {"cross_slot": CrossSlotMode.SPLIT}]
+)
+def test_mset_across_shards_is_split_on_request(world, keys, option):
+    client = WorldRouter(world, **option).client()
+    assert client.pipeline(mset(keys, 1), ("MGET", *keys)) == [b"OK", [b"1", b"1"]]
+
+
+def test_mset_within_one_shard_is_one_command_in_the_log(world):
+    names = [key_of(world, FIRST, beginning) for beginning in "xyz"]
+    assert WorldRouter(world).client().call(*mset(names, 1)) == b"OK"
+    raft = world.primary().node.raft
+    entries = raft.entries(raft.first_index, raft.last_index, 1 << 20)
+    assert any(
+        encode_command([str(word).encode() for word in mset(names, 1)]) in one.payload for one in entries
+    )
+
+
+@pytest.mark.parametrize("moved", [0, 1])
+def test_whole_mset_is_refused_from_the_moment_that_one_of_its_slots_has_moved(moved):
+    world = with_shards(2)
+    names = [key_of(world, FIRST, beginning) for beginning in "xy"]
+    router = WorldRouter(world)
+    client, sent = router.client(), []
+
+    def write():
+        if len(sent) < 200:
+            sent.append(b"%d" % len(sent))
+            client.send_all(mset(names, sent[-1]))
+            router.call_later(2_000, write)
+
+    write()
+    world.run(50_000)
+    move(world, names[moved], FIRST, SECOND_SHARD)
+    world.run_until(lambda: len(client.replies) == 200, 30 * SECOND)
+    count = client.replies.count(b"OK")
+    assert count and set(map(text_code, client.replies[count:])) == {"CROSSSLOT"}
+    assert client.call("MGET", *names) == [sent[count - 1]] * 2
+
+
 def test_mset_without_its_last_value_changes_nothing(world, keys):
     client = WorldRouter(world).client()
     assert "wrong number of arguments" in text(client.call("MSET", keys[0], 1, keys[1]))
@@ -65,7 +119,7 @@ def test_command_can_have_more_parts_than_one_settlement_covers(world):
     by_slot = {key_slot(name): name for name in (b"%d" % number for number in range(20_000))}
     names = [name for slot, name in by_slot.items() if world.topology.shard_of_slot(slot).id == FIRST]
     names = names[: QUERY_NUMBERS_MAX + 1]
-    client, node = WorldRouter(world).client(), world.primary().id
+    client, node = WorldRouter(world, cross_slot=CrossSlotMode.SPLIT).client(), world.primary().id
     client.call("GET", names[0])
     world.pause(node)
     client.send_all(mset(names, 1), ("DBSIZE",))
@@ -105,7 +159,7 @@ def test_each_part_takes_effect_once_in_a_failover(fault, order):
 
 @pytest.mark.parametrize("order", PipelineOrder)
 def test_parts_follow_a_slot_move(world, keys, order):
-    router = WorldRouter(world, pipeline_order=order)
+    router = WorldRouter(world, pipeline_order=order, cross_slot=CrossSlotMode.SPLIT)
     client, sent = router.client(), []
 
     def write():
@@ -156,7 +210,8 @@ def test_error_that_clients_retry_is_passed_on_only_if_no_part_has_run(error):
 
 @pytest.mark.parametrize("order", PipelineOrder)
 def test_write_does_not_begin_while_one_of_its_shards_has_no_primary(world, keys, order):
-    client = WorldRouter(world, primary_wait_us=SECOND, pipeline_order=order).client()
+    options = {"pipeline_order": order, "cross_slot": CrossSlotMode.SPLIT}
+    client = WorldRouter(world, primary_wait_us=SECOND, **options).client()
     for node in world.topology.shard(SECOND_SHARD).nodes:
         world.crash(node.id)
     world.run(SECOND // 10)
@@ -167,7 +222,7 @@ def test_write_does_not_begin_while_one_of_its_shards_has_no_primary(world, keys
 
 
 def test_write_stays_in_doubt_if_one_part_does(world, keys):
-    client = WorldRouter(world, primary_wait_us=SECOND).client()
+    client = WorldRouter(world, primary_wait_us=SECOND, cross_slot=CrossSlotMode.SPLIT).client()
     client.call(*mset(keys, 1))
     client.replies.clear()
     for node in world.topology.shard(SECOND_SHARD).nodes:

@@ -282,9 +282,6 @@ DIRECTED_RUNS = {
         delay_max_us=3 * MS,
         **PLAIN_ROUTER,
     ),
-    Excuse.REDIRECTED_COMMAND_LATE: directed(
-        *moves(), forwarder_checks=("order",) * 3, sync_max_us=10 * MS, **SHARDED_ROUTER
-    ),
 }
 
 

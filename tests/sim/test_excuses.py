@@ -12,7 +12,6 @@ from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.scenario.workloads.history import Op, Result
 from azimuth.cluster.sim.invariants.abandoned_commands import ABANDONED
 from azimuth.cluster.sim.invariants.deadlines import serve_deadline_us
-from azimuth.cluster.sim.invariants.overtaken_commands import OvertakenCommands
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.simulation import Broken, Simulation
@@ -59,28 +58,6 @@ def test_expiry_that_is_a_little_early_or_late_needs_an_excuse(read_ms, reply, u
     write = Op(0, 0, "session", "SET", "k", ["a", 1_000], 0, 1, Result.OK)
     read = Op(1, 1, "session", "GET", "k", None, read_ms * 1000, read_ms * 1000 + 1, Result.OK, reply)
     assert judge([write, read]) == ([], Counter(expiry_clock_skew=uses))
-
-
-@pytest.mark.parametrize(
-    ("pipeline", "position", "is_overtaken"),
-    [
-        ("GET a; SET a v1", 0, True),
-        ("GET a; INCR {a}n", 0, True),
-        ("KEYS *; SET b v1", 0, True),
-        ("MULTI; SET a v3; EXEC; NO-SUCH a; MULTI; SET a v1; EXEC", 2, True),
-        ("SET a v1", 0, False),
-        ("SET a v1; GET a", 0, False),
-        ("SET a v1; GET a", 1, False),
-        ("GET a; SET b v1", 0, False),
-        ("GET a; SET a v2", 0, False),
-        ("MULTI; GET a; SET a v1; EXEC", 1, False),
-    ],
-)
-def test_tryagain_needs_a_later_write_for_the_slot_that_was_sent(pipeline, position, is_overtaken):
-    check = OvertakenCommands()
-    check.on_forwarded("router", "0001-001", [b"SET", b"a", b"v1"])
-    commands = [command.split() for command in pipeline.encode().split(b";")]
-    assert check.is_overtaken(commands, position) == is_overtaken
 
 
 def test_former_leader_may_not_pass_an_abandoned_write_on():

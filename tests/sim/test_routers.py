@@ -131,6 +131,30 @@ def test_split_write_that_one_shard_refuses_is_in_doubt(forwarder) -> None:
 
 
 @through("sharded", "python")
+def test_mset_is_committed_whole_or_refused_by_default(forwarder) -> None:
+    settings = {"forwarder_checks": ("split",) * 4, "cross_slot": "auto"}
+    marks = marks_of(forwarder, *moves_and_lost_connections(), **settings)
+    assert marks["mset_refused"] > 5 and marks["split_checked"] > 2
+
+
+@through("follower", "plain", "sharded")
+def test_write_in_doubt_is_answered_on_the_open_connection(forwarder) -> None:
+    outage = PlannedFault(300 * MS, "pause_followers", 0.2, SECOND)
+    workloads = (WorkloadConfig("counter", 6, 100.0, keys=2),)
+    marks = marks_of(forwarder, outage, workloads=workloads, primary_wait_us=300 * MS, duration_us=1_500 * MS)
+    assert marks["answered_in_doubt"]
+
+
+@through("sharded", "python")
+def test_redirected_command_is_not_overtaken(forwarder) -> None:
+    moves = [PlannedFault(step * 150 * MS, "move_slots", step % 2 / 2, 150 * MS) for step in range(1, 7)]
+    for seed in range(1, 4):
+        assert marks_of(forwarder, *moves, seed=seed, forwarder_checks=("order",) * 3, workloads=())[
+            "move_over"
+        ]
+
+
+@through("sharded", "python")
 @pytest.mark.parametrize("order", ["total", "slot"])
 def test_pipeline_is_committed_in_its_order(order, forwarder) -> None:
     settings = {"forwarder_checks": ("order",) * 3, "pipeline_order": order}

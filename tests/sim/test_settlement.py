@@ -12,6 +12,7 @@ from azimuth.cluster import native
 from azimuth.cluster.forwarder import forwarder, handshake
 from azimuth.cluster.forwarder.resumption import Resumption
 from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.protocol import NoReply, Query
 from azimuth.cluster.node.settlement import recorder, retention
 from azimuth.cluster.node.settlement.record_search import RecordSearch
@@ -317,24 +318,29 @@ def lose_a_write(*, with_quorum: bool = True) -> tuple[list[str], Counter[str]]:
     return stage.play(script), stage.sim.trace.marks
 
 
-def test_disconnect_without_a_reachable_primary_is_a_limit() -> None:
+def test_doubt_without_a_reachable_primary_is_a_limit() -> None:
     violations, marks = lose_a_write(with_quorum=False)
     assert violations == [] and marks["limit_no_primary"] == 1
 
 
-def test_limit_that_applies_does_not_excuse_another_reason(monkeypatch) -> None:
-    finish = Resumption.finish
-    monkeypatch.setattr(Resumption, "finish", lambda self, reason: finish(self, CloseReason.OUTCOME_UNKNOWN))
+def test_no_limit_excuses_a_disconnect_over_a_write_in_doubt(monkeypatch) -> None:
+    add_session = Session.__init__
+
+    def add_closing_session(session, *args, **options):
+        add_session(session, *args, **options)
+        session.closes_in_doubt = True
+
+    monkeypatch.setattr(Session, "__init__", add_closing_session)
     (violation,), _ = lose_a_write(with_quorum=False)
-    assert violation.startswith(UNSETTLED) and "outcome_unknown" in violation
+    assert violation.startswith(UNSETTLED) and "instead of answering its write" in violation
 
 
 @pytest.mark.parametrize(
     ("owner", "name", "replacement", "symptom"),
     [
-        (Resumption, "_resend", lambda self: self.finish(CloseReason.NO_PRIMARY), "no_primary"),
+        (Resumption, "_resend", lambda self: self.finish(CloseReason.NO_PRIMARY), "answered INDOUBT"),
         (Resumption, "_resend", lambda self: self.cancel(), "never answered"),
-        (RecordSearch, "outcomes", [NoReply.IN_DOUBT], "outcome_unknown"),
+        (RecordSearch, "outcomes", [NoReply.IN_DOUBT], "answered INDOUBT"),
     ],
 )
 def test_write_that_is_not_settled_without_a_limit_is_reported(
@@ -342,7 +348,7 @@ def test_write_that_is_not_settled_without_a_limit_is_reported(
 ):
     assert lose_a_write()[0] == []
     monkeypatch.setattr(owner, name, replacement)
-    monkeypatch.setattr(Resumption, "_must_keep_client", False)  # so that the client is disconnected
+    monkeypatch.setattr(Resumption, "_must_keep_client", False)  # so that the write is in doubt
     (violation,), _ = lose_a_write()
     assert violation.startswith(UNSETTLED) and symptom in violation
 

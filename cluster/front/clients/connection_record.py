@@ -24,7 +24,7 @@ class ConnectionRecord:
     since_us: int = 0
     state: ClientRecord = field(default_factory=ClientRecord)  # the user, database, protocol and names
     readonly: bool = False
-    accepts_indoubt: bool = False  # the client accepts the error INDOUBT even in a plain cluster
+    closes_in_doubt: bool = False  # a write in doubt ends the connection, instead of getting INDOUBT
 
     commands: int = 0  # received, including those that are rejected or too large
     rejected: int = 0  # before their execution

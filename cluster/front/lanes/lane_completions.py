@@ -31,6 +31,7 @@ class Completion:
 
     __slots__ = (
         "_engine_reply", "_rewrite", "command", "is_script", "may_block", "outcome", "progress", "receiver",
+        "writes",
     )  # fmt: skip
 
     def __init__(
@@ -44,7 +45,7 @@ class Completion:
         self.receiver = receiver
         self.command = command
         self.may_block = may_block
-        self.is_script = False
+        self.is_script = self.writes = False
         self.progress = _Progress.UNSENT
         self.outcome: bytes | Marker | None = Marker.IN_DOUBT  # None: it was not executed
         self._rewrite = rewrite
@@ -145,7 +146,9 @@ class LaneCompletions:
 
     def recordable_bytes(self, receiver: object) -> int:
         """Return the size up to which the reply for `receiver` can be recorded, or 0 if it gets no record."""
-        return recordable_bytes(self._answered_bytes) if self._sent and receiver is self._sent[0][0] else 0
+        if not self._sent or receiver is not self._sent[0][0]:
+            return 0
+        return recordable_bytes(self._answered_bytes, self._sent[0][1].writes)
 
     def on_reply_begun(self, receiver: object | None) -> None:
         """Record that the reply for `receiver` has begun to arrive. None stands for any receiver."""
@@ -198,7 +201,7 @@ class LaneCompletions:
             self._all.ledger().wake()
 
     def _finish(self, completion: Completion, outcome: bytes | Marker | None, end: Offset) -> None:
-        self._all.ledger().finish(completion.command, outcome, end)
+        self._all.ledger().finish(completion.command, outcome, end, completion.writes)
         self._forget(completion)
         self._all.on_progress()
 

@@ -184,7 +184,7 @@ class LostReplies(NamedTuple):
     try_again: bytes  # for a read
     undone: bytes = b""  # if set: for a write that started at or after the offset `undone_from`
     undone_from: int = 0
-    disconnects: bool = False  # a client that does not accept INDOUBT is disconnected instead
+    disconnects: bool = False  # the third rule of `Session.lanes_lost` applies
     is_refusal: bool = False  # the commands were not sent, so that a bound client gets the error too
 
 

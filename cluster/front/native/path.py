@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from azimuth.cluster.access.engine_users import DEFAULT
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.engine.protocol import OpensLanes
-from azimuth.cluster.errors import Err, InDoubt, NotLeader, TryAgain
+from azimuth.cluster.errors import ClientRefused, Err, InDoubt, NotLeader, TryAgain
 from azimuth.cluster.front.forwarding.multiplexing import MultiplexedUpstreams
 from azimuth.cluster.front.lanes.lane import SILENT_US
 from azimuth.cluster.front.native.commands import native_commands
@@ -170,12 +170,13 @@ def greeting(protocol: int, user: str | None, database: int = 0) -> bytes:
     return select + encode_command([b"HELLO", b"%d" % protocol, b"AUTH", (user or DEFAULT).encode(), b""])
 
 
-def lost_replies(why: str = "") -> tuple[bytes, bytes]:
+def lost_replies(why: str = "", *, cluster_enabled: bool = True) -> tuple[bytes, bytes]:
     """Return the two errors for commands whose replies are lost: INDOUBT for a write, and TRYAGAIN for a
-    read. `why` replaces the default text of INDOUBT."""
+    read. `why` replaces the default text of INDOUBT. Without `cluster_enabled` a read gets REFUSED, because a
+    standalone library may repeat a whole pipeline after TRYAGAIN."""
     usual = "The primary lost its role before this write was committed; it may or may not have happened"
     again = "The primary lost its role before this read could be answered"
-    return InDoubt(why or usual).resp(), TryAgain(again).resp()
+    return InDoubt(why or usual).resp(), (TryAgain if cluster_enabled else ClientRefused)(again).resp()
 
 
 class NativePath:
@@ -273,7 +274,8 @@ class NativePath:
         self._on_replies_lost(must_close)
 
     def _lost_replies(self, why: str = "") -> LostReplies:
-        return LostReplies(*lost_replies(why), disconnects=not self._host.cluster_enabled)
+        is_cluster = self._host.cluster_enabled
+        return LostReplies(*lost_replies(why, cluster_enabled=is_cluster), disconnects=not is_cluster)
 
     def _on_replies_lost(self, must_close: list[int]) -> None:
         self._report_lost_settings()

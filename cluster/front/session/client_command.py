@@ -158,7 +158,7 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
             words = set(map(bytes.lower, args[2:]))
             if b"redirect" in words:  # only reported: the node forwards commands or replies MOVED
                 session.capabilities = "r"
-            session.accepts_indoubt |= b"indoubt" in words
+            session.closes_in_doubt &= b"indoubt" not in words
             return OK
         case b"no-evict":
             if args[2].lower() not in (b"on", b"off"):

@@ -68,6 +68,7 @@ from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.session.transaction import Transaction
 from azimuth.cluster.front.session.transaction_commands import EXEC_WITHOUT_MULTI, TransactionCommands
 from azimuth.cluster.front.session.watch import UNKNOWN_KEYS, Watch
+from azimuth.cluster.front.settlement.refusals import OUTAGE
 
 
 class Dispatcher:
@@ -140,9 +141,14 @@ class Dispatcher:
             raise refusal
         self._transactions.reopen_for_retry(command)
         transaction = self._transactions.current
+        binding = self._pipeline.binding if self._host.cluster_enabled else None
         try:
+            if binding is not None and binding.has_redirected:
+                raise ClusterDown(OUTAGE.text)
             self._pass_to_handler(command)
         except ReplyError as error:
+            if binding is not None:
+                binding.has_redirected |= isinstance(error, Moved) or error.resp() == OUTAGE.resp()
             if not (is_transient(error.resp()) and self._recover(command, transaction, error)):
                 raise
 

@@ -14,6 +14,8 @@ from typing import Final, NamedTuple
 from azimuth.cluster.front.clients.connection_record import ConnectionRecord
 from azimuth.cluster.types import ShardId, Slot
 
+# Below the 5 s after which redis-py gives up on a reply and sends its command again.
+REPLY_WAIT_US: Final = 4_000_000
 GAP_US_MAX: Final = 250_000  # between two pieces of one pipeline
 # For this long after a timeout, the rest of a pipeline does not wait for a primary that the forwarder knows
 # but cannot use.
@@ -63,6 +65,16 @@ class OutageWait:
     def has_timed_out(self) -> bool:
         """Whether a timeout still applies to the rest of the pipeline."""
         return any(self._now_us() < at_us + TIMEOUT_APPLIES_US for at_us in self._timed_out_us.values())
+
+    @property
+    def silence_us(self) -> int:
+        """The time since the client's last input, from which its library counts a timeout."""
+        return self._real_us() - self._record.received_us
+
+    def outage_us(self, shard: ShardId) -> int:
+        """Return for how long `shard` has lacked a primary that answers, or 0."""
+        began_us = None if self._outages is None else self._outages.began_us(shard)
+        return 0 if began_us is None else self._now_us() - began_us
 
     def on_input(self) -> None:
         """Record that the session gets input. The caller must call this before it buffers that input."""

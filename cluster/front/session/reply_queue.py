@@ -29,12 +29,12 @@ class Effect(Enum):
 InFlight = Effect | Command | bytes
 
 
-def lost_reply(entry: InFlight, why: str) -> bytes:
-    """Return the reply for a command in flight whose engine reply was lost: INDOUBT with the text `why` for a
-    write, or TRYAGAIN for a read. A reply that the node has produced itself is returned unchanged."""
+def lost_reply(entry: InFlight, why: str, cluster_enabled: bool) -> bytes:
+    """Return the error of `lost_replies` for a command in flight whose engine reply was lost. A reply that
+    the node has produced itself is returned unchanged."""
     if isinstance(entry, bytes):
         return entry
-    in_doubt, try_again = lost_replies(why)
+    in_doubt, try_again = lost_replies(why, cluster_enabled=cluster_enabled)
     return in_doubt if entry is Effect.WRITE else try_again
 
 

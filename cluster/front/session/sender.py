@@ -1,5 +1,6 @@
 """Sends a client's single commands to the local engine, or forwards them to the leader of a plain cluster."""
 
+from collections.abc import Sequence
 from functools import partial
 
 from azimuth.cluster.access.engine_users import OnReply
@@ -35,6 +36,8 @@ from azimuth.cluster.front.session.stream_positions import StreamPositions
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.session.translation import at_this_port, translated
 from azimuth.cluster.front.settlement.refusals import as_script_reply
+from azimuth.cluster.shard.routing.slots import key_slots
+from azimuth.cluster.types import Slot
 
 
 class Sender:
@@ -70,7 +73,11 @@ class Sender:
         host, readonly = self._host, self._client.readonly
         if _has_timeout(spec):
             self._timeout.begin(command)
-        slot = host.server_state.slot_of(spec, command.args)
+        slot: Slot | None
+        if spec.name == "mset" and self._pipeline.binding is not None and host.cluster_enabled:
+            slot = self._deciding_slot(spec.keys(command.args))
+        else:
+            slot = host.server_state.slot_of(spec, command.args)
         write = host.server_state.scripts.may_write(command, spec)
         write = write and not (readonly and spec.name in command_sets.MAY_ONLY_READ)
         node = host.engine_host
@@ -107,6 +114,13 @@ class Sender:
             return self._forward(command, spec)
         check_disk_space(spec, host.server_state.disk_refusal(), may_write=write)
         return self._send_to_engine(command, spec, route, dedicated=dedicated)
+
+    def _deciding_slot(self, keys: Sequence[bytes]) -> Slot:
+        """Return the slot that decides the route of a router's write for several slots: one that this primary
+        cannot serve now, or else any. Raises ReplyError if one of the slots needs a redirect."""
+        slots = sorted(map(Slot, set(key_slots(keys))))
+        waiting = (one for one in slots if self._host.route(one, write=True, readonly=False) is Route.WAIT)
+        return next(waiting, slots[0])
 
     def _send_to_engine(self, command: Command, spec: CommandSpec, route: Route, *, dedicated: bool) -> bool:
         if spec.full_name in ABOUT_SCRIPTS and self.preflight.maybe_load_scripts(
@@ -160,6 +174,7 @@ class Sender:
         else:
             completion = Completion(self._client, command_id, rewrite or bytes, may_block=_may_block(spec))
             completion.is_script = spec.name in command_sets.SCRIPTS
+            completion.writes = spec.is_write
             receiver = self._with_script_tracking(completion, spec)
             assert lane.completions is not None, "a bound connection ends with its primary"
             lane.completions.add(receiver, completion)

@@ -210,12 +210,12 @@ class Session:
         self.connection_record.readonly = readonly
 
     @property
-    def accepts_indoubt(self) -> bool:
-        return self.connection_record.accepts_indoubt
+    def closes_in_doubt(self) -> bool:
+        return self.connection_record.closes_in_doubt
 
-    @accepts_indoubt.setter
-    def accepts_indoubt(self, accepts_indoubt: bool) -> None:
-        self.connection_record.accepts_indoubt = accepts_indoubt
+    @closes_in_doubt.setter
+    def closes_in_doubt(self, closes_in_doubt: bool) -> None:
+        self.connection_record.closes_in_doubt = closes_in_doubt
 
     @property
     def record(self) -> ClientRecord:
@@ -302,6 +302,7 @@ class Session:
     @property
     def needs_python(self) -> bool:
         """Whether the session has state that the native path lacks, such as an open transaction."""
+        binding = self.pipeline.binding
         return bool(
             self.transactions.is_in_progress
             or self.watch.is_lost
@@ -313,7 +314,7 @@ class Session:
             or not self.user
             or self.state_change.failed
             or self.closing.reason
-            or (self.pipeline.binding is not None and self.pipeline.binding.next_number)
+            or (binding is not None and (binding.next_number or binding.has_redirected))
             or (self.lanes.has_settings and not (self.native.adopts_lanes and self.lanes.may_detach))
         )
 
@@ -704,10 +705,10 @@ class Session:
         mode disabled, the first of these rules applies:
 
         1. If all commands are reads that were forwarded to the leader, they are retried, up to
-           `READ_RETRIES_MAX` times.
-        2. If the client has declared support for INDOUBT, the commands fail as in cluster mode.
-        3. Reads that have been retried too often get REFUSED.
-        4. The client is disconnected. That is the only way to report an unknown outcome to it.
+           `READ_RETRIES_MAX` times. After that they get REFUSED.
+        2. If a write of the client's pipeline may have run, writes get INDOUBT and reads get REFUSED, unless
+           the client `closes_in_doubt`. No library retries these errors.
+        3. The client is disconnected, so that its library sends the commands again.
 
         A bound connection is closed in either mode, and its forwarder settles the commands.
         """
@@ -722,16 +723,17 @@ class Session:
         self.replies.clear()
         retryable = [entry for entry in lost if isinstance(entry, Command)]
         are_forwarded_reads = len(retryable) == len(lost) and not self._host.cluster_enabled
+        reports_doubt = (Effect.WRITE in lost or self.replies.writes.has_run) and not self.closes_in_doubt
         if are_forwarded_reads and self._read_retries < READ_RETRIES_MAX:
             self._read_retries += 1
             self.replies.flush_pushes()  # or later messages would overtake them
             self.input.retry_first(retryable)
             self._resume()
-        elif (self._host.cluster_enabled or self.accepts_indoubt) and self.pipeline.binding is None:
-            errors = b"".join(lost_reply(entry, why) for entry in lost)
-            self._fail(self.replies.writes.convert(errors, (entry is Effect.WRITE for entry in lost)))
         elif are_forwarded_reads:
             self._fail(LOST_TOO_OFTEN.resp() * len(lost))
+        elif (self._host.cluster_enabled or reports_doubt) and self.pipeline.binding is None:
+            errors = b"".join(lost_reply(entry, why, self._host.cluster_enabled) for entry in lost)
+            self._fail(self.replies.writes.convert(errors, (entry is Effect.WRITE for entry in lost)))
         else:
             self.on_replies_lost()
             explains_loss = self.closing.reason not in (None, CloseReason.TEMPORARY_ERROR)
@@ -791,8 +793,8 @@ class Session:
             return
         if Effect.WRITE in self.replies.entries:
             self.lanes.close_dedicated()
-            entries = self.replies.entries
-            replies = [refusal if entry is Effect.WRITE else lost_reply(entry, "") for entry in entries]
+            entries, is_cluster = self.replies.entries, self._host.cluster_enabled
+            replies = [refusal if one is Effect.WRITE else lost_reply(one, "", is_cluster) for one in entries]
             self.deliver(b"".join(replies), len(replies))
 
     @contained

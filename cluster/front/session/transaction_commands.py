@@ -440,6 +440,7 @@ class TransactionCommands:
         if (command_id := self._pipeline.command_id) is not None:
             rewrite, rewrites = partial(rewrite_elements, rewrites=rewrites), {}
             receiver = completion = Completion(self._client, command_id, rewrite)
+            completion.writes = transaction.writes
         receiver = AfterExec(Rewritten(receiver, rewrites, queued), deferred, deferred_replies)
         if (transaction.has_script or transaction.changes_any) and is_local:
             receiver = engine_of(self._host).cross_shard.script_receiver(receiver, self._client)

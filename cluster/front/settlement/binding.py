@@ -2,6 +2,9 @@
 
 A bound connection lasts only as long as the primary serves without interruption. Its commands are never
 forwarded, and it never gets INDOUBT. It is closed instead, and the forwarder settles its commands.
+
+After a command has been redirected, all later ones are refused too, so that they cannot overtake it. The
+router then opens a new connection.
 """
 
 from collections.abc import Sequence
@@ -19,6 +22,7 @@ class Binding:
         self.command: CommandId | None = None  # of the command that is being dispatched, if it has a number
         self.next_number = 0
         self.has_lost_replies = False
+        self.has_redirected = False  # a router will send a command again, so no later one may run
 
     def maybe_take_number(self, args: Sequence[bytes]) -> bool:
         """Observe a new command, and return whether it is only the number for the next one."""

@@ -63,7 +63,7 @@ void reply_finish_recorded(Front *front, const Lane *lane, Reply *reply) {
     }
     Buffer head = {0};
     Slice rest = reply->is_discarded ? ledger_lost_reply() : reply_translate(front, lane, reply, &head);
-    ledger_add_reply(&front->ledger, &reply->id, buffer_slice(&head), rest, reply->offset);
+    ledger_add_reply(&front->ledger, &reply->id, buffer_slice(&head), rest, reply->offset, reply->writes);
     buffer_free(&head);
     reply_finish_unrecorded(front, reply);
 }

@@ -188,19 +188,24 @@ static void lose_reply(Front *front, Reply *reply, uint64_t begin, const LostRep
     } else if (reply->writes && lost->undone.size > 0 && begin >= lost->undone_from) {
         finish(front, reply, lost->undone);
     } else {
-        bool gets_no_error = client->is_bound ? !lost->is_refusal : lost->disconnects && !client->accepts_indoubt;
-        client->must_close = client->must_close || gets_no_error;
-        if (reply->writes)
-            client->record.last_write_us = turn_us();
+        bool may_repeat = client->closes_in_doubt || client->record.last_write_us == 0;
+        client->must_close |= client->is_bound ? !lost->is_refusal : lost->disconnects && may_repeat;
         finish(front, reply, reply->writes ? lost->in_doubt : lost->try_again);
     }
 }
 
+static bool is_awaited(const Reply *reply, const Client *only) {
+    return !reply->is_done && reply->client != NULL && (only == NULL || reply->client == only);
+}
+
 void lane_lose_replies(Front *front, Lane *lane, const Client *only, const LostReplies *lost) {
     const Replies *replies = &lane->replies;
+    for (uint64_t number = replies->left; number < replies->queued; number++)
+        if (is_awaited(reply_at(lane, number), only) && reply_at(lane, number)->writes)
+            reply_at(lane, number)->client->record.last_write_us = turn_us();
     for (uint64_t number = replies->left; number < replies->queued; number++) {
         Reply *reply = reply_at(lane, number);
-        if (reply->is_done || reply->client == NULL || (only != NULL && reply->client != only))
+        if (!is_awaited(reply, only))
             continue;
         uint64_t begin = number < replies->answered ? reply->begin : lane->offset_before;
         if (lost == NULL)

@@ -169,7 +169,7 @@ static size_t discard_unneeded(Lane *lane, size_t size, bool is_complete) {
     char *text = lane_text(lane, lane->scanned);
     size_t scanned = is_complete ? size : lane->scan.position;
     bool is_recorded = reply->progress != PROGRESS_NONE && !reply->is_discarded;
-    if (is_recorded && ledger_can_record(size, replies->kept_bytes)) {
+    if (is_recorded && ledger_can_record(size, replies->kept_bytes, reply->writes)) {
         replies->kept_bytes += is_complete ? size : 0;
         return 0;
     }

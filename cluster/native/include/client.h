@@ -122,7 +122,7 @@ typedef struct {
     bool needs_login; /* the client may run nothing but a cached login */
     Buffer greeting; /* the commands that give a new lane this client's database, user and RESP version */
     bool readonly;   /* the client has sent READONLY */
-    bool accepts_indoubt;
+    bool closes_in_doubt;
     bool is_restricted; /* a subscriber in RESP2, which may run no data command */
     bool may_not_transact; /* its user lacks MULTI, EXEC or UNWATCH, so Python checks these commands */
     bool has_failed_watch; /* Python decides whether the next transaction may run */

@@ -157,7 +157,7 @@ typedef struct {
     Slice try_again; /* for a read */
     Slice undone;    /* if not empty: for a write that started at or after the offset `undone_from` */
     uint64_t undone_from;
-    bool disconnects; /* a client that does not accept INDOUBT gets neither of the first two, and must be closed */
+    bool disconnects; /* a client without a write, or with `closes_in_doubt`, gets no error and must be closed */
     bool is_refusal;  /* the commands were not sent, so that a bound client gets the error too */
 } LostReplies;
 

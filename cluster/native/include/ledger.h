@@ -10,6 +10,7 @@ enum {
     SESSION_KEY_BYTES = 16,
     RECORDED_REPLY_BYTES_MAX = 512 << 10,
     UNLOGGED_BYTES_MAX = 8 << 20,
+    UNLOGGED_WRITE_BYTES_MAX = 16 << 20,
     SHORT_REPLY_BYTES = 256,
 };
 
@@ -48,12 +49,12 @@ bool ledger_may_span(const Ledger *ledger, uint64_t offset);
 void ledger_start(Ledger *ledger, uint32_t running, uint32_t blocked);
 void ledger_wake(Ledger *ledger); /* counts a blocked command as running */
 /* Return whether a reply of `size` bytes is recorded in full while `waiting` bytes of others wait. */
-bool ledger_can_record(size_t size, size_t waiting);
+bool ledger_can_record(size_t size, size_t waiting, bool writes);
 /* Return the error that is recorded instead of a larger reply. */
 Slice ledger_lost_reply(void);
 /* Record a reply, which consists of `head` and `rest`. The command has ended at or before the offset `end`.
  */
-void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end);
+void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end, bool writes);
 void ledger_add_marker(Ledger *ledger, const CommandId *id, int32_t marker);
 /* Let a running command count as blocked from its `ledger_finish` until the next probe, and then as in doubt.
  */

@@ -6,6 +6,7 @@ from azimuth.cluster.access.node_tokens import NodeTokens
 from azimuth.cluster.access.tickets.service import Tickets
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.front.forwarding.protocol import Connect
+from azimuth.cluster.front.session.outage_wait import REPLY_WAIT_US
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId, ShardId
@@ -42,6 +43,10 @@ class FollowerView:
     def settlement_wait_us(self) -> int:
         """The time for two elections, and for a command's usual wait for a primary."""
         return 2_000 * self._context.settings.raft.election_timeout_max_ms + self.primary_wait_us
+
+    @property
+    def reply_wait_us(self) -> int:
+        return max(self.settlement_wait_us, REPLY_WAIT_US)
 
     def commit_index(self, shard: ShardId) -> int:
         return self._context.raft.commit_index

@@ -104,6 +104,11 @@ def add_state_changes(rng: random.Random, config: SimConfig) -> SimConfig:
     return replace(config, forwarder_checks=(*config.forwarder_checks, "record"))
 
 
+def keep_mset_whole(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with the default of `--cross-slot`, if it has a router."""
+    return replace(config, cross_slot="auto") if config.router else config
+
+
 def add_long_outage(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` with a shard that lacks a quorum for several times as long as a command waits, and with
     a client that measures its waits. The router itself must have no faults, which would delay replies too."""

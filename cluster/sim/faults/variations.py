@@ -46,6 +46,7 @@ VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("caches", 0.8, routers.add_caches),
     Variation("client lists", 0.5, routers.add_client_lists),
     Variation("state changes", 0.6, routers.add_state_changes),
+    Variation("whole MSET", 0.5, routers.keep_mset_whole),
     Variation("zone reads", 0.5, zone_reads.add_zone_reads),  # it removes some of the earlier faults
     Variation("uneven timeouts", 0.1, timeouts.add_uneven_timeouts),
 )

@@ -1,16 +1,14 @@
 """The checks of commands and pipelines that reach several slots or shards."""
 
-from collections.abc import Sequence
-
 from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.scenario.workloads.history import ORDER
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.client import Pending
 from azimuth.cluster.sim.cluster import SimCluster
-from azimuth.cluster.sim.dialogue_runner import IN_DOUBT, Dialogue, Words, error_code
+from azimuth.cluster.sim.dialogue_runner import IN_DOUBT, WRONG_REPLY, Dialogue, Words, error_code
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
 from azimuth.cluster.sim.machine.process import Machine
-from azimuth.cluster.types import NodeId, Slot
+from azimuth.cluster.types import Slot
 
 
 class KeylessCheck(DialogueClient):
@@ -32,10 +30,22 @@ class KeylessCheck(DialogueClient):
 class SplitCheck(DialogueClient):
     """A client that writes, reads and deletes new keys in several slots, each time with one command.
 
-    A part of the deletion that runs twice, or never, makes its count too small.
+    A part of the deletion that runs twice, or never, makes its count too small. Unless the router may split
+    MSET, all of its values must be committed at one moment.
     """
 
     kind = "split"
+
+    def __init__(self, sim: SimCluster, number: int, router: Machine | None) -> None:
+        super().__init__(sim, number, router)
+        self._keeps_mset_whole = (sim.config.cross_slot, sim.config.pipeline_order) == ("auto", "total")
+        self._committed_us: dict[str, int] = {}
+
+    def check_error(self, reply: object, *also_expected: str) -> None:
+        super().check_error(reply, *["CROSSSLOT"] * self._keeps_mset_whole, *also_expected)
+
+    def on_committed(self, value: str) -> None:
+        self._committed_us[value] = self.sim.world.now
 
     def converse(self) -> Dialogue:
         stored = {self.new_key(): self.new_value() for _ in range(self.rng.randint(2, 5))}
@@ -43,8 +53,11 @@ class SplitCheck(DialogueClient):
         (reply,) = yield [words]
         self.check_write(words, reply, list(stored.values()))
         self.sim.trace.marks["split_in_doubt"] += error_code(reply) == IN_DOUBT
+        self.sim.trace.marks["mset_refused"] += error_code(reply) == "CROSSSLOT"
         if not self.check_reply(words, reply, b"OK"):
             return
+        if self._keeps_mset_whole and len(set(map(self._committed_us.get, stored.values()))) > 1:
+            self.report(WRONG_REPLY, f"{' '.join(words)} was committed in parts")
         yield from self._read(stored)
         words = (self.rng.choice(("DEL", "UNLINK")), *stored, self.new_key())
         (reply,) = yield [words]
@@ -66,8 +79,6 @@ class OrderCheck(DialogueClient):
     """A client that sends pipelines of writes and reads for a few keys in several slots.
 
     Writes for one slot must be committed in the client's order. With the total order, so must all others.
-    There is one exception, as with any Redis Cluster: a node that has received two commands together may
-    refuse the first, and run the second for another slot.
 
     A write in doubt may still be committed at any time, even after the pipeline's writes for other slots. So
     the client then continues with new keys.
@@ -83,8 +94,6 @@ class OrderCheck(DialogueClient):
         self._answered_in_doubt: set[str] = set()
         self._later: dict[str, list[str]] = {}  # for each value, those that follow it in its pipeline
         self._slots: dict[str, Slot] = {}
-        self._sent_to: dict[str, list[NodeId]] = {}  # for each value, the node of each attempt
-        self.settlement.on_forwarded.add(self._on_forwarded)
 
     def _new_keys(self) -> list[str]:
         return [self.new_key() for _ in range(5)]
@@ -95,7 +104,7 @@ class OrderCheck(DialogueClient):
         commands: list[Words] = []
         for key in self.rng.choices(self._keys, k=self.rng.randint(3, 6)):
             value = self.new_value()
-            self._slots[value], self._sent_to[value] = key_slot(key.encode()), []
+            self._slots[value] = key_slot(key.encode())
             commands += [("SET", key, value), ("GET", key)][: self.rng.randint(1, 2)]
         values = [words[2] for words in commands if words[0] == "SET"]
         self._later |= {value: values[place + 1 :] for place, value in enumerate(values)}
@@ -117,21 +126,14 @@ class OrderCheck(DialogueClient):
         if error_code(reply) == IN_DOUBT:
             self._answered_in_doubt.update(words[2:])
 
-    def _on_forwarded(self, forwarder: NodeId, leader: NodeId, args: Sequence[bytes]) -> None:
-        if args[0] == b"SET" and (nodes := self._sent_to.get(args[2].decode("latin-1"))) is not None:
-            nodes.append(leader)
-
     def on_committed(self, value: str) -> None:
         for later in self._later[value]:
             if later not in self.committed:
                 continue
             if self._slots[value] != self._slots[later] and not self.sim.config.plain:
-                was_refused = self._sent_to[later][-1] in self._sent_to[value][:-1]
                 marks = self.sim.trace.marks
-                if (
-                    self.sim.config.pipeline_order != "total"
-                    or Excuse.REDIRECTED_COMMAND_LATE.use_if(was_refused, marks)
-                    or Excuse.LATE_WRITE_IN_DOUBT.use_if(value in self._answered_in_doubt, marks)
+                if self.sim.config.pipeline_order != "total" or Excuse.LATE_WRITE_IN_DOUBT.use_if(
+                    value in self._answered_in_doubt, marks
                 ):
                     marks["other_slot_committed_first"] += 1
                     continue

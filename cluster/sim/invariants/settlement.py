@@ -22,7 +22,6 @@ from azimuth.cluster.front.clients.close_reasons import CloseReason, Manner
 from azimuth.cluster.front.forwarding.message_batches import SUBSCRIBE
 from azimuth.cluster.front.forwarding.opening import OPEN, parse_opening
 from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
-from azimuth.cluster.front.native.path import lost_replies
 from azimuth.cluster.front.session import closing
 from azimuth.cluster.front.session.outage_wait import TIMEOUT_APPLIES_US
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
@@ -34,7 +33,7 @@ from azimuth.cluster.scenario.workloads.values import size_of
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST, CommandId
 from azimuth.cluster.sim.invariants.abandoned_commands import AbandonedCommands
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
-from azimuth.cluster.sim.invariants.overtaken_commands import Commands, OvertakenCommands, slots_at
+from azimuth.cluster.sim.invariants.pending_requests import Commands, slots_at, writes_at
 from azimuth.cluster.sim.invariants.pipeline_waits import PipelineWait
 from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
 from azimuth.cluster.sim.invariants.subscription_requests import SubscriptionRequest
@@ -56,8 +55,7 @@ IN_TRANSIT_US_MAX: Final = 1_000_000  # from a cause at another node until its e
 WAIT_US_MIN: Final = 1_000_000  # a shorter wait for a primary can end during a slow handshake
 DELAY_AFTER_PAUSE_US_MAX: Final = 700_000  # until a forwarder has read the hangups of its clients
 REPLY_US_MAX: Final = 5_000_000  # while a primary is reachable
-_REFUSALS: Final = (b"-MOVED ", b"-CLUSTERDOWN ", lost_replies()[1])  # a router sends the command again
-_REFUSAL_BYTES_MAX: Final = max(map(len, _REFUSALS))
+_REFUSAL: Final = b"-LOADING "  # the primary of a plain cluster may still run the commands behind it
 _ANY_CLIENT: Final = ""
 _ENCODING_BYTES: Final = 32  # at least what RESP adds to a value
 _READS_OF_VALUES: Final = (b"GET", b"LRANGE", b"SMEMBERS", b"BLPOP")
@@ -66,10 +64,6 @@ _FULL: Final = "ERR max number of clients"
 _EVIDENCE: Final = {
     CloseReason.NO_PRIMARY: (Excuse.LIMIT_NO_PRIMARY,),
     CloseReason.REPEATED_FAILURE: (Excuse.LIMIT_RESENDS, Excuse.LIMIT_OWN_PRIMARY),
-    CloseReason.OUTCOME_UNKNOWN: (
-        Excuse.LIMIT_BROKEN_LINK,
-        Excuse.LIMIT_COMPACTED,
-    ),
     CloseReason.OWN_ENGINE_LOST: (Excuse.LIMIT_OWN_PRIMARY, Excuse.LIMIT_OWN_ENGINE),
     CloseReason.ACCESS_ENDED: (Excuse.LIMIT_NEW_NODE,),
     CloseReason.LOGIN_REFUSED: (Excuse.LIMIT_NEW_NODE,),
@@ -80,8 +74,10 @@ _EVIDENCE: Final = {
 # A node gives no reason if it does not forward, or for a protocol error, which can follow a failed login.
 _UNSTATED: Final = (CloseReason.OWN_ENGINE_LOST, CloseReason.TEMPORARY_ERROR)
 _NOT_FORWARDING: Final = (Excuse.LIMIT_NEW_NODE, Excuse.LIMIT_OWN_PRIMARY)  # these explain any error
-# A lost command that is not sent again gets REFUSED if the client is not disconnected for it.
-_NOT_RESENT: Final = (Excuse.LIMIT_RESENDS, *_EVIDENCE[CloseReason.OUTCOME_UNKNOWN])
+# A connection that ends for one of these reasons must not leave a write unanswered.
+_LOSSES: Final = (CloseReason.NO_PRIMARY, CloseReason.REPEATED_FAILURE, CloseReason.OWN_ENGINE_LOST)
+# A lost command that is not sent again gets REFUSED or INDOUBT.
+_NOT_RESENT: Final = (Excuse.LIMIT_RESENDS, Excuse.LIMIT_BROKEN_LINK, Excuse.LIMIT_COMPACTED)
 _WAITING: Final = (Excuse.LIMIT_PAUSED, Excuse.LIMIT_NO_PRIMARY, Excuse.LIMIT_OWN_ENGINE)
 _LIMITS_BY_ERROR: Final = {  # the other errors report an outage
     "REFUSED": (Excuse.LIMIT_FULL_NODE, *_NOT_RESENT, Excuse.LIMIT_OVERTAKEN),
@@ -102,11 +98,9 @@ class SettlementCheck:
         self.sim = sim
         self.records = CompletionRecords(sim.trace.marks)
         self.abandoned = AbandonedCommands(sim)
-        self._overtaken = OvertakenCommands()
         # A forwarder sends a client's command to a leader
         self.on_forwarded = Subscribers[[NodeId, NodeId, Sequence[bytes]]]()
-        for check in self.abandoned, self._overtaken:
-            self.on_forwarded.add(check.on_forwarded)
+        self.on_forwarded.add(self.abandoned.on_forwarded)
         # A leader answers a forwarder's handshake; with the address of the client, if it is known
         self.on_handshake_answered = Subscribers[[NodeId, NodeId, str]]()
         self.links: dict[bytes, _ObservedLink] = {}  # by the key of their connection
@@ -119,7 +113,6 @@ class SettlementCheck:
         self._lost_us: dict[tuple[NodeId, str], list[int]] = {}  # the ends of connections that had commands
         self._handshake_us: dict[tuple[NodeId, str], int] = {}  # the last step of one, by node and client
         self._loading_users_us: int | None = None  # when a primary's engine last lacked the current users
-        self._refused_us: dict[tuple[NodeId, str], int] = {}  # the last refusal of a client's command
         self._unreachable_us: dict[NodeId, int] = {}  # the last time at which a node could reach no primary
         self._outage_began_us: dict[NodeId, int] = {}  # the first such time since it last had one for long
         self._unknown_to_router_us: dict[ShardId, int] = {}  # the last such time of the router, by shard
@@ -146,9 +139,6 @@ class SettlementCheck:
 
     def on_handshake_step(self, node: NodeId, address: str) -> None:
         self._handshake_us[node, address] = self.sim.world.now
-
-    def on_refused(self, node: NodeId, address: str) -> None:
-        self._refused_us[node, address] = self.sim.world.now
 
     def on_subscribing(self, node: NodeId, address: str, request: SubscriptionRequest) -> None:
         if (node, address) not in self._stated:
@@ -234,14 +224,20 @@ class SettlementCheck:
 
     # -- failures ------------------------------------------------------------------------------------------
 
-    def on_disconnected(self, node: NodeId, address: str, op: Op | None) -> None:
-        """Check the reason for which `node` disconnects a client, whose oldest open operation is `op`."""
+    def on_disconnected(
+        self, node: NodeId, address: str, op: Op | None, *, awaits_write: bool = False
+    ) -> None:
+        """Check the reason for which `node` disconnects a client, whose oldest open operation is `op`.
+        `awaits_write` is whether the next reply would be that of a write."""
         now_us = self.sim.world.now
         self._sample_own_state(node, address)
         self._sample_wait(node, address, op)
         self._sample_blocked(node, address, op)
         stated = self._stated.pop((node, address), [])
         error_us, code = self._errors.pop((node, address), (0, ""))
+        if awaits_write and code != "INDOUBT" and any(reason in _LOSSES for _, reason in stated):
+            self._report(node, op, f"disconnected {address} instead of answering its write")
+            return
         unstated = [(now_us, reason) for reason in _UNSTATED] if not stated or code == "NOAUTH" else []
         for at_us, reason in [*reversed(stated), *unstated]:
             since_us = at_us - IN_TRANSIT_US_MAX
@@ -279,16 +275,15 @@ class SettlementCheck:
     def on_error(self, node: NodeId, address: str, op: Op, code: str, pipeline: _Pipeline) -> None:
         """Check that `node` may answer a command of `op` with the error `code`."""
         self._errors[node, address] = self.sim.world.now, code
-        was_refused = self._refused_us.get((node, address), 0) >= op.began_us
-        if code == "TRYAGAIN" and was_refused and self._overtaken.is_overtaken(*pipeline()):
-            Excuse.LIMIT_OVERTAKEN.count(self.sim.trace.marks)
-        elif code == "EXECABORT":  # a timeout shows no other error in a transaction that has already failed
+        if code == "EXECABORT":  # a timeout shows no other error in a transaction that has already failed
             if self._was_unreachable(node, 0) and self._is_wait_over(node, address, op):
                 self.waits[node, address].on_timeout(has_more=True)
         elif code in ("INDOUBT", "REFUSED", *OUTAGE_ERRORS):
             self._sample_own_state(node, address)
             if code == "INDOUBT":
                 self._sample_wait(node, address, op)
+                self._sample_blocked(node, address, op)
+                self.sim.trace.marks["answered_in_doubt"] += 1
             elif code != "REFUSED":
                 self._sample_outage(node, address, op, pipeline)
             # A client that must go may send further commands until its connection is closed.
@@ -508,6 +503,7 @@ class _ObservedLink(LinkObserver):
         self._number = 0  # for the next command
         self._on_own_lane: set[int] = set()  # the commands on a lane that is closed with this connection
         self._keys_read: dict[int, list[str]] = {}  # by the command or transaction with each number
+        self._writes: set[int] = set()  # their numbers; no workload's reply exceeds their limit
         self._ended_in_term = False
         self._subscription: SubscriptionRequest | None = None
         self._is_open_at_leader = True
@@ -551,6 +547,7 @@ class _ObservedLink(LinkObserver):
             self._keys_read[self._number] = [
                 words[1].decode(errors="replace") for words in block if _reads_values(words)
             ]
+            self._writes.update([self._number] * writes_at(block, 0))
             self._marks["settlement_resent"] += self._is_temporary
             self._check.records.on_sent(CommandId(self._key, self._number), block)
             if self._is_watching or name == b"BLPOP":
@@ -577,11 +574,8 @@ class _ObservedLink(LinkObserver):
             self._subscription.sample_receiver()
         self._bytes_before_c += len(data)
         recent = self._reply_tail + data  # a refusal may be sent in pieces
-        self._reply_tail = recent[1 - _REFUSAL_BYTES_MAX :]
-        is_refusal = any(refusal in recent for refusal in _REFUSALS)
-        self._has_refused_command |= is_refusal or b"-LOADING " in recent
-        if is_refusal and not self._check.sim.config.plain:
-            self._check.on_refused(self._forwarder, self._address)
+        self._reply_tail = recent[1 - len(_REFUSAL) :]
+        self._has_refused_command |= _REFUSAL in recent
         # A refusal may begin before the connection's first command, or before a settlement's query.
         if self._awaited or not self._key or (self._is_temporary and not self._has_commands):
             self._replies.feed(data)
@@ -644,6 +638,7 @@ class _ObservedLink(LinkObserver):
                 self._marks["settlement_large_reply"] += 1
                 is_large = lost and self._check.may_be_large(lost._keys_read.get(number, ()))
                 assert is_large, "a small reply is not recorded (20)"
+                assert lost and number not in lost._writes, "the reply to a write is not recorded (20)"
         from_absent = dropwhile(lambda outcome: outcome != NoReply.ABSENT, reply)
         if lost and lost._has_refused_command and any(isinstance(later, bytes) for later in from_absent):
             self._apply(Excuse.LIMIT_OVERTAKEN)

@@ -126,6 +126,7 @@ class SimConfig:
     load_balancer: bool = False  # the router's only seed leads each new connection to any running node
     misrouted_percent: float = 0.0  # share of the router's connections to a node that reach another node
     pipeline_order: Literal["total", "slot"] = "total"  # the router's option
+    cross_slot: Literal["auto", "split"] = "split"  # likewise
     primary_wait_us: int = PRIMARY_WAIT_US  # likewise
     router_zone: str = ""  # likewise
     read_from: Literal["primary", "zone", "zone-session"] = "primary"  # likewise; see `reads_at_replicas`

@@ -9,7 +9,7 @@ from typing import Any
 from azimuth.cluster.front.commands.routes import Address
 from azimuth.cluster.front.native.io import Dial, Dialed
 from azimuth.cluster.front.session.native_client import Acceptor
-from azimuth.cluster.router.host import PipelineOrder, ReadFrom, RouterSettings
+from azimuth.cluster.router.host import CrossSlotMode, PipelineOrder, ReadFrom, RouterSettings
 from azimuth.cluster.router.poller import SEEDS_CHECK_US
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.sim.kernel.environment import Environment
@@ -79,6 +79,7 @@ class RouterProcess(SimProcess):
             (LOAD_BALANCER,) if config.load_balancer else addresses,
             primary_wait_us=config.primary_wait_us,
             pipeline_order=PipelineOrder(config.pipeline_order),
+            cross_slot=CrossSlotMode(config.cross_slot),
             zone=config.router_zone,
             read_from=ReadFrom(config.read_from),
         )

@@ -112,6 +112,7 @@ service:
   annotations: {}
 
 # The router that `helm get notes` prints for your application's pods. It changes no resource of this chart.
+# It has --pipeline-order=slot, so it splits an MSET by slot. Remove that option to have such an MSET refused instead.
 sidecar:
   # primary, zone or zone-session. The last two need Kubernetes 1.35 (docs/reference/router.md).
   readFrom: primary
