@@ -1,8 +1,10 @@
 # Three zones on one machine, each with a node and a volume of its own. In this directory:
 #   azimuth node plan --plain --no-tls az-a=az-a az-b=az-b az-c=az-c > cluster.toml
 #   docker compose up --detach
+#   docker compose exec az-a azimuth init --dir /etc/azimuth
 #   redis-cli -p 7001 set hello world
-# The database forms when all three nodes run. After `docker compose down --volumes` it forms again, empty.
+# Run `init` only for a new database, never from a start script: without it, nodes that lack their volumes wait
+# instead of serving empty.
 # Clients see one Redis, at each of the three ports. The image: deploy/container/Containerfile.
 name: azimuth
 

@@ -87,13 +87,10 @@ spec:
               mountPath: /etc/azimuth/tls
             - name: tmp
               mountPath: /tmp
-            # Commands write here: snapshots, and what `status` knows about the shard.
+            # Commands write snapshots here.
             - name: data
               mountPath: /etc/azimuth/snapshots
               subPath: snapshots
-            - name: data
-              mountPath: /etc/azimuth/markers
-              subPath: markers
       volumes:
         - name: config
           configMap:

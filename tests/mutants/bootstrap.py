@@ -7,6 +7,27 @@ TESTS = "tests/raft/test_bootstrap.py::"
 
 MUTANTS = (
     Mutant(
+        why="the request for a first start is not used up, so a repeated `up` forms a lost shard again",
+        file="cluster/operations/first_start.py",
+        old="if is_requested and step in (Step.START, Step.USE_UP):",
+        new="if False:",
+        test="tests/operations/test_first_start.py::test_request_is_used_up_before_the_voters_may_start",
+    ),
+    Mutant(
+        why="a command forms a shard without a request",
+        file="cluster/operations/first_start.py",
+        old="if is_requested or BootstrapPhase.PREPARED in phases else",
+        new="if True else",
+        test="tests/sim/faults/test_first_start.py::test_shard_without_its_volumes_waits_for_them_and_loses_nothing",
+    ),
+    Mutant(
+        why="a Helm upgrade forms a shard that has lost its volumes",
+        file="cluster/control/kubernetes/hooks.py",
+        old="is_new and shard.id not in config.formed_shards.split()",
+        new="True",
+        test="tests/control/kubernetes/test_hooks.py::test_only_an_installation_and_an_addition_form_shards",
+    ),
+    Mutant(
         why="a shard forms without a request, for example while its volumes are not mounted",
         file=BOOTSTRAP,
         old="BootstrapPhase.EMPTY if history.may_prepare else BootstrapPhase.WAITING",

@@ -64,6 +64,7 @@ PROMISES = {
 
 PAST_LOSSES = {
     "A node with an empty disk voted.": (
+        "e2e/test_bootstrap.py::test_shard_forms_once_on_request_and_waits_for_volumes_that_are_not_mounted",
         "e2e/test_bootstrap.py::test_new_flag_and_new_until_do_not_let_empty_nodes_vote",
     ),
     "A shard that had lost all disks started empty.": (

@@ -2,15 +2,18 @@
 
 In other runs the simulator forms the shards itself, by starting their nodes as voters. Here nodes start late,
 crash, and lose their disks while the shard forms, and new members join without a log. Only the nodes of the
-victim zone lose disks, so every shard must still form without help.
+victim zone lose disks, so every shard must still form without help. Later in such a run, all nodes of a shard
+may start without their volumes, and must not form it again.
 """
 
 import random
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
 from azimuth.cluster.operations.first_start import Step, next_step
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
@@ -64,6 +67,43 @@ def schedule_first_start(sim: SimCluster) -> int:
         fault = partial(_crash, sim, machine, rng.randrange(DOWN_US_MAX), loses_disk=loses_disk)
         sim.world.after(rng.randrange(forming_us), fault)
     return forming_us + DOWN_US_MAX
+
+
+def start_without_volumes(sim: SimCluster, shard: ShardId, duration_us: int) -> Undo:
+    """Restart all nodes of `shard` on empty disks with a repeated `azimuth up`, and on their own disks after
+    `duration_us`. Does nothing unless the nodes have formed the shard themselves."""
+    machines = [it for it in sim.machines.values() if it.shard == shard and not it.gone]
+    if any(it.history_store is None for it in machines):
+        return nothing
+    start = sim.faults.kill(machines, lose_unsynced=True)
+    mounts = [_unmount(sim, machine) for machine in machines]
+    start()
+    request_first_start(sim, shard, is_requested=False)
+
+    def mount_all() -> None:
+        sim.trace.fault(f"shard {shard} has its volumes again")
+        sim.faults.kill(machines, lose_unsynced=True)
+        for mount in mounts:
+            mount()
+        start()
+
+    sim.world.after(duration_us, mount_all)  # also if the faults have become permanent meanwhile
+    return nothing
+
+
+def _unmount(sim: SimCluster, machine: Machine) -> Callable[[], None]:
+    """Give the stopped `machine` an empty disk, and return a function that gives it its own disk back."""
+    assert sim.safety is not None
+    restore_record, mount_disk = sim.safety.remember_disk(machine.id), machine.disk.unmount()
+    small_files = machine.layout, machine.history_store
+    machine.wipe()
+
+    def mount() -> None:
+        mount_disk()
+        restore_record()
+        machine.layout, machine.history_store = small_files
+
+    return mount
 
 
 def _crash(sim: SimCluster, machine: Machine, down_us: int, *, loses_disk: bool) -> None:

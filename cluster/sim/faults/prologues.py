@@ -42,6 +42,18 @@ def add_forgotten_vote(rng: random.Random, config: SimConfig) -> SimConfig:
     return _begin_with(config, [PlannedFault(SETTLED_US, "forget_lost_vote", rng.random(), duration_us)])
 
 
+def add_unmounted_volumes(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with a shard whose nodes all start without their volumes, which return later, if the
+    nodes form their shards themselves."""
+    if not (_allows_prologue(config) and config.first_start):
+        return config
+    at_us, duration_us = (
+        rng.randint(SETTLED_US, 4 * SETTLED_US),
+        4 * config.raft.election_timeout_max_ms * 1000,
+    )
+    return _begin_with(config, [PlannedFault(at_us, "unmount_volumes", rng.random(), duration_us)])
+
+
 def add_paused_handshake(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` with a follower that is paused in a handshake, long after it last lacked a primary, if
     the clients connect to followers."""

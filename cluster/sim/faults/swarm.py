@@ -25,7 +25,7 @@ from azimuth.cluster.sim.faults import (
     triggered,
 )
 from azimuth.cluster.sim.faults.basic import Undo, nothing
-from azimuth.cluster.sim.faults.first_start import draw_first_start
+from azimuth.cluster.sim.faults.first_start import draw_first_start, start_without_volumes
 from azimuth.cluster.sim.faults.routers import draw_router
 from azimuth.cluster.sim.faults.timeouts import draw_timeouts
 from azimuth.cluster.sim.faults.value_sizes import draw_value_sizes
@@ -498,6 +498,10 @@ FAULTS |= {
     "crowd": (_leader, triggered.crowd),
     "forget": (_victims, triggered.forget),
     "forget_lost_vote": (_victims, triggered.forget_lost_vote),
+    "unmount_volumes": (
+        _one,
+        lambda sim, one, fault: start_without_volumes(sim, one[0].shard, fault.duration_us),
+    ),
     "crash_engines": (_all, triggered.crash_engines),
     "overtake": (_pair, triggered.overtake),
     "flip": (_one, lambda sim, machines, fault: sim.faults.flip(machines[0])),

@@ -59,6 +59,7 @@ LATE_VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("ordered moves", 0.25, prologues.add_ordered_moves),
     Variation("long starvation", 0.3, prologues.add_long_starvation),
     Variation("long outage", 0.6, routers.add_long_outage),
+    Variation("unmounted volumes", 0.7, prologues.add_unmounted_volumes),
 )
 
 

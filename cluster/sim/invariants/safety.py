@@ -57,6 +57,7 @@ import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.front.session.host import Route
@@ -393,6 +394,10 @@ class Safety(Watcher):
         for (voter, term), candidate in list(shard.votes.items()):
             if voter == candidate == node and shard.leaders.get(term) != node:
                 del shard.votes[voter, term]
+
+    def remember_disk(self, node: NodeId) -> Callable[[], None]:
+        """Return a function that restores the checker's record of the disk that `node` has now."""
+        return partial(self._disks.__setitem__, node, self._disks[node])
 
     def on_first_disk_restored(self, node: NodeId) -> None:
         """Record that a fault has given `node` a copy of its first log, which shows no sign of a loss."""

@@ -467,6 +467,19 @@ class SimDisk:
         self._durable_names.clear()
         self._changes.clear()
 
+    def unmount(self) -> Callable[[], None]:
+        """Hide all files, which must not be open. Returns a function that puts them back in place of any
+        newer files."""
+        hidden = self.names, self._durable_names, self._changes, self.damages, self.flips, self.snapshot_flips
+        self.names, self._durable_names, self._changes = {}, {}, []
+
+        def mount() -> None:
+            self.names, self._durable_names, self._changes, self.damages, self.flips, self.snapshot_flips = (
+                hidden
+            )
+
+        return mount
+
     def rot(self) -> str:
         """Flip a random bit in a random file. Returns the location, or "" if no file has data."""
         files = [(name, self.names[name]) for name in sorted(self.names) if self.names[name].data_end() > 0]

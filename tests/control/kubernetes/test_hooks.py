@@ -5,11 +5,13 @@ import hashlib
 import random
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from azimuth.cluster.access.acl import Access
 from azimuth.cluster.control import certificates
+from azimuth.cluster.control.kubernetes import hooks
 from azimuth.cluster.control.kubernetes.api import secret_data, secret_files
 from azimuth.cluster.control.kubernetes.hooks import renew_certificates
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
@@ -128,6 +130,36 @@ def test_upgrade_after_an_accepted_loss_restores_the_first_user_and_the_settings
     kubernetes.access, kubernetes.settings = Access(), {}
     kubernetes.helm(parameters={"hz": 20})
     assert list(kubernetes.access.users) == ["admin"] and kubernetes.settings == {"parameters.hz": "20"}
+
+
+def test_only_an_installation_and_an_addition_form_shards(kubernetes, monkeypatch) -> None:
+    formed = []
+
+    def advance(admin, topology, shard, answers, *, is_requested, use_up) -> None:
+        if is_requested:
+            use_up()
+            formed.append(shard.id)
+
+    def rollout(api, launcher, selector, waiter, on_answers):
+        return SimpleNamespace(run=lambda: (on_answers(None, {}), kubernetes.step()))
+
+    def killed(api, launcher, selector, waiter, on_answers):
+        on_answers(None, {})
+        raise Killed
+
+    monkeypatch.setattr(hooks, "advance_first_start", advance)
+    monkeypatch.setattr(hooks, "Rollout", killed)
+    with pytest.raises(Killed):
+        kubernetes.helm(shards=2)
+    monkeypatch.setattr(hooks, "Rollout", rollout)
+    kubernetes.helm(shards=2)
+    kubernetes.uninstall()
+    kubernetes.helm(shards=2)
+    assert formed == ["0001", "0002"]
+    data = kubernetes.objects["configmaps", "db-cluster"]["data"]
+    data["cluster.toml"] = data["cluster.toml"].replace('formed_shards = "0001 0002"', "")
+    kubernetes.helm(shards=3)
+    assert formed == ["0001", "0002", "0003"]
 
 
 def test_shards_are_kept_and_listed_as_formed_only_once_they_have_served(kubernetes) -> None:

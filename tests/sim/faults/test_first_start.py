@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.sim.faults.swarm import draw_base_config
-from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig
 from azimuth.cluster.sim.simulation import Simulation
 
 pytestmark = pytest.mark.nightly
@@ -24,3 +24,19 @@ def test_shards_form_under_faults_and_every_node_ends_as_a_voter(seed: int) -> N
     assert not sim.run().violations
     for machine in sim.machines_in_order:
         assert machine.history_store is not None and not machine.recovering
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_shard_without_its_volumes_waits_for_them_and_loses_nothing(shards: int) -> None:
+    config = SimConfig(
+        seed=shards,
+        shards=shards,
+        workloads=draw_base_config(1).workloads[:1],
+        duration_us=2_000_000,
+        snapshot_bytes=4_000,
+        first_start=True,
+        faults=(PlannedFault(300_000, "unmount_volumes", 0.0, 1_200_000),),
+    )
+    outcome = Simulation(config).run()
+    assert not outcome.violations
+    assert outcome.marks["bootstrap_complete"] <= 3 * shards and outcome.marks["waiting_for_first_start"] > 3

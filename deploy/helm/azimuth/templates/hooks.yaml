@@ -70,6 +70,10 @@ metadata:
     helm.sh/hook: {{ $when }}
     helm.sh/hook-delete-policy: before-hook-creation
     helm.sh/hook-output-log-policy: hook-failed
+    {{- if eq $command "finish" }}
+    # Argo CD would run a Helm post hook only once the pods are ready, but new pods need this Job for that.
+    argocd.argoproj.io/hook: Sync
+    {{- end }}
 spec:
   ttlSecondsAfterFinished: 86400
   # A Job that was killed or evicted runs again. Exit code 1 is a refusal or a timeout, and is final.

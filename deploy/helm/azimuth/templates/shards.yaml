@@ -93,9 +93,8 @@ spec:
           volumeMounts:
             {{- include "azimuth.volumeMounts" . | nindent 12 }}
             - {name: data, mountPath: /var/lib/azimuth}
-            # Commands write here: snapshots on their way to the store, and what `status` knows about each shard.
+            # Commands write snapshots here, on their way to the store.
             - {name: data, mountPath: /etc/azimuth/snapshots, subPath: snapshots}
-            - {name: data, mountPath: /etc/azimuth/markers, subPath: markers}
       volumes:
         {{- include "azimuth.volumes" . | nindent 8 }}
   volumeClaimTemplates:
