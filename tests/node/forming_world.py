@@ -18,6 +18,9 @@ class FormingWorld(World):
 
     def __init__(self, *arguments, **options) -> None:
         super().__init__(*arguments, **options)
+        self.request_first_start()
+
+    def request_first_start(self) -> None:
         for member in self.members.values():
             member.node.bootstrap.request_first_start(may_start=True)
 

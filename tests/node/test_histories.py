@@ -36,6 +36,7 @@ def test_follower_continues_after_a_restart_or_upgrade_and_is_refused_by_another
     world.history_id()
     assert world.client(world.primary()).call(*psync) == b"CONTINUE"
     world.restart(loses_disks=True)
+    world.request_first_start()
     assert write(world, "other")[2] == psync[2]
     assert f"NOMASTERLINK {OTHER_HISTORY}" in text(world.client(world.primary()).call(*psync))
 

@@ -77,8 +77,7 @@ def test_shard_without_logs_waits_although_no_other_shard_remembers_it(world) ->
 def test_first_start_is_ignored_by_a_shard_that_another_shard_remembers(world) -> None:
     world.restart(loses_disks=True)
     world.run(SECOND)
-    for node in world.nodes():
-        node.bootstrap.request_first_start(may_start=True)
+    world.request_first_start()
     world.run(SECOND)
     assert {node.bootstrap.phase for node in world.nodes()} == {BootstrapPhase.LOST}
 
