@@ -1,9 +1,10 @@
 """Progress reports of long operations: a text, and the amount done if it is known."""
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 Progress = Callable[[str], None]
+FEW_BYTES: Final = 10_000  # a smaller copy would show too few steps in kB
 
 
 class Part(str):
@@ -51,6 +52,8 @@ class CopyProgress(NamedTuple):
 
     def __str__(self) -> str:
         unit, name = (10**6, "MB") if self.total_bytes >= 10**8 else (1000, "kB")
+        if self.total_bytes < FEW_BYTES:
+            unit, name = 1, "bytes"
         text = f"{self.copied_bytes // unit:,} of {self.total_bytes // unit:,} {name}"
         if self.remaining_s is None:
             return text

@@ -747,6 +747,7 @@ class NodeProcess:
             "client_memory_bytes": clients.memory_budget.held_bytes,
             "clients_evicted": clients.memory_budget.evicted + clients.open_sessions.pending_logins.evicted,
             "commands": self.node.clients.info.commands_seen(),
+            "client_bytes": clients.info.bytes_seen(),
             "client_errors_contained": clients.server_state.client_errors.count + self._peer_errors.count,
             **self.node.clients.info.fallbacks.counters(),
             "replies_waited": self.node.replica.gate.waited + waited,

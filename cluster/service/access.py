@@ -40,7 +40,7 @@ def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[s
         listed = registry.records.resource("acl", acl)
         if listed is None:
             raise ConfigError(f"there is no ACL {acl}")
-        _let_tokens_in(registry, launcher)
+        let_tokens_in(registry, launcher)
         for name in sorted(listed["users"]):
             user = registry.records.resource("user", name)
             if user is not None:
@@ -54,7 +54,7 @@ def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[s
         change_access(launcher, "user delete", {"name": name})
 
 
-def _let_tokens_in(registry: Registry, launcher: Launcher) -> None:
+def let_tokens_in(registry: Registry, launcher: Launcher) -> None:
     """Copy the service's IAM access keys to a cluster, so that clients can log in to the cluster with tokens
     signed by those keys."""
     with iam_keys.changing(registry.root) as ours:  # the lock keeps a deleted key from being copied

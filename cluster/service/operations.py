@@ -31,13 +31,14 @@ from azimuth.cluster.control.local.leftovers import backups_and_keys_in
 from azimuth.cluster.control.local.new_cluster import remove_unless_written
 from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.control.operations.upgrade import upgrade
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.front.commands.parameters import NO_DEFRAG, checked
 from azimuth.cluster.node.setting_names import DAILY_LINEAGE
 from azimuth.cluster.operations.drain import drain, undrain
 from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.scaling import scale_replicas, scale_shards
 from azimuth.cluster.operations.settings import Settings, effective_values
+from azimuth.cluster.service import source_settings
 from azimuth.cluster.service.access import apply_acl
 from azimuth.cluster.service.registry import Registry
 from azimuth.cluster.slot_moves.operations.move_slots import (
@@ -65,6 +66,10 @@ class Task:
 
     def launcher(self) -> Launcher:
         return self.registry.cluster(self.target).launcher()
+
+    def record_settings(self) -> None:
+        """Record the cluster's users and settings for later restores of its snapshots."""
+        source_settings.record(self.registry, self.registry.cluster(self.target))
 
     def report(self, what: str, done: int, total: int) -> None:
         self.on_progress(f"{what}: {done:,} of {total:,}" if total else what)
@@ -129,11 +134,12 @@ def create(task: Task) -> None:
     """Create a cluster as a background job.
 
     The task argument `options` holds the options of `azimuth up`. The other arguments are optional:
-    `snapshot` (a snapshot to restore), `days` (the snapshot retention), `parameters` (engine parameters) and
-    `acl` (the ACL to activate).
+    `snapshot` (a snapshot to restore), `source` (the id of a cluster whose recorded users and settings are
+    copied), `days` (the snapshot retention), `parameters` (engine parameters) and `acl` (the ACL to apply).
     """
     launcher, registry = task.launcher(), task.registry
     options = options_of(task.arguments["options"])
+    source = source_settings.recorded(registry, task.arguments.get("source", ""))
     if launcher.exists() and launcher.half_restored and (kept := remove_unless_written(launcher)):
         raise ConfigError(f"the service ended during the restore. {kept}")
     if launcher.exists():
@@ -151,6 +157,14 @@ def create(task: Task) -> None:
             restore_set(store, snapshot, launcher, options, task.report)
         else:
             up(launcher, options, task.on_progress)
+    if task.arguments.get("source"):
+        try:
+            source_settings.copy_to(registry, launcher, source)
+        except AzimuthError as error:
+            stop(task)
+            raise AzimuthError(
+                f"the cluster was stopped, because it lacks the source's protection: {error}"
+            ) from None
     if task.arguments.get("days"):
         set_retention(task)
     if task.arguments.get("parameters"):
@@ -179,6 +193,7 @@ def start(task: Task) -> None:
 
 
 def stop(task: Task) -> None:
+    task.record_settings()
     task.warn(stop_cluster(task.launcher(), task.on_progress).warning)
 
 
@@ -190,6 +205,7 @@ def delete(task: Task) -> None:
     if launcher.exists():
         config = settings.effective_config(launcher)
         final = partial(make_final_snapshot, task) if task.arguments.get("snapshot") else None
+        task.record_settings()
         history_ids = _read_history_ids(launcher)
         lineage = (effective_values(launcher) or {}).get(DAILY_LINEAGE, "").split()
         task.warn(delete_cluster(launcher, task.on_progress, final).warning)
@@ -202,6 +218,7 @@ def delete(task: Task) -> None:
             task.warn(f"the directory was kept, because it has backups or a master key: {', '.join(kept)}")
         elif task.registry.is_ours(cluster.directory):
             shutil.rmtree(cluster.directory, ignore_errors=True)
+    source_settings.forget_unused(task.registry)
     task.registry.forget(cluster)
 
 
@@ -225,6 +242,7 @@ def make_final_snapshot(task: Task, stopped_ms: int) -> None:
             stopped = datetime.fromtimestamp((stopped_ms + 0.5) / 1000, UTC)
             with launcher.admin() as admin:
                 create_set(store, name, launcher, admin, task.report, stopped)
+        task.record_settings()
         verify_set(store, name, config.engine_path, task.report, [config.encryption], modules_in(directory))
 
 
@@ -385,6 +403,7 @@ def make_snapshot(task: Task) -> None:
     with launcher.admin() as admin:
         encryption = task.arguments.get("encryption") or ""
         create_set(store, name, launcher, admin, task.report, datetime.now(UTC), encryption)
+    task.record_settings()
 
 
 def copy_snapshot(task: Task) -> None:

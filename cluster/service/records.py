@@ -56,6 +56,12 @@ class ClusterRecord:
         """The error message for each kind of update whose last job has failed."""
         return dict(self.details.get("failed_updates", {}))
 
+    @property
+    def shown_failures(self) -> dict[str, str]:
+        """The failed updates that no user has dismissed."""
+        dismissed = self.details.get("dismissed_updates", ())
+        return {work: text for work, text in self.failed_updates.items() if work not in dismissed}
+
 
 @dataclass(frozen=True, slots=True)
 class Job:
@@ -187,6 +193,15 @@ class Records:
             if (record := self.cluster(name)) is not None:
                 failures = record.failed_updates | {work: message}
                 self.set_details(name, failed_updates={kind: text for kind, text in failures.items() if text})
+                self.set_dismissed(name, work, is_dismissed=False)
+
+    def set_dismissed(self, name: str, work: str, *, is_dismissed: bool) -> None:
+        """Record whether a user has dismissed the failure of the update `work`. The failure itself is kept,
+        because the API must not report an ACL or a parameter group as applied."""
+        with self.changing():
+            if (record := self.cluster(name)) is not None:
+                others = set(record.details.get("dismissed_updates", ())) - {work}
+                self.set_details(name, dismissed_updates=sorted(others | {work} if is_dismissed else others))
 
     def drop_cluster(self, name: str) -> None:
         with self.changing():

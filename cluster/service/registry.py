@@ -84,7 +84,7 @@ class Cluster:
             return self.record.status
         if not self.cache.runs():
             return "stopped"
-        return "update-failed" if self.record.failed_updates else "available"
+        return "update-failed" if self.record.shown_failures else "available"
 
     def launcher(self) -> Launcher:
         """Return a new `Launcher`, the object through which the functions of cluster/control/ manage this

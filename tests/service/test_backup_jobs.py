@@ -20,7 +20,8 @@ from tests.support.statuses import node_status
 
 
 @pytest.fixture
-def task(tmp_path):
+def task(tmp_path, monkeypatch):
+    monkeypatch.setattr(operations.Task, "record_settings", lambda self: None)  # the fake nodes have no users
     registry = MagicMock(snapshots=tmp_path / "store")
     registry.cluster().launcher.return_value = make_launcher(tmp_path / "shop")
     arguments = {"snapshot": "final", "options": {}, "days": 1, "daily_at": "01:00"}

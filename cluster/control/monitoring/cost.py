@@ -156,25 +156,16 @@ def _read(launcher: Launcher, admin: AdminClient) -> _Reading:
     missing = [shard.id for shard in launcher.topology.shards if shard.id not in primaries]
     if missing:
         raise LaunchError(f"shard {missing[0]} has no primary to measure; `azimuth status` says why")
-    reports = admin.engine_reports(sorted(answers))
-    infos: dict[str, dict[str, str]] = {
-        node: parse_info(reply.info) for node, reply in reports.items() if reply.info
-    }
-
-    def figure(node: str, name: str) -> int:
-        return int(infos.get(node, {}).get(name, 0))
-
+    reports = admin.engine_reports(sorted(primaries.values()))
+    infos = {node: parse_info(reply.info) for node, reply in reports.items() if reply.info}
     return _Reading(
         time.monotonic(),
         {shard: answers[node].commit_offset for shard, node in primaries.items()},
         {node: answer.commands or 0 for node, answer in answers.items()},
-        {
-            node: figure(node, "total_net_input_bytes") - figure(node, "total_net_repl_input_bytes")
-            + figure(node, "total_net_output_bytes") - figure(node, "total_net_repl_output_bytes")
-            for node in infos
-        },
-        {shard: figure(node, "used_memory") for shard, node in primaries.items()},
-    )  # fmt: skip
+        # The engine's own count would include the node's health checks, and this measurement.
+        {node: answer.counters.get("client_bytes", 0) for node, answer in answers.items()},
+        {shard: int(infos.get(node, {}).get("used_memory", 0)) for shard, node in primaries.items()},
+    )
 
 
 def usage_between(launcher: Launcher, before: _Reading, after: _Reading) -> Usage:

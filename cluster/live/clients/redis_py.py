@@ -46,6 +46,7 @@ DEFINITE_ERRORS = (
     redis.exceptions.ReadOnlyError,
     redis.exceptions.ClusterCrossSlotError,
     redis.exceptions.NoPermissionError,
+    redis.exceptions.OutOfMemoryError,
 )
 
 

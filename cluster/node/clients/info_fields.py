@@ -87,6 +87,13 @@ class Facts:
         totals = self._native_totals()
         return sum(totals.values()) - totals["fallbacks_control"]
 
+    def bytes_seen(self) -> int:
+        """Return the bytes received from and sent to clients since startup."""
+        totals, in_c = self.totals, self._sessionless.totals()
+        records = [session.connection_record for session in self._sessions.values()]
+        of_closed = totals.bytes_in_of_closed + totals.bytes_out_of_closed
+        return of_closed + in_c.bytes_in + in_c.bytes_out + sum(it.bytes_in + it.bytes_out for it in records)
+
     def connections_open(self) -> int:
         """Return the number of client connections, with or without a session."""
         return len(self._sessions) + len(self._sessionless)

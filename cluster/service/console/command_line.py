@@ -67,8 +67,7 @@ class Result:
     notes: list[str] = field(default_factory=list)  # what the console did, such as following a redirect
     shard: str = ""
     node: str = ""
-    database: int = 0
-    in_transaction: bool = False
+    prompt: str = ""
 
 
 class CommandLine:
@@ -85,6 +84,12 @@ class CommandLine:
     def close(self) -> None:
         if self._connection is not None:
             self._connection.close()
+
+    @property
+    def prompt(self) -> str:
+        """The selected database and an open transaction, as in the prompt of redis-cli."""
+        database = f"[{self._database}]" if self._database else ""
+        return f"{database}{'' if self._queued is None else '(TX)'}>"
 
     def flushes(self, words: list[bytes]) -> bool:
         """Return whether running `words` now would remove all keys from a database."""
@@ -116,8 +121,7 @@ class CommandLine:
         if name in _STREAMING and not result.is_error:
             result.output = "\n".join([result.output, *self._listen(result.notes)])
         assert self._node is not None
-        result.shard, result.node, result.database = self._node.shard, self._node.id, self._database
-        result.in_transaction = self._queued is not None
+        result.shard, result.node, result.prompt = self._node.shard, self._node.id, self.prompt
         return result
 
     @property

@@ -73,11 +73,19 @@ class DataRequest:
             raise AzimuthError("the previous command is still running")
         try:
             command_line, database = self.session.command_line, self._database(self.session.login)
+            # A restart of the service, or a copy of the tab, can change the state behind the page's prompt.
+            if self._text("prompt") not in ("", command_line.prompt):
+                raise AzimuthError(
+                    f"the command was not sent, because the prompt is now {command_line.prompt}"
+                )
             # A flush would remove the proof's keys, which would then count as lost.
             with self.watch.proof.suspended() if command_line.flushes(words) else nullcontext():
                 return asdict(command_line.run(database, words, self._text("shard")))
         finally:
             self.session.running.release()
+
+    def prompt(self) -> Body:
+        return {"prompt": self.session.command_line.prompt}
 
     def slow_log(self) -> Body:
         return slow_log(self._database(self.session.login))
@@ -112,6 +120,7 @@ DATA_REQUESTS: Final[dict[str, Callable[[DataRequest], Body]]] = {
     "keys": DataRequest.keys,
     "value": DataRequest.value,
     "command": DataRequest.command,
+    "prompt": DataRequest.prompt,
     "slowlog": DataRequest.slow_log,
 }
 

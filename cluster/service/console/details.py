@@ -5,10 +5,10 @@ from typing import Any, Final
 
 from azimuth.cluster.access.acl import ALL_USERS, OPEN_ACCESS
 from azimuth.cluster.access.operations import change_access, read_access
-from azimuth.cluster.backups.commands.catalog import delete_set, list_sets
+from azimuth.cluster.backups.commands.catalog import delete_set, list_sets, load_set
 from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.local.up import HOST, UpOptions
 from azimuth.cluster.control.monitoring.cost import bills, measure, read_prices
 from azimuth.cluster.control.settings import set_parameters
 from azimuth.cluster.errors import ConfigError
@@ -16,6 +16,7 @@ from azimuth.cluster.front.commands.parameters import PARAMETERS, without_effect
 from azimuth.cluster.operations.settings import Settings, read_settings
 from azimuth.cluster.runtime.settings.schema import PARAMETER
 from azimuth.cluster.service.service import Service
+from azimuth.cluster.service.source_settings import forget_unused, settings_of_source
 
 Row = dict[str, Any]
 PASSWORD_CHARS: Final = (16, 128)  # MemoryDB's limits
@@ -41,15 +42,44 @@ def snapshots(service: Service) -> Row:
 
 def delete_snapshot(service: Service, name: str) -> Row:
     delete_set(open_repository(str(service.snapshots)), name)
+    forget_unused(service)
     return {"name": name}
 
 
+def snapshot_source(service: Service, name: str) -> Row:
+    """Return what a restore of the snapshot `name` would copy from the snapshot's cluster."""
+    snapshot = load_set(open_repository(str(service.snapshots)), name)
+    source = settings_of_source(service, snapshot)
+    return {
+        "tls": source.tls,
+        "plain": source.plain,
+        "users": len(source.access.admitted()),
+        "settings": len(source.values),
+        "may_lose_login": source.may_lose_login(snapshot),
+    }
+
+
 def restore(service: Service, body: Row) -> Row:
-    """Start restoring the snapshot `body["snapshot"]` into a new cluster named `body["to"]`."""
-    options = UpOptions(shards=int(body["shards"]) if body.get("shards") else None)
-    if body.get("plain"):
-        options = UpOptions(shards=1, plain=True)
-    made = service.create(str(body.get("to", "")), options, snapshot=str(body.get("snapshot", "")))
+    """Start restoring the snapshot `body["snapshot"]` into a new cluster named `body["to"]`, with the
+    protection and parameters of the snapshot's cluster. Raises ConfigError if a login might be lost, unless
+    `body["allow_open"]` is set."""
+    snapshot = load_set(open_repository(str(service.snapshots)), str(body.get("snapshot", "")))
+    source = settings_of_source(service, snapshot)
+    if source.may_lose_login(snapshot) and not body.get("allow_open"):
+        raise ConfigError(
+            f"cluster {snapshot.cluster_name} may have required a login, and its users are not known: "
+            "confirm that the new cluster admits every client"
+        )
+    shards = body.get("shards")
+    plain = bool(body.get("plain", source.plain and shards in (None, 1)))
+    options = UpOptions(shards=1 if plain else shards, plain=plain or None, tls=source.tls or None)
+    # Later changes of the API's users must reach the new cluster too.
+    follows_acl = source.service_acl == source.access.in_force and service.records.resource(
+        "acl", source.service_acl
+    )
+    acl = source.service_acl if follows_acl else None
+    name, details = str(body.get("to", "")), {"ACLName": acl} if acl else {}
+    made = service.create(name, options, details, snapshot=snapshot.name, source=snapshot.cluster_id, acl=acl)
     return {"name": made.name}
 
 
@@ -84,8 +114,25 @@ def change_user(launcher: Launcher, what: str, body: Row) -> Row:
             fields["passwords"] = [hashlib.sha256(password.encode()).hexdigest()]
         elif what == "create":
             raise ConfigError("a new user needs a password")
+    else:
+        _prepare_deletion(launcher, fields["name"], allow_open=bool(body.get("allow_open")))
     changed = change_access(launcher, f"user {what}", fields)
     return {"name": fields["name"], "behind": list(changed.behind)}
+
+
+def _prepare_deletion(launcher: Launcher, name: str, *, allow_open: bool) -> None:
+    """Turn logins off if `name` is the last user who can log in. Raises ConfigError unless `allow_open`
+    confirms that, no other user would remain, and only this machine can reach the cluster."""
+    access = read_access(launcher)
+    if list(access.admitted()) != [name]:
+        return
+    if len(access.users) > 1 or not allow_open:
+        raise ConfigError(f"{name} is the last user who can log in: delete the others first, or enable one")
+    if any(node.client_listener[0] != HOST for node in launcher.topology.nodes):
+        raise ConfigError(
+            f"other machines can reach the cluster, and {name} is its last user: create another"
+        )
+    change_access(launcher, "acl apply", {"name": OPEN_ACCESS})  # the deletion then resets the applied ACL
 
 
 def parameters(launcher: Launcher) -> Row:
@@ -117,8 +164,14 @@ def change_parameter(launcher: Launcher, body: Row) -> Row:
     if not isinstance(name, str) or not isinstance(value, str):
         raise ConfigError("a parameter's name and value must be strings")
     settings = set_parameters(launcher, {name: value.strip()})
-    no_effect = without_effect(_parameter_values(settings)).get(name)
-    return {"name": name, "pending": dict(settings.pending), "no_effect": no_effect}
+    values = _parameter_values(settings)
+    no_effect = without_effect(values).get(name)
+    return {
+        "name": name,
+        "value": values.get(name),
+        "pending": dict(settings.pending),
+        "no_effect": no_effect,
+    }
 
 
 def cost(launcher: Launcher) -> Row:

@@ -62,13 +62,14 @@ class ProofControl:
         """Start, reconfigure or stop the worker. Returns whether the proof is `on`, and what it `waits_for`:
         "data" or "unreadable" if the user must turn it on, "login", or ""."""
         login = self.login
-        if self.choice is None:
-            self._check_contents(Database(launcher, status, login))
-        waits_for = self._contents if self.choice is None and self._contents != "empty" else ""
-        is_on = self.choice is not False and waits_for not in ("data", "unreadable")
-        may_write = self.choice or (is_on and self._contents == "empty")
-        if self._lock.acquire(blocking=False):
-            try:
+        is_free = self._lock.acquire(blocking=False)  # a suspended proof sends no command at all
+        try:
+            if self.choice is None and is_free:
+                self._check_contents(Database(launcher, status, login))
+            waits_for = self._contents if self.choice is None and self._contents != "empty" else ""
+            is_on = self.choice is not False and waits_for not in ("data", "unreadable")
+            may_write = self.choice or (is_on and self._contents == "empty")
+            if is_free:
                 if may_write and any(shard["primary"] for shard in status["shards"]):
                     slots = {shard["id"]: shard["slots"] for shard in status["shards"]}
                     self._worker_login = login
@@ -77,7 +78,8 @@ class ProofControl:
                     # A worker that never had a login keeps running, to verify its last writes once it has
                     # one.
                     self._proof.stop()
-            finally:
+        finally:
+            if is_free:
                 self._lock.release()
         return {"on": is_on, "waits_for": waits_for}
 

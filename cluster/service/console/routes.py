@@ -10,7 +10,7 @@ import base64
 import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from hashlib import sha256
 from html import escape
@@ -39,6 +39,7 @@ from azimuth.cluster.service.console.details import (
     delete_snapshot,
     parameters,
     restore,
+    snapshot_source,
     snapshots,
     users,
 )
@@ -166,11 +167,21 @@ class Console:
         load_table = TABLES.get(request.path_params["table"])
         if load_table is None:
             return JSONResponse({"error": "there is no such table"}, 404)
-        launcher = self._service.cluster(request.path_params["cluster"]).launcher()
-        return JSONResponse(await asyncio.to_thread(load_table, launcher))
+        cluster = self._service.cluster(request.path_params["cluster"])
+        proof = self.watch(cluster.name).proof
+
+        def load() -> Body:
+            with proof.suspended() if load_table is cost else nullcontext():  # its traffic is not the user's
+                return load_table(cluster.launcher())
+
+        return JSONResponse(await asyncio.to_thread(load))
 
     async def snapshots(self, request: Request) -> Response:
         return JSONResponse(await asyncio.to_thread(snapshots, self._service))
+
+    async def snapshot_source(self, request: Request) -> Response:
+        name = request.path_params["snapshot"]
+        return JSONResponse(await asyncio.to_thread(snapshot_source, self._service, name))
 
     async def scenarios(self, request: Request) -> Response:
         def load_table() -> Body:
@@ -249,7 +260,10 @@ class Console:
             return change_user(cluster.launcher(), what, body)
 
         changed = await self._run_audited(request, f"user {what[:20]}", body, change, cluster)
-        self.watch(cluster.name).poll_now()
+        watch = self.watch(cluster.name)
+        if what == "delete" and (login := watch.proof.login) and login.user == changed["name"]:
+            watch.proof.withdraw_login(login)
+        watch.poll_now()
         return JSONResponse(changed)
 
     async def drop_snapshot(self, request: Request) -> Response:
@@ -304,9 +318,20 @@ class Console:
         name, body = request.path_params["cluster"], await body_of(request)
         work, arguments = str(body.pop("work", "")), body
         check_work(work, arguments)
+        watch = self.watch(name)  # a deletion may be over before this request is
         job = await self._run_audited(request, work, body, lambda: self._service.begin(name, work, arguments))
-        self.watch(name).poll_now()
+        watch.poll_now()
         return JSONResponse({"job": job})
+
+    async def dismiss(self, request: Request) -> Response:
+        """Stop showing the failure of the update that the request names."""
+        cluster, body = self._service.cluster(request.path_params["cluster"]), await body_of(request)
+        work = str(body.get("work"))
+        if work in cluster.record.failed_updates:
+            dismiss = partial(self._service.records.set_dismissed, cluster.name, work, is_dismissed=True)
+            await self._run_audited(request, "dismiss", body, dismiss)
+        self.watch(cluster.name).poll_now()
+        return JSONResponse({})
 
     async def proof(self, request: Request) -> Response:
         watch = self.watch(request.path_params["cluster"])
@@ -348,7 +373,7 @@ def check_work(work: str, arguments: Body) -> None:
 
 
 def listed(cluster: Cluster) -> Body:
-    failures = cluster.record.failed_updates.values()
+    failures = cluster.record.shown_failures.values()
     status, trouble = cluster.record.status, cluster.record.trouble or "; ".join(failures)
     row: Body = {
         "name": cluster.name,
@@ -408,6 +433,7 @@ def routes(service: Service) -> list[BaseRoute]:
         route(f"{one}/stream", console.stream),
         route(f"{one}/fault", console.fault, "POST"),
         route(f"{one}/work", console.work, "POST"),
+        route(f"{one}/dismiss", console.dismiss, "POST"),
         route(f"{one}/proof", console.proof, "POST"),
         route(f"{one}/users/{{what}}", console.user, "POST"),
         route(f"{one}/data/{{what}}", console.data, "POST"),
@@ -415,6 +441,7 @@ def routes(service: Service) -> list[BaseRoute]:
         route(f"{one}/{{table}}", console.details),
         route("/console/snapshots", console.snapshots),
         route("/console/snapshots/delete", console.drop_snapshot, "POST"),
+        route("/console/snapshots/{snapshot}/source", console.snapshot_source),
         route("/console/snapshots/restore", console.restore, "POST"),
         route("/console/scenarios", console.scenarios),
         route("/console/scenarios", console.run_scenario, "POST"),

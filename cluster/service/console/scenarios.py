@@ -1,8 +1,7 @@
 """Runs scenarios from the console, each in its own `azimuth scenario run` process.
 
-Each run has a directory under `reports`. `run.json` records what was started, and the process writes its
-result and report next to it. Reports therefore survive a restart of the service, and a run finishes even if
-the service exits.
+Each run has a directory under `reports`. `run.json` records what was started and identifies the process,
+which writes its result and report next to it. So runs and reports survive a restart of the service.
 """
 
 import json
@@ -13,6 +12,7 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
+from azimuth.cluster.control.local.processes import ProcessRef, identify, is_alive, keep_child, reap_children
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.live.report.text import reason_of
 
@@ -28,8 +28,7 @@ Row = dict[str, Any]
 class Scenarios:
     def __init__(self, reports: Path) -> None:
         self.reports = reports
-        self._lock = threading.Lock()
-        self._running: dict[str, subprocess.Popen[bytes]] = {}
+        self._lock = threading.RLock()
         self._known: tuple[object, list[Row]] = (None, [])
 
     def known(self) -> list[Row]:
@@ -56,37 +55,37 @@ class Scenarios:
         if name not in [row["name"] for row in self.known()]:
             raise ConfigError(f"there is no scenario {name[:80]!r}")
         with self._lock:
-            if (busy := self._at_work()) is not None:
+            if busy := next((row["run"] for row in self.runs() if row["state"] == "running"), None):
                 raise ConfigError(f"{busy} is running: wait until it is over")
             run = f"{time.strftime('%Y%m%d-%H%M%S')}-{name}"
             directory = self.reports / run
             directory.mkdir(parents=True)
             begun = {"scenario": name, "begun_ms": time.time_ns() // 1_000_000}
-            (directory / BEGUN).write_text(json.dumps(begun), encoding="utf-8")
             with open(directory / STDERR_NAME, "wb") as stderr_file:
-                self._running[run] = subprocess.Popen(
+                child = subprocess.Popen(
                     [*COMMAND, "run", name, "--json", "--report", str(directory)],
                     stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=stderr_file,
                     start_new_session=True,
                 )  # fmt: skip
+            keep_child(child)
+            if process := identify(child.pid):
+                begun |= {"pid": process.pid, "born": process.born}
+            (directory / BEGUN).write_text(json.dumps(begun), encoding="utf-8")
             return run
-
-    def _at_work(self) -> str | None:
-        self._running = {run: child for run, child in self._running.items() if child.poll() is None}
-        return next(iter(self._running), None)
 
     def runs(self) -> list[Row]:
         """Return the state of the most recent runs, newest first."""
+        reap_children()
         with self._lock:
-            busy = self._at_work()
-        found = sorted(self.reports.glob(f"*/{BEGUN}"), reverse=True)[:RUNS_SHOWN]
-        return [self._run_state(path.parent, path.parent.name == busy) for path in found]
+            found = sorted(self.reports.glob(f"*/{BEGUN}"), reverse=True)[:RUNS_SHOWN]
+            return [self._run_state(path.parent) for path in found]
 
-    def _run_state(self, directory: Path, is_running: bool) -> Row:
+    def _run_state(self, directory: Path) -> Row:
         begun = read_json(directory / BEGUN)
         name = str(begun.get("scenario", ""))
         row: Row = {"run": directory.name, "scenario": name, "begun_ms": begun.get("begun_ms", 0)}
-        if is_running:  # even if a result exists, because the report is written after it
+        # The process counts even if a result exists, because the report is written after it.
+        if "pid" in begun and is_alive(ProcessRef(begun["pid"], begun["born"])):
             return {**row, "state": "running"}
         result = read_json(directory / f"{name}.json")
         if result:

@@ -8,7 +8,7 @@ nothing, and any change there ends the idle state.
 A new page first receives the full state, including the last few minutes. An update is a dict with some of:
 
     cluster   as `azimuth status --json`, with `zones` and `connection_line`; nodes have `ops` (per second)
-              and `memory` (bytes)
+              and `memory` (bytes). planned_work.py changes the verdict while a job starts or stops nodes
     access    {"needs_login", "users"}: whether clients must log in, and the first users that can
     looks     [{"at", "ops"}]: commands per second of all clients, one entry per poll
     writes    [{"at", "latency_ms": [p50, p95, p99], "gaps_ms": {shard: ms}, "gap_ms_least"}]: measured by the
@@ -16,6 +16,7 @@ A new page first receives the full state, including the last few minutes. An upd
     proof     the proof's counts (proof_worker.py), whether it is `on`, and what it `waits_for`
     events    [{"at", "event", "shard", "node", "message"}]
     jobs      background jobs, the newest last
+    failures  the reason for each kind of update that has failed and was not dismissed
     resting   whether the watch is idle
     trouble   why the cluster cannot be polled
 """
@@ -41,8 +42,10 @@ from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.operations.node_status import SERVING_ROLES, ServingState
 from azimuth.cluster.runtime.logs.events import HISTORY_NAMES, read_events
 from azimuth.cluster.service.console.database import authority_of, connection_line
+from azimuth.cluster.service.console.planned_work import allow_for_planned_work
 from azimuth.cluster.service.console.proof import PAUSE_MS
 from azimuth.cluster.service.console.proof_control import ProofControl
+from azimuth.cluster.service.records import Job
 from azimuth.cluster.service.registry import NoSuchCluster
 from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import NodeId
@@ -111,18 +114,33 @@ class History:
 
     def __init__(self) -> None:
         self._seen: object = None
-        self._returned: set[Event] = set()
+        self._returned: set[tuple[str, ...]] = set()
+        self._newest_at = ""
+        self._nodes: list[NodeId] = []  # at the last read
         self._asked_at = 0.0
 
     def new(self, launcher: Launcher) -> list[Event]:
-        """Return the events that are new since the last call, oldest first."""
-        found = self._read(launcher)
-        fresh = [event for event in found if event not in self._returned]
-        self._returned.update(fresh)
+        """Return the events that are new since the last call, oldest first.
+
+        Messages and the events of zones are derived from the present layout. So a change of the layout can
+        reword past events, or move those of a zone to another time, and neither makes them new.
+        """
+        found, fresh = self._read(launcher), list[Event]()
+        if not found:
+            return []
+        known_until = "" if self._nodes == launcher.node_ids() else self._newest_at
+        for event in found:
+            identity = event.at, event.event, event.shard, event.node or event.message
+            if identity not in self._returned and (event.shard or event.at > known_until):
+                fresh.append(event)
+            self._returned.add(identity)
+        self._nodes, self._newest_at = launcher.node_ids(), found[-1].at
         return fresh
 
     def _read(self, launcher: Launcher) -> list[Event]:
-        directories = [launcher.node_directory(node) for node in launcher.node_ids()]
+        nodes = sorted({*launcher.node_ids(), *launcher.nodes_with_files()})
+        # The cluster's own directory gets the events of a node before the node's files are deleted.
+        directories = [*map(launcher.node_directory, nodes), launcher.directory]
         if not all(directory.exists() for directory in directories):
             if time.monotonic() - self._asked_at < REMOTE_EVENTS_S:
                 return []
@@ -275,7 +293,8 @@ class Watch:
         sooner, because a job is running or the cluster is unhealthy.
         """
         jobs = self._service.records.jobs(self._name, last=JOBS)
-        self._publish(jobs=[as_job(job) for job in jobs])
+        failures = self._service.cluster(self._name).record.shown_failures
+        self._publish(jobs=[as_job(job) for job in jobs], failures=failures)
         launcher = self._current()
         events = self._history.new(launcher)
         self._publish(events=[event.as_json() for event in events])
@@ -287,7 +306,7 @@ class Watch:
         if is_idle and self._now.get("resting") and now - self._polled_at < IDLE_POLL_S:
             return False
         self._polled_at = now
-        cluster = self._poll(launcher)
+        cluster = self._poll(launcher, next((job for job in jobs if not job.is_over), None))
         # A restore verifies that there are no other keys
         if "create" not in work and not launcher.half_restored:
             pause_ms = 1000 * IDLE_POLL_S if is_idle else PAUSE_MS
@@ -295,12 +314,13 @@ class Watch:
         self._publish(resting=is_idle)
         return not is_idle and (bool(work) or cluster["verdict"] != "ok")
 
-    def _poll(self, launcher: Launcher) -> Update:
+    def _poll(self, launcher: Launcher, job: Job | None) -> Update:
         if self._admin is None:
             self._admin = launcher.admin()
         seen = poll_status(launcher, self._admin)
         now = time.time()
         cluster = describe(launcher, seen)
+        allow_for_planned_work(cluster, seen.topology, job)
         self._add_figures(cluster, seen, now)
         cluster["authority"] = authority_of(launcher)
         cluster["connection_line"] = connection_line(launcher, cluster)
@@ -378,7 +398,8 @@ def nodes_of(cluster: Mapping[str, Any]) -> Iterable[Update]:
 
 
 def zones_of(cluster: Mapping[str, Any]) -> list[Update]:
-    """Return a summary of each zone. Its `state` is up, partly, down, paused, isolated or catching-up."""
+    """Return a summary of each zone. Its `state` is up, partly, down, paused, isolated, catching-up, starting
+    or stopping."""
     zones: dict[str, list[Update]] = {}
     for node in nodes_of(cluster):
         zones.setdefault(node["az"], []).append(node)
@@ -395,6 +416,9 @@ def zones_of(cluster: Mapping[str, Any]) -> list[Update]:
 
 
 def zone_state(nodes: list[Update], is_isolated: bool) -> str:
+    if all(node.get("planned") for node in nodes):
+        return str(nodes[0]["planned"])
+    nodes = [node for node in nodes if not node.get("planned")]
     if all(node["state"] == "dead" for node in nodes):
         return "down"
     if all(node["state"] == "paused" for node in nodes):
@@ -407,7 +431,7 @@ def zone_state(nodes: list[Update], is_isolated: bool) -> str:
     return "catching-up" if is_coming else "partly"
 
 
-def as_job(job: Any) -> Update:
+def as_job(job: Job) -> Update:
     return {
         "number": job.number,
         "work": job.work,

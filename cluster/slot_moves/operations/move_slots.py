@@ -18,7 +18,7 @@ from azimuth.cluster.operations.admin import Admin, Unreachable
 from azimuth.cluster.operations.find_primary import find_primary
 from azimuth.cluster.operations.modules import check_can_take_slots
 from azimuth.cluster.operations.platform import Platform
-from azimuth.cluster.operations.progress import CopyProgress, Part
+from azimuth.cluster.operations.progress import FEW_BYTES, CopyProgress, Part
 from azimuth.cluster.operations.settings import recorded_rebalance
 from azimuth.cluster.operations.shard_steps import unfinished_shard_changes
 from azimuth.cluster.operations.slot_ranges import (
@@ -74,8 +74,8 @@ class MoveProgress:
     has_started: bool  # a source has accepted one of the moves
 
     def as_part(self) -> Part:
-        """Describe the progress in bytes, or in slots if they have no data."""
-        if self.copy.total_bytes:
+        """Describe the progress in bytes, or in slots if they have hardly any data."""
+        if self.copy.total_bytes >= FEW_BYTES:
             return Part(f"{self.activity}: {self.copy}", self.copy.copied_bytes, self.copy.total_bytes)
         slots = f": {self.moved_slots:,} of {self.total_slots:,} slots" if self.total_slots else ""
         return Part(self.activity + slots, self.moved_slots, self.total_slots)

@@ -32,8 +32,10 @@ def chromium() -> Iterator[Browser]:
 
 
 @contextmanager
-def blank_page(browser: Browser, width: int = 1600, height: int = 1000) -> Iterator[Page]:
-    """Yield a new, empty page. Fails if the page logs an error.
+def blank_page(
+    browser: Browser, width: int = 1600, height: int = 1000, *, may_be_refused: bool = False
+) -> Iterator[Page]:
+    """Yield a new, empty page. Fails if the page logs an error, except for status 409 if `may_be_refused`.
 
     Network change errors are ignored. Parallel tests add and remove network interfaces, which makes Chromium
     abort its downloads, and the page must recover from that.
@@ -41,7 +43,7 @@ def blank_page(browser: Browser, width: int = 1600, height: int = 1000) -> Itera
     complaints: list[str] = []
 
     def on_error(complaint: str) -> None:
-        if not DROPPED.search(complaint):
+        if not DROPPED.search(complaint) and not (may_be_refused and "status of 409" in complaint):
             complaints.append(complaint)
 
     page = browser.new_page(viewport={"width": width, "height": height})
@@ -56,9 +58,11 @@ def blank_page(browser: Browser, width: int = 1600, height: int = 1000) -> Itera
 
 
 @contextmanager
-def opened(browser: Browser, url: str, width: int = 1600, height: int = 1000) -> Iterator[Page]:
+def opened(
+    browser: Browser, url: str, width: int = 1600, height: int = 1000, *, may_be_refused: bool = False
+) -> Iterator[Page]:
     """Open `url` in a `blank_page` and yield the page."""
-    with blank_page(browser, width, height) as page:
+    with blank_page(browser, width, height, may_be_refused=may_be_refused) as page:
         go(page, url)
         yield page
 

@@ -42,8 +42,9 @@ def make_cluster(page: Page, name: str, shards: int) -> None:
     """Create a cluster through the page, as a first-time user would."""
     page.get_by_role("button", name="New cluster").last.click()
     page.get_by_label("Name").fill(name)
-    page.get_by_label("Shards").fill(str(shards))
+    page.get_by_role("dialog").get_by_label("Shards").fill(str(shards))
     page.get_by_role("button", name="Create").click()
+    expect(page.locator("h1")).to_have_text(name)
     expect_done(page, "Create the cluster")
     expect(page.locator(".node[data-role=primary]")).to_have_count(shards)
 
@@ -59,3 +60,19 @@ def expect_done(page: Page, work: str) -> None:
     row = page.locator(".jobs li", has=page.get_by_text(work, exact=True)).first
     expect(row).to_have_attribute("data-state", re.compile("done|failed"))
     assert row.get_attribute("data-state") == "done", row.inner_text()
+
+
+def command(page: Page, line: str) -> str:
+    """Run a command in the page's command line, and return its output."""
+    before = page.locator(".entry pre").count()
+    page.get_by_label("Command", exact=True).fill(line)
+    page.get_by_label("Command", exact=True).press("Enter")
+    if line.startswith("flush"):
+        page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+    expect(page.locator(".entry pre")).to_have_count(before + 1)
+    return page.locator(".entry pre").last.inner_text()
+
+
+def choose(page: Page, menu: str, item: str) -> None:
+    page.locator("main").get_by_role("button", name=menu, exact=True).click()
+    page.get_by_role("menuitem", name=item).click()

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.service.console.browser import chromium, count, in_browser, opened
-from tests.service.console.live_console import client_of, expect_done, make_cluster, served
+from tests.service.console.live_console import choose, client_of, expect_done, make_cluster, served
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, in_browser]
@@ -107,8 +107,3 @@ def test_proof_can_log_in_to_a_cluster_with_users(root: Path) -> None:
         page.get_by_label("Password").fill(password)
         page.get_by_role("dialog").get_by_role("button", name="Log in").click()
         expect(page.locator(".verdict")).to_have_text("Every write that was read back is there, once")
-
-
-def choose(page: Page, menu: str, item: str) -> None:
-    page.locator("main").get_by_role("button", name=menu, exact=True).click()
-    page.get_by_role("menuitem", name=item).click()

@@ -145,8 +145,8 @@ def run(port: int, client: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any
 
 
 def test_replies_look_as_in_redis_cli_and_state_is_kept(run: Any) -> None:
-    assert run("select 2") == Result("OK", shard="0001", node="0001-001", database=2)
-    assert run("multi").in_transaction
+    assert run("select 2") == Result("OK", shard="0001", node="0001-001", prompt="[2]>")
+    assert run("multi").prompt.endswith("(TX)>")
     assert [run(text).output for text in (r'rpush l "\xff" ü', "lrange l 0 -1", "get x")] == ["QUEUED"] * 3
     assert run("exec").output == '1) (integer) 2\n2) 1) "\\xff"\n   2) "ü"\n3) (nil)'
     assert run("quit").output == "OK"

@@ -14,24 +14,13 @@ from playwright.sync_api import Page, expect
 
 from azimuth.cluster.control.proof_keys import PREFIX
 from tests.service.console.browser import chromium, count, in_browser, opened
-from tests.service.console.live_console import client_of, expect_done, make_cluster, served
+from tests.service.console.live_console import client_of, command, expect_done, make_cluster, served
 from tests.service.console.page_checks import HOSTILE, check_layout
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, in_browser]
 PASSWORD = "correct horse battery"
 PROVEN = "Every write that was read back is there, once"
-
-
-def command(page: Page, line: str) -> str:
-    """Run a command in the page's command line, and return its output."""
-    before = page.locator(".entry pre").count()
-    page.get_by_label("Command", exact=True).fill(line)
-    page.get_by_label("Command", exact=True).press("Enter")
-    if line.startswith("flush"):
-        page.get_by_role("dialog").get_by_role("button", name="Delete").click()
-    expect(page.locator(".entry pre")).to_have_count(before + 1)
-    return page.locator(".entry pre").last.inner_text()
 
 
 def test_data_of_all_shards_can_be_browsed_and_a_snapshot_has_no_test_keys(root: Path) -> None:

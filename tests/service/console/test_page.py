@@ -175,7 +175,7 @@ def test_twenty_clusters_and_a_thousand_events_are_rendered(browser: Browser) ->
 
 def test_url_fragment_and_keyboard_navigation_work(browser: Browser) -> None:
     clusters = [{**listed("shop"), "trouble": "its last snapshot failed"}, listed("sessions")]
-    with serve_samples(Samples(clusters=clusters)) as samples, opened(browser, f"{samples.url}#%") as page:
+    with serve_samples(Samples(clusters=clusters)) as samples, opened(browser, f"{samples.url}#shop") as page:
         expect(page.locator("#clusters small")).to_have_text(["9 nodes", "9 nodes"])
         page.get_by_role("link", name="sessions").click()
         page.get_by_role("link", name="Skip").press("Enter")

@@ -80,7 +80,7 @@ def test_clusters_are_listed_without_asking_a_node(idle_service: Service, lay: L
             "/console/snapshots/restore",
             {"to": "shop", "snapshot": "s"},
             409,
-            "there is a cluster shop already",
+            "no snapshot s in",
         ),
     ],
 )

@@ -12,10 +12,12 @@ import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.service.console import watch
+from azimuth.cluster.service.console.planned_work import allow_for_planned_work
 from azimuth.cluster.service.console.watch import History, Rates, zones_of
+from azimuth.cluster.service.records import Job
 from azimuth.cluster.service.service import Service
 from azimuth.cluster.types import NodeId
-from tests.service.console.samples import cluster
+from tests.service.console.samples import AZS, cluster
 
 pytestmark = pytest.mark.process
 
@@ -92,3 +94,27 @@ def test_watch_becomes_idle_until_something_happens(
     shop.launcher().isolate("az-b", cut=True)
     assert polls_in(3) == 3
     watched._forget()
+
+
+def test_failure_of_another_shard_is_shown_while_a_shard_is_added(root: Path, lay: Lay) -> None:
+    topology = Launcher(lay(root / "shop")).topology
+    job = Job(1, "shop", "shards", {"count": 3}, "running", "", 0)
+    for down, verdict in (([], "working"), (["az-b"], "degraded")):
+        found = cluster(down) | {"verdict": "down"}
+        found["shards"][2] = cluster(AZS)["shards"][2] | {"slots": []}
+        allow_for_planned_work(found, topology, job)
+        assert (found["verdict"], state_of(found, "az-b")) == (verdict, "down" if down else "up")
+
+
+def test_removal_of_a_shard_repeats_no_event_of_a_zone(root: Path, lay: Lay) -> None:
+    launcher, history = Launcher(lay(root / "shop", shards=2)), History()
+    for second, node in enumerate(it for it in launcher.topology.nodes if it.az == "az-b"):
+        line = {"timestamp": f"2026-01-01T00:00:0{second}+00:00", "event": "node_lost", "peer": node.id}
+        leader = next(it for it in launcher.topology.nodes if it.shard == node.shard and it != node)
+        text = json.dumps(line | {"node": leader.id, "shard": node.shard})
+        (launcher.node_directory(leader.id) / "events.jsonl").write_text(text + "\n")
+    assert [event.event for event in history.new(launcher)] == ["node_lost", "node_lost", "zone_lost"]
+    for node in launcher.topology.shards[1].nodes:
+        launcher.delete_node(node.id)
+    launcher.config_path.write_text(Launcher(lay(root / "smaller")).config_path.read_text())
+    assert history.new(Launcher(launcher.directory)) == []

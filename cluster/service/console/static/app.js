@@ -1,7 +1,7 @@
 // The page: which clusters there are, and the one that is looked at.
 import { at, get, post, Stream } from "./api.js";
 import { Actions } from "./actions.js";
-import { ask, openMenu } from "./ask.js";
+import { ask, busy, openMenu } from "./ask.js";
 import { byId, duration, glyph, h, mark, plural, say, short } from "./dom.js";
 import { Feed, MARKED } from "./feed.js";
 import { ClusterMap } from "./map.js";
@@ -11,7 +11,7 @@ import { Session } from "./session.js";
 import { PLAIN_FIELD, Tables } from "./tables.js";
 
 const LIST_MS = 5_000, STIR_MS = 20_000;
-const VERDICTS = { ok: "up", degraded: "partly", down: "down" };
+const VERDICTS = { ok: "up", degraded: "partly", down: "down", working: "catching-up" };
 const painted = () => new Promise((done) => requestAnimationFrame(() => setTimeout(done)));
 
 class View {
@@ -47,12 +47,13 @@ class View {
     this.menu = h("button", { type: "button", "aria-haspopup": "menu", onclick: () => openMenu(this.menu, this.act.clusterItems()) }, "Cluster");
     this.address = h("code", {});
     this.trouble = h("p", { class: "empty trouble", role: "alert", hidden: true });
+    this.failures = h("div", { class: "failures", role: "alert" });
     this.body = h("div", { class: "body", "aria-busy": "true" }, this.proof.element, this.map.element,
       h("section", { class: "charts", "aria-label": "Charts" }, this.throughput.element, this.latency.element));
     byId("main").replaceChildren(
       h("header", { class: "title" }, h("div", {}, h("h1", {}, this.name), h("p", { class: "health", role: "status" }, this.sign, this.reason)),
         h("button", { type: "button", onclick: () => this.tables.reveal("keys") }, "Browse data"), this.menu, h("span", { class: "address" }, this.address)),
-      this.session.element, this.trouble, this.body, this.tables.element);
+      this.session.element, this.failures, this.trouble, this.body, this.tables.element);
     byId("feed").replaceChildren(...this.feed.parts);
     document.title = `${this.name} · Azimuth`;
   }
@@ -70,6 +71,7 @@ class View {
       else this.now[key] = value;
     }
     if (update.access) this.session.change(this.session.user, update.access);
+    if (update.failures) this.showFailures(update.failures);
     if (update.jobs) this.feed.showJobs(update.jobs);
     if (update.events?.length) this.feed.addEvents(update.events);
     if ("trouble" in update || "cluster" in update) this.showCluster();
@@ -84,6 +86,13 @@ class View {
     if (Date.now() - this.stirredAt < STIR_MS) return;
     this.stirredAt = Date.now();
     post(at(this.name, "proof")).catch(() => { /* the stream says when the service is gone */ });
+  }
+
+  showFailures(failures) {
+    this.failures.replaceChildren(...Object.entries(failures).map(([work, reason]) => {
+      const dismiss = h("button", { type: "button", onclick: () => busy(dismiss, () => post(at(this.name, "dismiss"), { work }).then(list)) }, "Dismiss");
+      return h("div", { class: "table-head" }, h("p", { class: "trouble" }, reason), dismiss);
+    }));
   }
 
   showCluster() {
@@ -128,6 +137,7 @@ class View {
 }
 
 let view = null;
+let notice = null; // what is shown in place of a cluster
 
 function showLink(state) {
   const link = byId("link");
@@ -137,11 +147,17 @@ function showLink(state) {
 
 const addressOf = (name) => `#${encodeURIComponent(name)}`;
 
+function closeView() {
+  view?.close();
+  notice?.tables.close();
+  view = notice = null;
+  showLink("none");
+}
+
 function open(name) {
   history.replaceState(null, "", addressOf(name));
   if (view?.name === name) return;
-  view?.close();
-  showLink("none");
+  closeView();
   view = new View(name);
 }
 
@@ -174,23 +190,25 @@ function showList() {
   if (focused) byId("clusters").querySelector(`a[href="${CSS.escape(focused)}"]`)?.focus();
 }
 
-const wanted = () => clusters.find((each) => addressOf(each.name) === location.hash);
+const wanted = () => clusters.find((each) => addressOf(each.name).toLowerCase() === location.hash.toLowerCase());
 
 function choose() {
-  const name = (wanted() ?? clusters[0])?.name;
+  if (view && !wanted() && location.hash === addressOf(view.name)) history.replaceState(null, "", "/"); // it was deleted
+  const name = (location.hash ? wanted() : clusters[0])?.name;
   if (name) open(name);
-  else if (!document.querySelector(".welcome")) {
-    showLink("none");
-    history.replaceState(null, "", "/");
-    document.title = "Azimuth";
-    view?.close();
-    view = null;
-    byId("feed").replaceChildren();
-    byId("main").replaceChildren(h("div", { class: "welcome" }, h("h1", {}, "No cluster yet"),
-      h("p", {}, "A cluster of three zones starts on this machine in a few seconds. Then kill a zone, and see what clients notice."),
-      h("button", { type: "button", class: "solid", onclick: newCluster }, "New cluster")));
-  }
+  else if (location.hash) showNotice(`There is no cluster ${location.hash.slice(1)}`, "It may have been deleted, or belong to another service. Choose a cluster from the list.");
+  else showNotice("No cluster yet", "A cluster of three zones starts on this machine in a few seconds. Then kill a zone, and see what clients notice.");
   showList();
+}
+
+function showNotice(title, text) {
+  if (notice?.title === title) return;
+  closeView();
+  notice = { title, tables: new Tables() };
+  document.title = "Azimuth";
+  byId("feed").replaceChildren();
+  byId("main").replaceChildren(h("div", { class: "welcome" }, h("h1", {}, title), h("p", {}, text),
+    h("button", { type: "button", class: "solid", onclick: newCluster }, "New cluster")), notice.tables.element);
 }
 
 async function newCluster() {

@@ -4,6 +4,7 @@ import { openMenu } from "./ask.js";
 
 const ZONE_WORDS = {
   up: "Up", down: "Down", paused: "Paused", isolated: "Isolated", partly: "Not whole", "catching-up": "Catching up",
+  starting: "Starting", stopping: "Stopping",
 };
 const ROLE_WORDS = {
   primary: "Primary", replica: "Replica", journal: "Log only", promoting: "Taking over", rebuilding: "Rebuilding",
@@ -73,7 +74,7 @@ export class ClusterMap {
     const part = this.zones.get(zone.id);
     mark(part.element, "data-state", zone.state);
     for (const place of this.element.querySelectorAll(`.place[data-az="${CSS.escape(zone.id)}"]`)) mark(place, "data-state", zone.state);
-    swap(part.sign, zone.state);
+    swap(part.sign, ["starting", "stopping"].includes(zone.state) ? "catching-up" : zone.state);
     say(part.state, zone.state === "partly" ? `${zone.serving} of ${zone.nodes} serve` : ZONE_WORDS[zone.state]);
     const [label, kind] = this.act.zoneVerb(zone);
     say(part.main, label);
@@ -96,7 +97,7 @@ export class ClusterMap {
     const part = this.shards.get(shard.id), slots = slotCount(shard.slots);
     say(part.slots, plural(slots, "slot"));
     part.bar.style.width = `${(100 * slots) / 16_384}%`;
-    say(part.note, shard.primary ? "" : "No primary: writes wait");
+    say(part.note, shard.primary || !slots || shard.nodes.some((node) => node.planned && this.cluster.verdict === "working") ? "" : "No primary: writes wait");
     for (const node of shard.nodes) this.showNode(node);
   }
 
@@ -118,8 +119,8 @@ export class ClusterMap {
   }
 
   showNode(node) {
-    const part = this.nodes.get(node.id), bad = nodeState(node);
-    const role = bad ? NODE_WORDS[bad] : ROLE_WORDS[node.role] ?? node.role;
+    const part = this.nodes.get(node.id), bad = !node.planned && nodeState(node);
+    const role = bad ? NODE_WORDS[bad] : ZONE_WORDS[node.planned] ?? ROLE_WORDS[node.role] ?? node.role;
     mark(part.element, "data-role", bad ? null : node.role);
     mark(part.element, "data-state", bad || null);
     swap(part.sign, bad ? (bad === "paused" ? "paused" : "down") : ["primary", "replica", "journal"].includes(node.role) ? node.role : "catching-up");

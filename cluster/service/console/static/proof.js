@@ -44,11 +44,12 @@ export class ProofPanel {
     this.judge(proof ?? {}, cluster);
     const pace = resting ? "Resting: nodes are asked and written to only twice a minute, until you touch the page or something happens."
       : "A stock client writes to every shard about 30 times a second and removes its keys again.";
+    const refused = proof?.refused ? ` The cluster refused ${plural(proof.refused, "write")}, which changed nothing.` : "";
     const doubt = proof?.in_doubt ? ` ${plural(proof.in_doubt, "write")} got no answer, so either outcome is right.` : "";
     const unverified = proof?.unverified ? ` ${plural(proof.unverified, "write")} could not be verified, because the keys may have expired or been evicted, or the proof stopped before it could read them.` : "";
     const isWriting = this.isOn && !proof?.waits_for && !proof?.denied;
     const offNote = proof?.waits_for === "data" ? "Unless you turn it on, the proof runs only while the cluster has no other keys. " : "";
-    say(this.note, offNote + (isWriting ? pace + doubt : `While it runs, the proof writes test keys to every shard and measures write gaps. ${KEYS_NOTE}`) + unverified);
+    say(this.note, offNote + (isWriting ? pace + refused + doubt : `While it runs, the proof writes test keys to every shard and measures write gaps. ${KEYS_NOTE}`) + unverified);
     if (proof?.acked === undefined) return;
     for (const [key] of FIGURES) say(this.figures[key], count(proof[key]));
     for (const key of ["lost", "duplicated"]) {
@@ -73,6 +74,7 @@ export class ProofPanel {
     else if (!this.isOn) this.sayVerdict("off", OFF[proof.waits_for] ?? "Paused");
     else if (denied === "login") this.sayVerdict("wait", this.session.access.needs_login ? "Waiting for a login" : "Waiting for a login: create a user first");
     else if (denied) this.sayVerdict("wait", "Waiting for a user who may run scripts, and read and write azimuth-proof-*");
+    else if (down.length && cluster.verdict === "working") this.sayVerdict("wait", "Waiting for the cluster");
     else if (down.length) this.sayVerdict("wait", `Not verified: ${shards(down)} cannot be read without a primary`);
     else if (proof.acked === undefined) this.sayVerdict("wait", "The first writes are on their way");
     else if (proof.trouble) this.sayVerdict("wait", `The client can't write: ${proof.trouble}`);

@@ -25,7 +25,8 @@ function table(heads, rows, kind = "") {
 const empty = (text) => h("p", { class: "empty" }, text);
 
 export class Tables {
-  constructor(name, act, session) {
+  /** Without a cluster's `name`, there are only the tabs that belong to the whole service. */
+  constructor(name = null, act = null, session = null) {
     this.session = session;
     this.name = name;
     this.act = act;
@@ -36,11 +37,12 @@ export class Tables {
       snapshots: ["Snapshots", () => this.snapshots()], users: ["Users", () => this.users()],
       scenarios: ["Scenarios", () => this.scenarios()], cost: ["Cost", () => this.cost()],
     };
+    if (!name) this.kinds = { snapshots: this.kinds.snapshots, scenarios: this.kinds.scenarios };
     this.panel = h("div", { role: "tabpanel", id: "table", "aria-labelledby": "", tabindex: "0", hidden: true });
     this.tabs = Object.entries(this.kinds).map(([kind, [label]]) => h("button", {
       type: "button", role: "tab", id: `tab-${kind}`, "data-kind": kind, "aria-controls": "table", "aria-selected": "false", onclick: () => this.choose(kind),
     }, label));
-    const list = h("div", { role: "tablist", "aria-label": "More of this cluster" }, ...this.tabs);
+    const list = h("div", { role: "tablist", "aria-label": name ? "More of this cluster" : "More of this service" }, ...this.tabs);
     list.addEventListener("keydown", (event) => {
       const step = { ArrowRight: 1, ArrowLeft: -1 }[event.key];
       if (step) this.tabs[(this.tabs.indexOf(document.activeElement) + step + this.tabs.length) % this.tabs.length].focus();
@@ -107,7 +109,8 @@ export class Tables {
 
   keys() {
     if (!this.act.cluster) return [empty("Waiting for the cluster …")];
-    this.browser ??= new KeyBrowser(this.session, this.act.cluster.plain);
+    if (this.browser) this.browser.search(); // keys may have changed while another tab was open
+    else this.browser = new KeyBrowser(this.session, this.act.cluster.plain);
     return [this.browser.element];
   }
 
@@ -137,7 +140,7 @@ export class Tables {
       send: async (values) => {
         const changed = await post(at(this.name, "parameters"), { name, ...values }), late = Object.keys(changed.pending);
         if (changed.no_effect) toast(`${name} is stored, but has no effect: ${changed.no_effect}.`);
-        else toast(late.length ? `${name} is stored, but not applied yet by ${late.join(", ")}.` : `All nodes have applied ${name}.`);
+        else toast(late.length ? `${name} is stored, but not applied yet by ${late.join(", ")}.` : `All nodes have applied ${name}: ${changed.value || "empty"}.`);
       },
     }), { "aria-label": `Change ${name}` });
     const rows = parameters.map((each) => [
@@ -158,28 +161,41 @@ export class Tables {
       send: ({ name }) => post(at(this.name, "work"), { work: "snapshot", snapshot: name }),
     }), { class: "solid" });
     const rows = snapshots.map((each) => [each.name, each.cluster, when(each.created_ms), bytes(each.bytes), plural(each.shards, "shard"), h("span", { class: "row-buttons" },
-      this.button("Restore", () => ({
-        title: `Restore ${each.name}`, yes: "Restore", text: "All data go into a new cluster. This one stays as it is.",
-        fields: [
-          { name: "to", label: "Name of the new cluster", required: true, maxlength: 40, value: `${this.name}-restored`.slice(0, 40) },
-          { name: "shards", label: "Shards", type: "number", min: 1, max: 20, value: each.shards, required: true },
-          PLAIN_FIELD,
-        ],
-        send: ({ to, shards, plain }) => post("/console/snapshots/restore", { snapshot: each.name, to, shards: plain ? 1 : Number(shards), plain: Boolean(plain) })
-          .then((made) => { location.hash = made.name; }),
-      })),
+      h("button", { type: "button", onclick: ({ currentTarget }) => busy(currentTarget, () => this.restore(each)) }, "Restore"),
       this.button("Delete", () => ({
         title: `Delete snapshot ${each.name}?`, yes: "Delete", danger: true, send: () => post("/console/snapshots/delete", { name: each.name }),
       }), { class: "quiet" }))]);
     return [
-      h("div", { class: "table-head" }, h("p", { class: "note" }, `In ${store}`), make),
+      h("div", { class: "table-head" }, h("p", { class: "note" }, `In ${store}`), this.name && make),
       rows.length ? table(["Name", "Cluster", "Made", "Size", "Shards", ""], rows) : empty("No snapshots yet. One holds all data of this moment, and becomes a new cluster whenever you like."),
       ...Object.values(damaged).map((text) => h("p", { class: "trouble" }, text)),
     ];
   }
 
+  async restore({ name, cluster, shards: shardCount }) {
+    const source = await get(`/console/snapshots/${encodeURIComponent(name)}/source`);
+    const copied = [source.users && plural(source.users, "user"), source.tls && "TLS", source.settings && plural(source.settings, "changed setting")].filter(Boolean);
+    await ask({
+      title: `Restore ${name}`, yes: "Restore",
+      text: [
+        "All data go into a new cluster. No other cluster is changed.", copied.length ? `It gets from ${cluster}: ${copied.join(", ")}.` : "",
+        source.may_lose_login ? `${cluster} may have required a login, but a snapshot holds no users, and the service has none to copy.`
+          : source.users ? "" : `Like ${cluster}, it requires no login.`,
+      ].filter(Boolean),
+      fields: [
+        { name: "to", label: "Name of the new cluster", required: true, maxlength: 40, value: `${cluster.slice(0, 31)}-restored`.replace(/[^a-z0-9]+/gi, "-") },
+        { name: "shards", label: "Shards", type: "number", min: 1, max: 20, value: shardCount, required: true, disabled: source.plain },
+        { ...PLAIN_FIELD, checked: source.plain },
+        source.may_lose_login && { name: "open", label: "Admit every client without a login", type: "checkbox", required: true },
+      ].filter(Boolean),
+      send: ({ to, shards, plain, open }) => post("/console/snapshots/restore", { snapshot: name, to, shards: plain ? 1 : Number(shards), plain: Boolean(plain), allow_open: Boolean(open) })
+        .then((made) => { location.hash = made.name; }),
+    });
+  }
+
   async users() {
     const { users, acl, is_open: isOpen } = await get(at(this.name, "users"));
+    const isLast = users.length === 1 && !isOpen;
     const fields = (user) => [
       user ? null : { name: "name", label: "Name", required: true, maxlength: 40 },
       { name: "access", label: "Rights", value: user?.access ?? "~* &* +@all", required: true, hint: "in the syntax of Redis' ACL" },
@@ -191,7 +207,14 @@ export class Tables {
     }), { class: "solid" });
     const rows = users.map((user) => [user.name, h("code", {}, user.access), String(user.passwords), user.admitted ? "yes" : "no", h("span", { class: "row-buttons" },
       this.button("Change", () => ({ title: `Change ${user.name}`, yes: "Change", fields: fields(user), send: (values) => post(at(this.name, "users/update"), { name: user.name, ...values }) })),
-      this.button("Delete", () => ({ title: `Delete ${user.name}?`, text: "Open connections of this user are closed.", yes: "Delete", danger: true, send: () => post(at(this.name, "users/delete"), { name: user.name }) }), { class: "quiet" }))]);
+      this.button("Delete", () => ({
+        title: `Delete ${user.name}?`, yes: "Delete", danger: true,
+        text: isLast ? "This is the last user: from now on every client has all rights, without a login." : "Open connections of this user are closed.",
+        send: async () => {
+          await post(at(this.name, "users/delete"), { name: user.name, allow_open: isLast });
+          if (this.session.user === user.name) await this.session.logOut();
+        },
+      }), { class: "quiet" }))]);
     return [
       h("div", { class: "table-head" }, h("p", { class: "note" }, isOpen ? "No login is required." : `In force: ${acl}.`), add),
       rows.length ? table(["User", "Rights", "Passwords", "Can log in", ""], rows) : empty("No users: every client has all rights."),
@@ -202,8 +225,9 @@ export class Tables {
     const { scenarios, runs } = await get("/console/scenarios");
     const isBusy = runs.some((run) => run.state === "running");
     if (isBusy) this.timer = setTimeout(() => this.refresh(), 2000);
+    const showRun = () => this.panel.querySelector("tbody tr")?.scrollIntoView({ block: "center" });
     const start = (name) => {
-      const button = h("button", { type: "button", disabled: isBusy, "aria-label": `Run ${name}`, onclick: () => busy(button, async () => { await post("/console/scenarios", { name }); await this.refresh(); }) }, "Run");
+      const button = h("button", { type: "button", disabled: isBusy, "aria-label": `Run ${name}`, onclick: () => busy(button, async () => { await post("/console/scenarios", { name }); await this.refresh(); showRun(); }) }, "Run");
       return button;
     };
     const verdict = (run) => {
@@ -226,7 +250,7 @@ export class Tables {
     const { bills, prices } = await get(at(this.name, "cost"));
     const cell = (value) => new Intl.NumberFormat("en", { maximumFractionDigits: 1 }).format(value);
     return [
-      h("p", { class: "note" }, "What this cluster would cost a month as a managed service, if the traffic of the last seconds went on. The proof's writes count, unless you pause it."),
+      h("p", { class: "note" }, "What this cluster would cost a month as a managed service, if the traffic of the last seconds went on. The proof was paused for the measurement."),
       h("div", { class: "bills" }, ...bills.map((bill) => h("section", {}, h("h3", {}, bill.service), h("p", { class: "total" }, money(bill.month, prices.currency)),
         table(["For", "A month", prices.currency], bill.lines.map((line) => [line.what, `${cell(line.quantity)} ${line.unit}`, money(line.month, prices.currency)])),
         bill.note ? h("p", { class: "note" }, bill.note) : null))),

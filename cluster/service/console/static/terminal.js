@@ -21,6 +21,12 @@ export class Terminal {
     this.element = h("div", { class: "terminal" }, this.log,
       h("form", { onsubmit: (event) => { event.preventDefault(); this.submit(); } }, this.prompt, this.input, this.shard, this.run),
       h("p", { class: "note" }, "Quote as in redis-cli. Blocking commands and subscriptions end after 5 seconds, and long replies are cut off. ↑ and ↓ recall earlier commands."));
+    this.fetchPrompt();
+  }
+
+  /** The service keeps the connection, with its database and transaction, when the page is reloaded. */
+  fetchPrompt() {
+    return this.session.send("prompt").then(({ prompt }) => say(this.prompt, prompt), () => { /* the service checks it with each command */ });
   }
 
   showShards(shards) {
@@ -57,13 +63,13 @@ export class Terminal {
     this.append(entry);
     mark(this.run, "aria-busy", "true");
     try {
-      const result = await this.session.send("command", { line, shard: this.shard.value });
+      const result = await this.session.send("command", { line, shard: this.shard.value, prompt: this.prompt.textContent });
       entry.append(h("pre", { class: result.is_error ? "trouble" : null }, result.output), ...result.notes.map((note) => h("p", { class: "note" }, note)));
       this.shard.value = result.shard;
-      say(this.prompt, `${result.database ? `[${result.database}]` : ""}${result.in_transaction ? "(TX)" : ""}>`);
+      say(this.prompt, result.prompt);
     } catch (error) {
+      await this.fetchPrompt();
       entry.append(h("pre", { class: "trouble" }, `Error: ${error.message}`));
-      if (/^\s*(exec|discard)\s*$/i.test(line)) say(this.prompt, this.prompt.textContent.replace("(TX)", ""));
     }
     mark(this.run, "aria-busy", null);
     this.log.scrollTop = this.log.scrollHeight;
