@@ -230,7 +230,7 @@ def test_router_of_the_file_hides_a_zone_loss_from_workloads_and_program(short_p
 
 @pytest.mark.e2e
 @pytest.mark.parametrize(
-    "name", ["router_az_loss", "router_reshard", "plain_az_loss", "plain_router_az_loss"]
+    "name", ["router_az_loss", "router_reshard", "router_restart", "plain_az_loss", "plain_router_az_loss"]
 )
 def test_scenarios_with_a_router_or_a_plain_cluster_hold(short_path: Path, name: str) -> None:
     done = run(short_path, "scenario", "run", name, "--json")

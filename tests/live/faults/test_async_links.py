@@ -58,4 +58,4 @@ def test_comparison_cuts_links_with_a_single_loopback_address(tmp_path):
     command = [*namespace, *AZIMUTH, "scenario", "run", "cut.toml", "--compare", "async", "--json"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert json.loads(done.stdout)["ok"]
+    assert json.loads(done.stdout)["async"]["ok"], "the cut has made it lose writes"
