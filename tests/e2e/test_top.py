@@ -9,9 +9,11 @@ import pytest
 import redis
 
 from azimuth.cluster.access.operations import change_access
+from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.live.router import TemporaryRouter
 from tests.e2e.plain_clients import plain_client
 from tests.support.programs import azimuth, azimuth_json, refusal
+from tests.support.stock_engine import Connection
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.e2e
@@ -79,6 +81,8 @@ def test_top_names_the_hot_key_the_big_key_and_the_slow_client_with_tls_and_user
         (denied,) = [entry for entry in job.acl_log() if entry["object"] == "payroll:big"]
         with pytest.raises(redis.AuthenticationError):
             till.auth("wrong", "shop")
+        by_reason = {entry["reason"]: entry["client-info"] for entry in job.acl_log()}
+        assert by_reason["key"] == denied["client-info"] and by_reason["auth"]["user"] != "app"
         for command in ("LATENCY DOCTOR", "LATENCY LATEST", "MEMORY STATS", "LASTSAVE", "FUNCTION STATS"):
             job.execute_command(*command.split())
         assert "latency_percentiles_usec_get" in job.info("latencystats")
@@ -100,7 +104,9 @@ def test_top_names_the_hot_key_the_big_key_and_the_slow_client_with_tls_and_user
     assert denied["client-info"]["name"] == "till" and denied["client-info"]["addr"].startswith("127.0.0.1:")
 
 
-def test_top_scans_all_databases_of_a_full_cluster_and_names_a_dead_node(make_cluster) -> None:
+def test_top_scans_all_databases_of_a_full_cluster_and_names_a_slow_reader_and_a_dead_node(
+    make_cluster,
+) -> None:
     cluster = make_cluster(plain=True)
     primary = cluster.primary()
     with plain_client(cluster, cluster.address(primary), db=3) as client:
@@ -111,7 +117,12 @@ def test_top_scans_all_databases_of_a_full_cluster_and_names_a_dead_node(make_cl
             client.set("more", "x")
     dead = next(node for node in cluster.launcher.node_ids() if node != primary)
     cluster.launcher.kill([dead])
-    screen = azimuth(cluster, "top", "--once", "--seconds", 60)
+    with Connection(cluster.address(cluster.primary())) as behind:
+        behind.call(b"CLIENT", b"SETNAME", b"never-reads")
+        behind.call(b"SELECT", b"3")
+        behind.send(encode_command([b"GET", b"big\xff\n[red]"]) * 10)
+        screen = azimuth(cluster, "top", "--once", "--seconds", 60, "--user", "default")
+    assert "never-reads" in screen.partition("Slowest clients")[2].partition("Slow commands")[0]
     assert "big\\xff\\n[red] (database 3)" in screen and "% of maxmemory" in screen
     assert f"Figures of {dead} are missing" in screen
 
@@ -130,4 +141,10 @@ def test_slow_log_keeps_its_client_although_every_later_batch_is_slow(make_clust
                 pipeline.zadd(f"board{number}", members)
             pipeline.execute()
         entries = [entry for entry in other.slowlog_get(-1) if entry["command"].startswith(b"EVAL")]
-    assert [entry["client_name"] for entry in entries] == [b"job"]
+        assert [entry["client_name"] for entry in entries] == [b"job"]
+
+        other.config_set("slowlog-log-slower-than", 10_000)
+        other.set("large", "x" * 1_100_000)
+        job.get("large")
+        (entry, *_) = other.execute_command("COMMANDLOG", "GET", 1, "large-reply")
+        assert (entry[3], entry[5]) == ([b"GET", b"large"], b"job")

@@ -4,6 +4,7 @@ Each round is one request to every node. Calls are averaged over the last rounds
 for the biggest keys, a replica if there is one, and a finished scan is repeated only after a pause.
 """
 
+import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
@@ -86,7 +87,7 @@ class Top:
         if not replies:
             raise AzimuthError("no node answers, or all run an earlier release: see `azimuth status`")
         if all(reply.lacks_user for reply in replies.values()):
-            raise AzimuthError(f"no user {self._user!r} can log in: see `azimuth user list`")
+            raise AzimuthError(f"there is no user {self._user!r}: see `azimuth user list`")
         return replies
 
     def _plan_scans(self, replies: Mapping[NodeId, TopReply]) -> None:
@@ -178,11 +179,12 @@ class Top:
         }
 
     def _first(self, rows: Iterable[Row], *figures: str) -> list[Row]:
-        """Return the rows with the greatest `figures`, with rounded numbers."""
+        """Return the rows with the greatest `figures`, with their numbers rounded up."""
         ranked = sorted(rows, key=lambda row: [-row[name] for name in figures])[: self._count]
         shown = [row for row in ranked if any(row[name] for name in figures)]
         return [
-            {name: round(it) if isinstance(it, float) else it for name, it in row.items()} for row in shown
+            {name: math.ceil(it) if isinstance(it, float) else it for name, it in row.items()}
+            for row in shown
         ]
 
 

@@ -95,8 +95,10 @@ def _is_clients(entry: Entry) -> bool:
 class _NamedClient(Protocol):
     """A recipient of replies that is a client's session, as opposed to the node itself."""
 
-    address: str
-    name: bytes
+    @property
+    def address(self) -> str: ...
+    @property
+    def name(self) -> bytes: ...
 
 
 class LoggedCommand(NamedTuple):
@@ -151,6 +153,10 @@ class SlowClients:
         self.on_recorded = Subscribers[[Sequence[SlowCommand]]]()
         self.on_missed = Subscribers[[]]()  # a client's recent slow command has no record
         self.wanting_all: set[object] = set()  # while it has a member, every batch is recorded
+        # Searches the clients of large commands that have no record (sender_search.py).
+        self.find_senders: (
+            Callable[[bytes, Sequence[LoggedCommand]], Sequence[_NamedClient | None]] | None
+        ) = None
         self.unread_bytes = 0  # of `_unread`
         self._parameters = parameters
         self._wall_ms = wall_ms
@@ -275,6 +281,11 @@ class SlowClients:
             return reply
         log = args[-1].lower() if args[-1].lower() in LOG_LENGTHS else SLOW
         commands = self.attributed(log, entries)
+        if log != SLOW and self.find_senders and (unknown := [one for one in commands if not one.address]):
+            for command, client in zip(unknown, self.find_senders(log, unknown), strict=True):
+                if client is not None:
+                    self._senders[log][command[:3]] = client.address.encode(), client.name[:NOTED_BYTES]
+            commands = self.attributed(log, entries)
         del commands[int(self._parameters().get(LOG_LENGTHS[log], len(commands))) :]
         if args[1].lower() == b"len":
             return encode_integer(len(commands))

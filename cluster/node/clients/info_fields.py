@@ -56,7 +56,6 @@ class Facts:
         self.errors = Counter[str]()  # the front's error replies, by prefix
         self.answered = Answered(self._take_cached_calls)
         self.fallbacks = Fallbacks()
-        self.last_close_us = self._closed = 0  # when a closed connection was last noticed; their number
         self._process_facts = process_facts
         self._sessions = sessions
         self._sessionless = sessionless
@@ -102,11 +101,6 @@ class Facts:
         """Return the number of client connections since startup, with or without a session."""
         in_c = self._sessionless.totals()
         return self.totals.sessions_opened + in_c.open + in_c.closed
-
-    def note_closes(self) -> None:
-        """Update `last_close_us`. C closes a client without a session by itself, and only counts it."""
-        if (closed := self.connections_received() - self.connections_open()) != self._closed:
-            self._closed, self.last_close_us = closed, self._context.host.now_us()
 
     def _native_commands(self) -> int:
         native_path = self._lanes.native_path

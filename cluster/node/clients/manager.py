@@ -49,7 +49,7 @@ from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.rules.effect_guards import effect_bytes_max
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
 from azimuth.cluster.front.session.client_links import is_control_connection
-from azimuth.cluster.front.session.denied_clients import with_real_clients
+from azimuth.cluster.front.session.client_list import fields_in
 from azimuth.cluster.front.session.host import (
     Authority,
     EngineHost,
@@ -62,6 +62,7 @@ from azimuth.cluster.front.session.host import (
 from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.outage_wait import Outages
 from azimuth.cluster.front.session.script_loader import ScriptLoader
+from azimuth.cluster.front.session.sender_search import SenderSearch, unknown_client
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.sessionless import SessionlessClients
 from azimuth.cluster.node.applied_indexes import AppliedIndexes
@@ -173,6 +174,10 @@ class Clients(Part):
         # The inputs from which the native path's slots were last computed
         self._native_slot_inputs: tuple[object, ...] = ()
         self._refused_logins = RefusedLogins()
+        self._senders = SenderSearch(
+            self, context.wall_ms, lambda: self.info.connections_received() - self.info.connections_open()
+        )
+        lanes.slow_clients.find_senders = self._senders.of_large_commands
         self.monitors = Monitors(context.wall_ms)
         self._ids = ClientIds(number_of(context.node_id) if is_plain else None, context.wall_ms, sessions)
         self._pause = Pause()
@@ -204,7 +209,7 @@ class Clients(Part):
             lambda session: not session.login_ends_us,
         )
         self.connection_limit.sessionless = self.sessionless
-        self.info = Facts(
+        self.info: Facts = Facts(
             context, sessions, self.sessionless, self._pause, lanes, self.memory_budget, process_facts
         )
         self.errors = self.info.errors
@@ -728,7 +733,7 @@ class Clients(Part):
         self.update_native_path()
 
     def on_slow_tick(self, now_us: int) -> None:
-        self.info.note_closes()
+        self._senders.note_closes()
         if self.forwarder is not None and now_us >= self._next_unbound_check_us:
             self._next_unbound_check_us = now_us + UNBOUND_US
             self.forwarder.replace_unbound_links(lambda node: True)
@@ -1036,14 +1041,16 @@ class Clients(Part):
 
     def note_refused(self, session: Session, name: str) -> None:
         self._context.log.warning("login_refused", user=name[:NAME_CHARS_MAX], address=session.address)
-        self._refused_logins.add(name, describe(session, self), self.now_us(), self._context.wall_ms())
+        line = describe(session, self)
+        if is_control_connection(session):  # a router checks the login of a client that this node cannot see
+            line = unknown_client(fields_in(line), f"{session.address.rpartition(':')[0]}:0".encode(), {})
+        self._refused_logins.add(name, line, self.now_us(), self._context.wall_ms())
 
     def record_audit_event(self, what: str, given: list[str], user: str, address: str) -> None:
         self._context.log.info("administered", what=what, by=user, address=address, **{"with": given})
 
     def rewrite_acl_log(self, reply: bytes, args: list[bytes], protocol: int) -> bytes:
-        self.info.note_closes()
-        reply = with_real_clients(reply, self, self._context.wall_ms(), self.info.last_close_us)
+        reply = self._senders.in_acl_log(reply)
         return self._refused_logins.rewrite(reply, args, self.now_us(), protocol)
 
     @property

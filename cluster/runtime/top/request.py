@@ -108,9 +108,9 @@ async def _readable(
     """Return the names among `keys` that `user` may read in each database that has keys, because a command's
     record does not show its database. Returns none if the engine cannot be asked."""
     engine_user, readable = node.users.engine_user(user), {one.key for one in keys}
-    reply.lacks_user = engine_user is None or not node.clients.may_have_user(user)
-    if engine_user is None or reply.lacks_user or not readable:
-        return set()
+    reply.lacks_user = not node.clients.may_have_user(user)
+    if reply.lacks_user or engine_user is None:  # without users, `default` may read everything
+        return set() if reply.lacks_user else readable
     try:
         async with asyncio.timeout(ENGINE_TIMEOUT_S), connect(engine) as reader:
             for database in list(reply.keys_by_database) or [0]:

@@ -1,18 +1,22 @@
-"""ACL LOG names a client only if no other one can have sent the denied command."""
+"""An entry names a client only if no other one can have sent its command."""
 
 from types import SimpleNamespace
 
 import pytest
 
 from azimuth.cluster.front.clients.connection_record import ConnectionRecord
-from azimuth.cluster.front.session.denied_clients import _sender
+from azimuth.cluster.front.session.sender_search import _sender
 
 DENIED_US = 10_000_000
 
 
+class Client(SimpleNamespace):
+    __hash__ = object.__hash__
+
+
 def client(name, received_ms, last_command, since_us=0):
     record = ConnectionRecord(received_us=DENIED_US + 1000 * received_ms, last_command=last_command)
-    return SimpleNamespace(name=name, since_us=since_us, connection_record=record)
+    return Client(name=name, since_us=since_us, connection_record=record)
 
 
 STOPPED, CONTINUED = client("stopped", -1, "get"), client("continued", 500, "set")
