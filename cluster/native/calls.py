@@ -89,11 +89,11 @@ class DiskObserver(Protocol):
     def observe_sync(self, fd: int, call: Callable[[], object]) -> None: ...
 
 
-def inject_faults(disk: DiskObserver, count: memoryview, ring: memoryview) -> None:
+def inject_faults(disk: DiskObserver, count: memoryview, ring: memoryview, wall_back: memoryview) -> None:
     """Install fault injection in the C extension for the rest of this process.
 
-    `disk` wraps the writes and syncs in the table of system calls. `ring` and `count` are shared memory for
-    clock faults: a ring buffer of injected clock changes, and the number of those changes.
+    `disk` wraps the writes and syncs in the table of system calls. The others are shared memory for clock
+    faults: the number of injected clock changes, their ring buffer, and the wall clock's steps back.
     """
     table = lib.system_calls
 
@@ -109,7 +109,8 @@ def inject_faults(disk: DiskObserver, count: memoryview, ring: memoryview) -> No
         real = getattr(table, name)
         _faults.append(ffi.callback(ffi.typeof(real), partial(_with_errno, wrapper, real), error=-1))
         setattr(table, name, _faults[-1])
-    clock = ffi.from_buffer("int64_t[]", count), ffi.from_buffer("ClockChange[]", ring)
+    numbers = partial(ffi.from_buffer, "int64_t[]")
+    clock = numbers(count), ffi.from_buffer("ClockChange[]", ring), numbers(wall_back)
     _faults.extend(clock)
     lib.faults = clock
 

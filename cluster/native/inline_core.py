@@ -7,6 +7,7 @@ thread.
 
 import errno
 import random
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
@@ -123,11 +124,17 @@ class InlineCore(Front):
     have something to do."""
 
     def __init__(
-        self, command_bytes_max: int, now_us: Callable[[], int], rng: random.Random, split_percent: float = 0
+        self,
+        command_bytes_max: int,
+        now_us: Callable[[], int],
+        rng: random.Random,
+        split_percent: float = 0,
+        wall_us: Callable[[], int] = lambda: time.time_ns() // 1000,
     ) -> None:
         """Create the state. `split_percent` of the reads and writes on sockets are cut short."""
         super().__init__(command_bytes_max)
         self._now_us = now_us
+        self._wall_us = wall_us
         self._random_bits = rng.getrandbits
         self._handle = ffi.new_handle(self)
         self.system = ffi.new("MemorySystem *")
@@ -273,6 +280,8 @@ class InlineCore(Front):
         """Execute an `OwnerCall` of C, and return its result or a negated errno."""
         if call == lib.OWNER_CLOCK:
             return self._now_us()
+        if call == lib.OWNER_WALL_OFFSET:
+            return self._wall_us() - self._now_us()
         try:
             assert self.file is not None, "the log is handed off"
             if self.system.is_in_disk_turn:

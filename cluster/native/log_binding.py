@@ -85,6 +85,7 @@ class HandoffLog(Guarded):
         log.proposed, log.committed_offset = stream.proposed, stream.proposed if raft.leads else 0
         log.crc, log.major_minor = stream.crc, stream.major_minor
         if log.leads:
+            log.wall_offset_us = lib.wall_offset_us()
             lib.log_count_answers(log)
         append(log.effects, stream.effects)
         lib.log_boundary(log, stream.boundary)

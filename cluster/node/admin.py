@@ -16,7 +16,8 @@ from azimuth import __version__
 from azimuth.cluster import previous_release
 from azimuth.cluster.access import acl as users
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
-from azimuth.cluster.node.health.monitor import ClockAhead, HealthMonitor
+from azimuth.cluster.node.health.clocks import ClockDisagrees
+from azimuth.cluster.node.health.monitor import HealthMonitor
 from azimuth.cluster.node.host import Sleep
 from azimuth.cluster.node.layout_store import LayoutStore
 from azimuth.cluster.node.node import Node
@@ -131,7 +132,7 @@ class NodeAdmin:
             to = self._node.transfers.start_on_request(NodeId(request.to_node) if request.to_node else None)
         except ValueError as error:
             return admin_pb2.TransferReply(
-                accepted=False, reason=str(error), is_final=isinstance(error, ClockAhead)
+                accepted=False, reason=str(error), is_final=isinstance(error, ClockDisagrees)
             )
         return admin_pb2.TransferReply(accepted=True, reason=f"handing over to {to}")
 
@@ -373,4 +374,4 @@ def _counters(node: Node) -> dict[str, int]:
 def gray_failure_counters(health: HealthMonitor) -> dict[str, int]:
     """Return the gauges for slow components and clock skew, for the Status reply."""
     slow = {f"slow_{component}": int(detector.is_slow) for component, detector in health.detectors.items()}
-    return {**slow, "clock_skew_ms": abs(health.clock_skew_ms)}
+    return {**slow, "clock_skew_ms": abs(health.clocks.skew_ms)}

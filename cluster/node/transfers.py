@@ -32,10 +32,10 @@ class Transfers:
         return to
 
     def start_on_request(self, to: NodeId | None) -> NodeId:
-        """Start a planned failover for an operator, like `start`. Also raises ClockAhead, a ValueError, if
-        the target's clock is far ahead."""
+        """Start a planned failover for an operator, like `start`. Also raises ClockDisagrees, a ValueError,
+        if the target's clock disagrees."""
         to = self._choose_successor(to)
-        self._health.check_clock(to)
+        self._health.clocks.check_successor(to)
         return self.start(to, "requested")
 
     def _choose_successor(self, wanted: NodeId | None) -> NodeId:
@@ -59,7 +59,7 @@ class Transfers:
             key=lambda node: (
                 node in raft.recovering_peers(),  # it may not campaign
                 self._context.shard_map.health.is_loading(node),
-                self._health.is_clock_ahead(node),
+                self._health.clocks.disagrees(node),
                 self._health.is_slow(node),
             ),
             default=None,

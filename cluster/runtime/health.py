@@ -94,7 +94,7 @@ def gray_failure_problems(health: HealthMonitor) -> list[str]:
     ]
     if health.cannot_accept:
         found.append("it cannot accept connections, because it lacks open files or memory (see its log)")
-    if skew_ms := health.clock_skew_ms:
+    if skew_ms := health.clocks.skew_ms:
         direction = "ahead of" if skew_ms > 0 else "behind"
         found.append(f"its clock is {round(abs(skew_ms) / 1000)} s {direction} the other members': run NTP")
     return found

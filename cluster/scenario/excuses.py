@@ -90,7 +90,10 @@ class Excuse(Enum):
         "The workload `effects` is checked only by comparing the replicas.",
     )
     POP_IN_DOUBT = _IN_DOUBT, "A pop in doubt may have removed an element."
-    EXPIRY_CLOCK_SKEW = "operate/gray-failures.md#clock-skew", "Keys expire by the current primary's clock."
+    EXPIRY_CLOCK_SKEW = (
+        "operate/gray-failures.md#clock-skew",
+        "Keys expire by the primary's clock, which agrees with a majority or is the earliest.",
+    )
     REFERENCE_KEY_EXPIRED = (
         "operate/gray-failures.md#clock-skew",
         "A key with a short TTL may be missing once that TTL may be over on its current primary's clock.",

@@ -101,6 +101,7 @@ class ShardReplica:
         may_feed: Callable[[], bool],
         feed_limit: Callable[[], Index | None],
         may_promote: Callable[[], bool],
+        may_write: Callable[[], bool],
         journals: frozenset[NodeId] = frozenset(),
         start: Snapshot | None = None,
         has_databases: bool = False,
@@ -115,6 +116,7 @@ class ShardReplica:
         `keys_of` returns the keys that a replicated command may change. `start` is the snapshot to start
         from, and Raft delivers the entries after it. `has_databases` means that clients may select databases
         other than 0. `may_feed` and `may_promote` return False while modules are being loaded.
+        `may_write` returns False while the clock may be wrong; `resume_writes` must then follow.
         `feed_limit` returns the last index that the engine may apply for now, or None.
         `on_cut_wanted` is called when the `ledger` keeps an entry from ending; `on_cut` must then follow.
         Unproposed effects beyond `backlog_bytes_max` are left in the engine. `entry_bytes_max` returns the
@@ -152,6 +154,7 @@ class ShardReplica:
         self.may_feed = may_feed
         self._host_feed_limit = feed_limit
         self.may_promote = may_promote
+        self._may_write = may_write
         self.command_table: object = None
         self.applied_offset = Offset(0)  # offset that the engine is known to have applied
         self.draining_to: NodeId | None = None  # the next primary during a drain; may be this node
@@ -213,6 +216,11 @@ class ShardReplica:
     def is_loading(self) -> bool:
         """Whether the engine is starting, or is loading its data from a snapshot and the log."""
         return self.serving in (Serving.BOOTING, Serving.REBUILDING)
+
+    @property
+    def is_engine_promoted(self) -> bool:
+        """Whether the engine is a primary or is becoming one, so that it deletes expired keys by itself."""
+        return self.serving is Serving.PRIMARY or (self.serving is Serving.PROMOTING and self._promote_sent)
 
     def _enter(self, serving: Serving) -> None:
         assert serving in TRANSITIONS[self.serving], f"{self.serving} → {serving}"
@@ -351,7 +359,7 @@ class ShardReplica:
         self.draining_to = None
         if self._cleanup is not None:
             self._cleanup.cancel_step()
-        if self.serving is Serving.PRIMARY or (self.serving is Serving.PROMOTING and self._promote_sent):
+        if self.is_engine_promoted:
             self._demote()
         elif self.serving is Serving.PROMOTING:
             self._enter(Serving.REPLICA)
@@ -372,6 +380,8 @@ class ShardReplica:
         if self.serving is Serving.REPLICA:
             self._enter(Serving.PROMOTING)
         if self.serving is not Serving.PROMOTING or self._promote_sent:
+            return
+        if not self._may_write():
             return
         raft = self.raft
         if not raft.inherited_committed or raft.commit_index < self._left_index:
@@ -395,6 +405,18 @@ class ShardReplica:
         else:
             self._promote_sent = True
             self.engine.promote()
+
+    def resume_writes(self) -> None:
+        """Promote the engine or propose its effects, if `may_write` has delayed that."""
+        self._maybe_promote()
+        if self.serving is Serving.PRIMARY and self._leader_term is not None:
+            self.batcher.maybe_propose(self._leader_term)
+
+    def give_way(self, to: NodeId, reason: str) -> None:
+        """Transfer leadership to `to`, because this leader may not serve. `reason` is logged for `azimuth
+        events`. Does nothing while an earlier transfer is under way."""
+        if self.raft.transferring_to is None and self._hand_over(to):
+            self._log.info("failover_started", to=to, reason=reason)
 
     def _on_cleanup_step(self, deletions: bytes) -> None:
         """Propose the `deletions` of expired data that a step of the cleanup has found, if any. The next step
@@ -903,7 +925,7 @@ class ShardReplica:
 
     def _propose(self, payload: bytes) -> Index | None:
         """Propose a Raft entry with replicated commands and return its index. Returns None if this node no
-        longer leads in the same term or is transferring leadership."""
+        longer leads in the same term, is transferring leadership, or must check its clock first."""
         if not self._may_propose:
             return None
         self._propose_records(decode_header(payload)[2])
@@ -914,7 +936,8 @@ class ShardReplica:
     @property
     def _may_propose(self) -> bool:
         raft = self.raft
-        return raft.is_leader and raft.term == self._leader_term and raft.transferring_to is None
+        leads = raft.is_leader and raft.term == self._leader_term and raft.transferring_to is None
+        return leads and self._may_write()
 
     def _propose_records(self, end: Offset) -> None:
         """Propose the completion records that must precede an entry that ends at the offset `end`."""

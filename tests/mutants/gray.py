@@ -41,7 +41,7 @@ MUTANTS = (
     Mutant(
         why="a planned failover ignores the target's clock",
         file="cluster/node/transfers.py",
-        old="        self._health.check_clock(to)\n",
+        old="        self._health.clocks.check_successor(to)\n",
         new="",
         test=TESTS + "test_clock_skew_is_reported_and_refuses_a_planned_failover",
     ),

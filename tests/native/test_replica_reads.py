@@ -43,7 +43,7 @@ def test_first_client_makes_a_replica_fetch_its_commits(world, monkeypatch, rout
         poller = world.client(replica)
         poller.call("AZIMUTH.EXPECT", *NodeIdentity("", node=replica.node.node_id).words)
         poller.call("AZIMUTH.ROUTES", "-")
-    world.run(200_000)
+    world.run(207_000)  # between two timers of the node, which would fetch too
     assert not policy.has_clients
     fetches = []
     monkeypatch.setattr(replica.node, "refresh", lambda: fetches.append(policy.has_clients))

@@ -176,7 +176,7 @@ def test_primary_whose_clock_is_ahead_prunes_by_the_clocks_of_the_others(monkeyp
     world, cutoffs, prune = FormingWorld(), [], ShardWriter.prune
     node = world.primary().node
     node._shell.wall_ms = lambda: world.now // 1000 + (1 << 41)
-    world.run_until(lambda: node.health.clock_skew_ms)
+    world.run_until(lambda: node.health.clocks.skew_ms)
     monkeypatch.setattr(
         ShardWriter, "prune", lambda it, cutoff_ms, shards: cutoffs.append(cutoff_ms) or prune(it, 0, shards)
     )

@@ -5,7 +5,8 @@ from itertools import pairwise
 import pytest
 
 from azimuth.cluster.node.admin import gray_failure_counters
-from azimuth.cluster.node.health.monitor import ClockAhead, HealthMonitor
+from azimuth.cluster.node.health.clocks import ClockDisagrees
+from azimuth.cluster.node.health.monitor import HealthMonitor
 from azimuth.cluster.node.health.slowness import Component
 from azimuth.cluster.node.setting_names import AUTO_HANDOVER
 from azimuth.cluster.raft import RaftConfig
@@ -179,13 +180,13 @@ def test_clock_skew_is_reported_and_refuses_a_planned_failover():
         stage.go(3 * SECOND)
         problems = [gray_failure_problems(stage.node(one).inner.health) for one in (primary, ahead, right)]
         assert problems == [[], ["its clock is 600 s ahead of the other members': run NTP"], []]
-        with pytest.raises(ClockAhead, match=f"{ahead.id} is 600 s ahead"):
+        with pytest.raises(ClockDisagrees, match=f"{ahead.id} is 600 s ahead"):
             node.transfers.start_on_request(ahead.id)
         assert node.transfers.start_on_request(None) == right.id
         stage.primary(but=primary)
         repair()
         stage.go(3 * SECOND)
-        assert not stage.node(ahead).inner.health.clock_skew_ms
+        assert not stage.node(ahead).inner.health.clocks.skew_ms
         stage.node(right).inner.transfers.start_on_request(ahead.id)
 
     play(Stage("session", snapshot_bytes=1 << 30), script)
@@ -199,7 +200,7 @@ def test_clock_stays_known_to_be_ahead_while_no_probe_arrives():
         release = stage.sim.faults.clog([ahead])
         stage.go(5 * SECOND)
         release()
-        with pytest.raises(ClockAhead):
+        with pytest.raises(ClockDisagrees):
             stage.node(primary).inner.transfers.start_on_request(ahead.id)
 
     play(Stage("session", snapshot_bytes=1 << 30), script)
@@ -211,7 +212,7 @@ def test_long_round_trip_is_no_clock_skew():
         stage.sim.faults.slow([replica], 3 * SECOND)
         stage.go(12 * SECOND)
         assert slow_components(stage) == {replica.id: [Component.LINKS]}
-        assert not any(stage.node(one).inner.health.clock_skew_ms for one in stage.others())
+        assert not any(stage.node(one).inner.health.clocks.skew_ms for one in stage.others())
 
     play(Stage("session", snapshot_bytes=1 << 30), script)
 

@@ -32,6 +32,7 @@ _FAILOVER_REASONS: Final = {
     "slow_engine": "the primary's engine is too slow",
     "slow_links": "the primary's links are too slow",
     "cannot_accept": "the primary cannot accept connections",
+    "clock_skew": "the primary's clock disagrees with those of the other members",
     "no_snapshot": "the primary has no snapshot for a member that needs one",
 }
 # The messages for a shard that follows another server, with the fields of the log line.

@@ -257,13 +257,14 @@ class ShimControl:
         return self._fields[_slot(changes) + 2] if changes else 0
 
     @property
-    def clock_fields(self) -> tuple[memoryview, memoryview]:
+    def clock_fields(self) -> tuple[memoryview, memoryview, memoryview]:
         """Return the shared memory from which the node's C extension reads injected clock jumps and drift.
 
-        The result is two memory views. The first begins with a counter of clock changes. The second is a ring
-        buffer of these changes, each with the new clock offset and drift.
+        The result is three memory views. The first begins with a counter of clock changes. The second is a
+        ring buffer of these changes, each with the new clock offset and drift. The third begins with the
+        distance by which the wall clock has stepped back.
         """
-        return self._fields[_CLOCK_CHANGES:], self._fields[_RING:]
+        return self._fields[_CLOCK_CHANGES:], self._fields[_RING:], self._fields[_WALL_BACK:]
 
     @property
     def seen(self) -> NodeCounters:

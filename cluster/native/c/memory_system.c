@@ -228,6 +228,8 @@ static int64_t memory_boot_time_ns(void) {
     return 1000 * (current()->now_us != 0 ? current()->now_us : call_owner(OWNER_CLOCK, NULL, 0, 0));
 }
 
+static int64_t memory_wall_offset_us(void) { return current()->call_owner(current()->owner, OWNER_WALL_OFFSET, NULL, 0, 0); }
+
 static ssize_t memory_pwritev2(int file, const char *data, size_t size, uint64_t position, int flags) {
     (void)file;
     return call_owner(flags & WRITE_DSYNC ? OWNER_WRITE_DSYNC : OWNER_WRITE, data, size, position);
@@ -252,6 +254,7 @@ static int memory_sync_file_range(int file, uint64_t position, size_t size) {
 void memory_attach(MemorySystem *system, DataThread *thread) {
     system->calls = (SystemCalls){
         .boot_time_ns = memory_boot_time_ns,
+        .wall_offset_us = memory_wall_offset_us,
         .recv = memory_recv,
         .send = memory_send,
         .shutdown = memory_shutdown,

@@ -325,6 +325,9 @@ void thread_turn_log(DataThread *thread, int64_t now_us) {
         log_boundary(log, log->ledger->cut);
         log->has_writes_under_way = thread->front.writes_executed < thread->front.writes_submitted ||
                                     thread->front.uncommitted.tapped < thread->front.boundary;
+        if (buffer_size(&log->effects) > 0 && (now_us - CLOCK_JUMP_US > log->lease_until_us ||
+                                               llabs(wall_offset_us() - log->wall_offset_us) > CLOCK_JUMP_US))
+            log->stops = "the clock has jumped";
     }
     log_turn(log, now_us);
     if (log->leads) {

@@ -1,4 +1,4 @@
-/* The clock faults of cluster/live/faults/shim.py. Both pointers are NULL in a normal node. */
+/* The clock faults of cluster/live/faults/shim.py. All pointers are NULL in a normal node. */
 
 #pragma once
 
@@ -17,6 +17,7 @@ typedef struct {
        for. */
     const int64_t *clock_changes_count;
     const ClockChange *clock_changes;
+    const int64_t *wall_back_ns;
 } Faults;
 
 extern Faults faults;

@@ -26,6 +26,7 @@ enum {
     FEED_US = 20000,       /* how often Python fetches commits to feed the engine of a replica */
     SILENT_HEARTBEATS = 3, /* after this many missed heartbeats, Python reclaims the log */
     PASSED_HEAD_BYTES = 8,
+    CLOCK_JUMP_US = 1000000, /* after a larger jump, Python decides about new entries (node/health/clocks.py) */
 };
 
 typedef struct {
@@ -81,6 +82,7 @@ typedef struct {
     uint32_t crc;      /* of the effect stream before `proposed` */
     /* Used on the leader: */
     int64_t unfetched_us_max; /* heartbeats end if Python has not fetched for this long */
+    int64_t wall_offset_us;   /* at the handoff */
     uint64_t reported; /* the file offset up to which `log_unreported` has returned records */
     uint64_t first_round, sent_commit; /* `sent_commit` is the commit index last sent to the followers */
     uint64_t awaited_commit;         /* a commit index that is sent without delay, because a client is in WAIT */

@@ -37,6 +37,7 @@ enum { WRITE_DSYNC = 2 }; /* the value of RWF_DSYNC, which only Linux defines */
 /* Each entry behaves like the call of that name. One that the system lacks fails with ENOSYS. */
 typedef struct {
     int64_t (*boot_time_ns)(void);
+    int64_t (*wall_offset_us)(void); /* from the boot clock to the wall clock */
     /* Accepts a TCP client on a nonblocking socket, and writes its host:port to `address`. NULL in memory. */
     int (*accept)(int listener, char *address, size_t size);
     ssize_t (*recv)(int socket, void *data, size_t size, int flags);
@@ -63,6 +64,7 @@ SystemCalls *system_use(SystemCalls *table); /* selects the calling thread's tab
 
 /* The same clock as runtime/system/process_setup.py; it advances while the process is stopped */
 int64_t now_us(void);
+int64_t wall_offset_us(void); /* changes only when the wall clock is set */
 /* Return the time of the first such call since `begin_turn`. This saves several clock reads per command, and is for
    uses where a time that is too early is safe. A turn is one of the data thread, or one call from Python. */
 int64_t turn_us(void);

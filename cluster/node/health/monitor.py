@@ -10,7 +10,7 @@ late event loops explain that answer, because the probes would slow a busy machi
 Load explains latency, because it would move with the primary: a late event loop on either side, the bytes of
 the log, and an announced large operation (grace.py).
 
-An answer to a probe also bounds the offset between the two wall clocks.
+An answer to a probe also bounds the offset between the two wall clocks (clocks.py).
 """
 
 from collections import deque
@@ -21,6 +21,7 @@ from typing import Final
 
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.grace import BYTES_A_US
+from azimuth.cluster.node.health.clocks import MemberClocks
 from azimuth.cluster.node.health.probes import Probe, Report, decode_probe
 from azimuth.cluster.node.health.samplers import DiskSampler, EngineSampler
 from azimuth.cluster.node.health.slowness import ROUNDS, Component, Sample, SlownessDetector
@@ -39,10 +40,6 @@ LAG_TURNS: Final = 4  # the turns of a late event loop that one measurement may 
 ACCEPT_FAILURES_US: Final = 2_000_000  # for how long `accept` must keep failing before the member is unfit
 
 
-class ClockAhead(ValueError):
-    """A planned failover was refused, because its target would expire keys early."""
-
-
 @dataclass(slots=True)
 class _Peer:
     """The health data that this node has received from another member."""
@@ -51,7 +48,6 @@ class _Peer:
     received_us: int
     has_probed: bool = False  # in this round
     round_trip_us: int | None = None  # of the slowest answer in this round
-    clock_ahead_ms: int | None = None  # at least this far from our clock; negative: behind
 
 
 class HealthMonitor(Part):
@@ -75,7 +71,7 @@ class HealthMonitor(Part):
             Component.ENGINE: SlownessDetector(floor_us),
             Component.LINKS: SlownessDetector(self._round_trip_us_max),
         }
-        self.clock_skew_ms = 0  # how far this clock is ahead of most other members; 0 within the limit
+        self.clocks = MemberClocks(context, self._send_probes)
         self._disk = None if disk_totals is None else DiskSampler(disk_totals)
         self._engine = EngineSampler(context.host.now_us)
         self._lags_us = deque([0], maxlen=ROUNDS + 1)
@@ -109,28 +105,13 @@ class HealthMonitor(Part):
         report = self.report_of(peer)
         return report is not None and report.is_slow
 
-    def is_clock_ahead(self, peer: NodeId) -> bool:
-        """Return whether the clock of `peer` is so far ahead of this node's that a failover would expire keys
-        early. The last measurement counts however old it is, so that late probes do not lift the refusal."""
-        known = self._peers.get(peer)
-        return known is not None and (known.clock_ahead_ms or 0) > self._context.settings.clock_skew_ms_max
-
-    def check_clock(self, peer: NodeId) -> None:
-        """Raise ClockAhead if `is_clock_ahead(peer)`."""
-        if self.is_clock_ahead(peer):
-            ahead_s = round((self._peers[peer].clock_ahead_ms or 0) / 1000)
-            raise ClockAhead(
-                f"the clock of {peer} is {ahead_s} s ahead of that of {self._context.node_id}, so keys and "
-                "locks would expire early; synchronize the clocks, or choose another node"
-            )
-
     def is_fit_to_lead(self, peer: NodeId) -> bool:
         """Return whether `peer` has recently reported that none of its components is suspect, and its clock
-        is not ahead. A peer that has lost its disk and may not campaign yet is never fit."""
+        agrees. A peer that has lost its disk and may not campaign yet is never fit."""
         if peer in self._context.raft.recovering_peers():
             return False
         report = self.report_of(peer)
-        return report is not None and not report.is_suspect and not self.is_clock_ahead(peer)
+        return report is not None and not report.is_suspect and not self.clocks.disagrees(peer)
 
     def follows_handover(self, term: Term) -> bool:
         """Return whether `term` began because the previous primary was slow."""
@@ -173,14 +154,16 @@ class HealthMonitor(Part):
         known.report, known.received_us = probe.report, now_us
         if not probe.is_answer:
             known.has_probed = True
-            self._send(sender, Probe(True, probe.asked_us, context.wall_ms(), self._report).encode())
+            self.clocks.notice_jump()
+            answer = Probe(True, probe.asked_us, context.wall_ms(), self._report, self.clocks.is_confirmed)
+            self._send(sender, answer.encode())
         elif probe.asked_us <= now_us:  # otherwise it answers a process from before a reboot
             round_trip_us = now_us - probe.asked_us
             known.round_trip_us = max(round_trip_us, known.round_trip_us or 0)
-            known.clock_ahead_ms = _clock_offset_ms(probe.wall_ms, context.wall_ms(), round_trip_us)
             load_us = LAG_TURNS * (max(self._lags_us) + probe.report.lag_us)
             if round_trip_us - load_us > self._round_trip_us_max:
                 self._extra_probes_until_us = now_us + ROUNDS * ROUND_US
+            self.clocks.on_answer(sender, probe)
 
     def on_accept_failed(self) -> None:
         """Record that the listener could not accept a waiting client. It retries several times a round."""
@@ -212,7 +195,7 @@ class HealthMonitor(Part):
             self._report.handover_term,
         )
         self._log_slowness()
-        self._update_clock_skew()
+        self.clocks.update_skew()
         for known in self._peers.values():
             known.has_probed, known.round_trip_us = False, None
         self._send_probes()
@@ -287,29 +270,3 @@ class HealthMonitor(Part):
             elif not detector.is_slow and component in self._logged_slow:
                 log.info("member_slow_ended", component=component.value)
         self._logged_slow = slow
-
-    def _update_clock_skew(self) -> None:
-        """Compare this node's clock with the others. It is skewed if it differs from more than half of them
-        in the same direction."""
-        context = self._context
-        offsets_ms = [-it.clock_ahead_ms for it in self._recent().values() if it.clock_ahead_ms is not None]
-        if not offsets_ms:
-            return
-        offsets_ms.sort()
-        low_ms, high_ms = offsets_ms[(len(offsets_ms) - 1) // 2], offsets_ms[len(offsets_ms) // 2]
-        limit_ms = context.settings.clock_skew_ms_max
-        skew_ms = low_ms if low_ms > limit_ms else high_ms if high_ms < -limit_ms else 0
-        if skew_ms and not self.clock_skew_ms:
-            context.log.warning("clock_skew", ahead_ms=skew_ms)
-        elif self.clock_skew_ms and not skew_ms:
-            context.log.info("clock_skew_ended")
-        self.clock_skew_ms = skew_ms
-
-
-def _clock_offset_ms(peer_ms: int, own_ms: int, round_trip_us: int) -> int | None:
-    """Return the smallest possible offset of a peer's clock, which showed `peer_ms` at some time during the
-    round trip that ended at `own_ms`. Returns None if either time is unknown."""
-    if not (peer_ms and own_ms):
-        return None
-    least_ms = peer_ms - own_ms
-    return least_ms if least_ms > 0 else min(0, least_ms + round_trip_us // 1000)

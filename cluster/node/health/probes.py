@@ -23,6 +23,7 @@ class Probe(NamedTuple):
     asked_us: int  # when the request was sent, on the requester's monotonic clock
     wall_ms: int  # the sender's Unix time; 0 if unknown
     report: Report
+    is_clock_confirmed: bool = False  # the clocks of a majority agree with the sender's
 
     def encode(self) -> bytes:
         packed: bytes = msgpack.packb(self)
@@ -38,8 +39,8 @@ def decode_probe(body: bytes) -> Probe:
             int(asked_us),
             int(wall_ms),
             [dict(worst_us), bool(is_suspect), bool(is_slow), int(lag_us), int(handover_term), *_],
-            *_,
+            *later,
         ] if all(isinstance(latency, int) for latency in worst_us.values()):
             report = Report(worst_us, is_suspect, is_slow, lag_us, handover_term)
-            return Probe(is_answer, asked_us, wall_ms, report)
+            return Probe(is_answer, asked_us, wall_ms, report, later[:1] == [True])
     raise ValueError("not a health probe")

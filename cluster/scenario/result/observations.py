@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
+from statistics import median_high
 from typing import Final
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
@@ -42,6 +43,7 @@ NOTED_EVENTS: Final = EVENTS | {
     "serving_changed",
     "snapshot_transfer_replaced",
 }
+UNNOTICED_SKEW_US: Final = 4_000_000  # twice the limit for clocks that agree: one jump within it may follow
 PRIMARY_LATE_US: Final = 50_000  # a new primary may be recorded this long after its first reply
 
 
@@ -149,7 +151,8 @@ class Observations:
 
     def clock_skew_us(self, write: Op, read: Op) -> int:
         """Return by how much `clock_jump` steps moved the wall clocks of a shard's primaries apart, from the
-        start of `write` to the end of `read`."""
+        start of `write` to the end of `read`. A primary's clock may be only slightly ahead of a majority's.
+        It may be far behind, because the earliest clock serves if no majority agrees."""
         jumps = [done for done in self.steps if done.step.action == "clock_jump"]
         if not jumps:
             return 0
@@ -158,11 +161,15 @@ class Observations:
         nodes += [
             each.node for each in seen if write.began_us < each.at_us <= read.ended_us + PRIMARY_LATE_US
         ]
-        offsets_us = []
-        for node in nodes or [spec.id for spec in self.nodes()]:
+
+        def offsets_of(node: NodeId) -> list[int]:
             own = [done for done in jumps if node in done.nodes and done.began_us <= read.ended_us]
             before = sum(done.began_us + done.took_us < write.began_us for done in own)
-            offsets_us += [*accumulate((done.step.options.jump_ms * 1000 for done in own), initial=0)][
-                before:
-            ]
+            return [*accumulate((done.step.options.jump_ms * 1000 for done in own), initial=0)][before:]
+
+        members = [spec.id for spec in self.nodes() if spec.shard == self.shard_of[write.number]]
+        latest_us = median_high(max(offsets_of(it)) for it in members) + UNNOTICED_SKEW_US
+        offsets_us = [
+            min(latest_us, offset_us) for node in nodes or members for offset_us in offsets_of(node)
+        ]
         return max(offsets_us) - min(offsets_us)

@@ -18,6 +18,7 @@ EXACT_PROFILES: Final = frozenset(
 )  # fmt: skip
 LATE_REPLY_US_MAX: Final = 600_000  # less than a forwarder waits for a primary
 FULL_US_MAX: Final = 600_000
+FAR_CLOCK_US_MAX: Final = 1_500_000
 ROUTER_FAULT_US_MAX: Final = 900_000
 FINAL_ROUND_TRIP_MS_MAX: Final = 30
 
@@ -113,6 +114,17 @@ def add_password_changes(rng: random.Random, config: SimConfig) -> SimConfig:
     if not (config.users and (config.plain or config.router)) or has_wrong_clocks:
         return config
     return _with(config, [PlannedFault(0, "change_passwords", rng.random(), config.duration_us)])
+
+
+def add_far_clocks(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with one machine at a time whose wall clock is so far ahead that every key's expiry is
+    over. No checker excuses a key that is lost by that. Tickets and zone reads need clocks that agree."""
+    kinds = {fault.kind for fault in config.faults}
+    if config.plot in EXACT_PROFILES or config.leaves_no_doubt or config.reads_at_replicas:
+        return config
+    if kinds & {"wall_jump", "change_passwords"}:
+        return config
+    return _with(config, _in_sequence(rng, config, ("far_clock", "far_leader_clock"), FAR_CLOCK_US_MAX))
 
 
 def add_full_nodes(rng: random.Random, config: SimConfig) -> SimConfig:

@@ -457,6 +457,7 @@ FAULTS: dict[str, tuple[Targets, Act]] = {
     "transfer": (_leader, lambda sim, machines, fault: sim.faults.transfer(machines[0])),
 }
 DRAWN = tuple(sorted(FAULTS))
+CENTURY_US = 100 * 365 * 86_400_000_000
 # These faults are drawn separately, or only added by fault profiles.
 FAULTS |= {
     "upgrade": (_az_or_one, _upgrade),
@@ -467,6 +468,8 @@ FAULTS |= {
     "late_responses": (_az_or_one, late_answers.delay_responses),
     "late_replies": (_az_or_one, late_answers.delay_replies),
     "change_passwords": (_all, passwords.change_repeatedly),
+    "far_clock": (_one, lambda sim, machines, fault: sim.faults.jump_wall(machines, CENTURY_US)),
+    "far_leader_clock": (_leader, lambda sim, machines, fault: sim.faults.jump_wall(machines, CENTURY_US)),
     "full_nodes": (_leader, full_nodes.refuse_forwarders),
     "reset_after_handshake": (_all, handshakes.reset_after_handshake),
     "pause_in_handshake": (_all, handshakes.pause_in_handshake),

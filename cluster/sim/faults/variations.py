@@ -49,6 +49,7 @@ VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("whole MSET", 0.5, routers.keep_mset_whole),
     Variation("zone reads", 0.5, zone_reads.add_zone_reads),  # it removes some of the earlier faults
     Variation("uneven timeouts", 0.1, timeouts.add_uneven_timeouts),
+    Variation("far clocks", 0.25, further_faults.add_far_clocks),
 )
 # These are late, because they delay all earlier faults.
 LATE_VARIATIONS: Final[tuple[Variation, ...]] = (

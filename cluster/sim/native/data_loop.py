@@ -30,7 +30,9 @@ class DataLoop(InlineIo):
         self._process = process
         self._rng = random.Random(process.rng.getrandbits(64))
         split_percent = process.sim.config.split_percent
-        super().__init__(InlineCore(command_bytes_max, process.now_us, self._rng, split_percent), process)
+        wall_us = process.machine.clock.wall_us
+        core = InlineCore(command_bytes_max, process.now_us, self._rng, split_percent, wall_us)
+        super().__init__(core, process)
         self._reported = 0, 0  # the stable index and the commit index that the checkers know
 
     def dial(self, node: NodeId, request: bytes, on_done: Callable[[Dialed | None], None]) -> None:
